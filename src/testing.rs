@@ -111,6 +111,11 @@ impl DerefMut for TestServer {
     }
 }
 
+pub mod net {
+    pub use crate::net::{ClientSocket, Event, FIRST_LISTENER_TOKEN, Host, Poller, Reactor, Wake, Worker};
+    pub use crate::server::connections::PeerState;
+}
+
 pub mod relay {
     pub use crate::relay::{
         Admission, Arrival, BATCH_MAX, BUFFER_BYTES, DetachedSession, Forwarded, Leader, LeaderChange, Link,

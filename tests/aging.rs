@@ -155,9 +155,7 @@ impl Process {
         for index in self.server.clients.take_woken() {
             self.server.process_input(index);
         }
-        for index in self.server.clients.take_pending_writes(Vec::new()) {
-            self.server.clients.client_for_write(index);
-        }
+        drop(self.server.clients.take_pending_writes(Vec::new()));
         for index in self.server.clients.take_closing() {
             self.server.on_connection_closed(index);
         }

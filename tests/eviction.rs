@@ -39,7 +39,7 @@ impl Fixture {
         self.server.send(self.client_index, request);
         while self.server.before_sleep() || self.server.memory.eviction.is_evicting() {}
         drop(self.server.clients.take_pending_writes(Vec::new()));
-        let client = self.server.clients.client_for_write(self.client_index).expect("client is connected");
+        let client = self.server.clients.get_mut(self.client_index).expect("client is connected");
         String::from_utf8_lossy(&client.reply.take()).into_owned()
     }
 

@@ -6,6 +6,7 @@
 //! Limits: [`CONNECTIONS_MAX`] connections, with the oldest closed to admit a new one; 8 KiB per request
 //! head; and [`REQUEST_TIMEOUT_MS`] per connection.
 
+use super::accept::{ACCEPTS_MAX, Acceptor};
 use super::cluster::PortChoice;
 use aikv_config::Config;
 use aikv_metrics::MetricsSnapshot;
@@ -93,6 +94,7 @@ impl MetricsHandle {
         let server = HttpServer {
             poll,
             listener,
+            acceptor: Acceptor::new("HTTP"),
             connections: (0..CONNECTIONS_MAX).map(|_| None).collect(),
             router: Router::default(),
             shared: thread_shared,
@@ -149,6 +151,7 @@ enum ConnStatus {
 struct HttpServer {
     poll: Poll,
     listener: TcpListener,
+    acceptor: Acceptor,
     connections: Vec<Option<HttpConn>>,
     router: Router,
     shared: Arc<Shared>,
@@ -169,7 +172,8 @@ impl HttpServer {
             let now = self.now();
             self.maybe_request_snapshot(now);
             let elapsed_ms = self.requested_at.map_or(0, |requested_at| now.ms_since(requested_at));
-            let wait = Duration::from_millis(SNAPSHOT_INTERVAL_MS.saturating_sub(elapsed_ms).max(1));
+            let sleep_ms = SNAPSHOT_INTERVAL_MS.saturating_sub(elapsed_ms).max(1);
+            let wait = Duration::from_millis(self.acceptor.limit_sleep_ms(sleep_ms, || now));
             if let Err(error) = self.poll.poll(&mut events, Some(wait))
                 && error.kind() != io::ErrorKind::Interrupted
             {
@@ -179,10 +183,11 @@ impl HttpServer {
             for event in &events {
                 match event.token() {
                     SNAPSHOT_READY => self.receive_snapshot(),
-                    LISTENER => self.accept(),
+                    LISTENER => self.acceptor.on_event(0),
                     Token(index) => self.serve(index),
                 }
             }
+            self.accept();
             self.close_timed_out();
             self.clock.recalibrate();
             alloc::publish();
@@ -208,14 +213,11 @@ impl HttpServer {
     }
 
     fn accept(&mut self) {
-        loop {
-            match self.listener.accept() {
-                Ok((stream, peer)) => self.admit(stream, peer),
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => {}
-                // Probably out of file descriptors. The next incoming connection triggers a retry.
-                Err(_) => return,
-            }
+        let now = self.now();
+        while let Some((stream, peer)) =
+            self.acceptor.accept(now, |_| ACCEPTS_MAX, |_| self.listener.accept())
+        {
+            self.admit(stream, peer);
         }
     }
 

@@ -1,10 +1,9 @@
 //! Listening sockets: TCP on each configured address, and a Unix socket.
 
 use super::FIRST_LISTENER_TOKEN;
-use super::connection::Stream;
+use super::stream::Stream;
 use aikv_clients::client::ConnInfo;
 use aikv_config::Config;
-use aikv_sys::log;
 use aikv_sys::process;
 use mio::net::{TcpListener, UnixListener};
 use mio::{Interest, Registry, Token};
@@ -129,37 +128,13 @@ impl Listeners {
         Ok(())
     }
 
-    /// Accepts one connection on listener `i`. Returns `None` if none is pending.
-    pub(super) fn accept(&self, i: usize) -> io::Result<Option<(Stream, ConnInfo)>> {
-        let Some(Some(listener)) = self.list.get(i) else { return Ok(None) };
-        loop {
-            let accepted = match listener {
-                Listener::Tcp { socket, is_tls, .. } => {
-                    socket.accept().map(|(stream, address)| accepted_tcp(stream, address, *is_tls))
-                }
-                Listener::Unix(unix, path) => unix.accept().map(|(stream, _)| accepted_unix(stream, path)),
-            };
-            match accepted {
-                Ok(pair) => return Ok(Some(pair)),
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(None),
-                // This client has already disconnected, but others may be queued after it.
-                Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => {}
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(error) => return Err(error),
+    /// Calls `accept` once on listener `i`. A listener that has been closed has no connections.
+    pub(super) fn accept(&self, i: usize) -> io::Result<(Stream, ConnInfo)> {
+        match self.list.get(i).and_then(Option::as_ref).ok_or(io::ErrorKind::WouldBlock)? {
+            Listener::Tcp { socket, is_tls, .. } => {
+                socket.accept().map(|(stream, address)| accepted_tcp(stream, address, *is_tls))
             }
-        }
-    }
-
-    /// Re-registers listener `i`, so that epoll reports pending connections again.
-    pub(crate) fn rearm(&mut self, i: usize, registry: &Registry) {
-        let token = Token(FIRST_LISTENER_TOKEN + i);
-        let result = match &mut self.list[i] {
-            Some(Listener::Tcp { socket, .. }) => registry.reregister(socket, token, Interest::READABLE),
-            Some(Listener::Unix(unix, _)) => registry.reregister(unix, token, Interest::READABLE),
-            None => Ok(()),
-        };
-        if let Err(error) = result {
-            log::error!("Failed to re-arm a listener: {error}");
+            Listener::Unix(unix, path) => unix.accept().map(|(stream, _)| accepted_unix(stream, path)),
         }
     }
 

@@ -6,81 +6,109 @@
 //! limited. A client with work left is put on the next iteration's ready list, and the next poll does not
 //! sleep.
 //!
-//! Connections are closed at the end of an iteration. Tokens include the client ID, so an event for a closed
-//! connection never reaches a new client that reuses its index.
+//! Connections are closed at the end of an iteration. Lists, events and messages may still hold their
+//! indexes, which then find nothing.
+//!
+//! The loop makes its system calls through [`Poller`] and [`Host`], so that a test can run it from a seed.
 
+mod accept;
+mod batch;
 mod blocking_conn;
 mod cluster;
 mod connection;
 mod http;
 mod io_threads;
 mod listener;
+mod low_water;
+mod poller;
 mod read;
 mod relay;
 mod resolver;
+mod stream;
+mod system;
 mod tls_handshake;
 mod write;
 
-use crate::cluster::address::has_fixed_cluster_port;
-use crate::environment::{NetOp, RaftStartParams};
+use crate::relay::{DetachedSession, Link, ServiceConn};
 use crate::server::Server;
+use accept::Acceptor;
 use aikv_clients::client::{CloseMode, ConnInfo};
-use aikv_config::Config;
-use aikv_db::client_id::{ClientId, ClientIndex};
-use aikv_sys::blocking_socket::BlockingSocket;
-use aikv_sys::clock::MonoMs;
+use aikv_db::client_id::{ClientIndex, ClientTable};
 use aikv_sys::log;
-use aikv_sys::process;
-use aikv_sys::signals::{Signal, Signals};
-use aikv_sys::uring::UringBatch;
 use aikv_sys::util::text::io_error_text;
+use aikv_tls::TlsContext;
 pub use blocking_conn::dial;
-use cluster::{ClusterListener, ClusterTls, MeetClient, MeetResult, PortChoice, RaftThreadHandle};
-use connection::{Connection, Connections, Stream};
-use http::MetricsHandle;
+use connection::Connection;
 use io_threads::IoThreads;
-use listener::Listeners;
+pub use io_threads::Worker;
 pub(crate) use listener::probe as probe_listeners;
-use mio::unix::SourceFd;
-use mio::{Events, Interest, Poll, Token};
-use relay::RelayHandle;
-use resolver::{Resolved, Resolver};
+use low_water::LowWaterMarks;
+use mio::Token;
+pub use poller::{ClientSocket, Event, Poller, Wake};
 use std::io;
-use std::time::Duration;
+use system::System;
 use tls_handshake::TlsHandshakes;
 
 /// Base of the token range reserved for event sources other than clients.
-const RESERVED_TOKENS: usize = usize::MAX - 64;
-const SIGNALS: Token = Token(RESERVED_TOKENS);
-const BACKGROUND: Token = Token(RESERVED_TOKENS + 1);
+const RESERVED_TOKENS: usize = usize::MAX - 65;
 /// The shared waker: a DNS lookup has finished, or the Raft thread or an I/O thread has sent events.
 const WAKER: Token = Token(RESERVED_TOKENS + 2);
-/// The RDB pipe of a diskless full resync is readable.
-const RDB_PIPE: Token = Token(RESERVED_TOKENS + 3);
-/// The HTTP thread requests a metrics snapshot.
-const METRICS: Token = Token(RESERVED_TOKENS - 1);
 /// Listener `i` has token `FIRST_LISTENER_TOKEN + i`.
-const FIRST_LISTENER_TOKEN: usize = RESERVED_TOKENS + 4;
+pub const FIRST_LISTENER_TOKEN: usize = RESERVED_TOKENS + 5;
 /// Maximum number of events per poll.
 const EVENTS_MAX: usize = 1024;
-/// The low bits of a client token hold the client index. The remaining bits hold part of the client ID, so
-/// that an event for an earlier client with the same index can be recognized.
-const INDEX_BITS: u32 = 24;
+/// Error for a connection that needs TLS after TLS was disabled. Such a connection never falls back to
+/// plaintext.
+const TLS_IS_OFF: &str = "TLS has been disabled";
+/// Lower bound on the number of connections accepted per event.
+const ACCEPTS_MIN: u32 = 10;
+
+/// The listeners of a [`Reactor`], and the parts of an iteration that do not concern its clients. The default
+/// methods are those of a host that has only listeners.
+pub trait Host: Sized {
+    /// The socket of a client.
+    type Socket: ClientSocket;
+    /// The poll of the main thread and of each I/O thread.
+    type Poller: Poller<Socket = Self::Socket>;
+
+    /// Takes a connection from a listener's backlog.
+    ///
+    /// # Errors
+    /// Fails with `WouldBlock` if the backlog is empty.
+    fn accept(&self, listener: usize) -> io::Result<(Self::Socket, ConnInfo)>;
+
+    /// Returns true if the listener's clients use TLS.
+    fn is_tls(&self, listener: usize) -> bool;
+
+    /// Handles an event that belongs to neither a client nor a listener.
+    fn handle_event(_reactor: &mut Reactor<Self>, _token: usize) {}
+
+    /// Runs after the requests and jobs of an iteration.
+    fn before_replies(_reactor: &mut Reactor<Self>) {}
+
+    /// Takes a connection of the service port that the reactor does not serve any more.
+    fn return_to_relay(&mut self, _server: &Server, _conn: ServiceConn<Self::Socket>) {}
+
+    /// Runs before a client is removed.
+    fn on_client_closed(&mut self, _index: ClientIndex) {}
+
+    /// Runs last in an iteration.
+    fn end_iteration(&mut self, _server: &Server) {}
+}
 
 /// The main thread's event loop. Owns the [`Server`] and the client sockets that no I/O thread owns.
-pub(crate) struct Reactor {
-    /// `None` unless `cluster-mode` is `single`. Dropped first, so that the service port closes before its
-    /// clients are disconnected.
-    relay: Option<RelayHandle>,
-    poll: Poll,
+pub struct Reactor<H: Host> {
+    poller: H::Poller,
     server: Server,
-    listeners: Listeners,
-    connections: Connections,
-    signals: Signals,
-    /// Indexes of the clients to serve in this iteration.
-    ready: Vec<ClientIndex>,
-    /// Indexes of the clients to serve in the next iteration.
-    next_ready: Vec<ClientIndex>,
+    /// Dropped before the connections, so that the ports close before their clients are disconnected.
+    host: H,
+    acceptor: Acceptor,
+    /// The queue is the ready list.
+    connections: ClientTable<Connection<H::Socket>>,
+    /// Reusable allocation for the events of a poll.
+    events: Vec<Event>,
+    /// Reusable allocation for the clients that an iteration serves.
+    spare_ready: Vec<ClientIndex>,
     /// The bytes that this iteration may still read.
     read_budget_left: usize,
     /// The ready clients for which no bytes were left. The next iteration serves them first.
@@ -91,8 +119,6 @@ pub(crate) struct Reactor {
     pipelines_ns: u64,
     /// Reusable allocation for the list of clients with pending output.
     pending_write: Vec<ClientIndex>,
-    /// Batches the reads and writes of several clients into one system call. `None` without io_uring.
-    uring: Option<UringBatch>,
     /// Receive buffers for batched reads, one per client in the batch.
     batch_buffers: Vec<u8>,
     /// Clients whose short requests have been read but not yet run. The requests are deferred so that the
@@ -100,401 +126,188 @@ pub(crate) struct Reactor {
     prefetch_batch: Vec<ClientIndex>,
     /// The shared query buffer, used by each client in turn while it is being served.
     shared_query_buffer: Vec<u8>,
-    /// Listeners on which `accept` failed.
-    accept_retries: Vec<usize>,
-    /// When those listeners are next retried.
-    accept_retry_at: MonoMs,
-    /// Connections with a raised receive low-water mark.
-    low_water_clients: Vec<ClientIndex>,
-    /// When those marks are next reset.
-    low_water_reset_at: MonoMs,
-    /// Resolves the hostnames of outgoing connections.
-    resolver: Resolver,
-    /// `None` outside cluster mode.
-    raft_thread: Option<RaftThreadHandle>,
-    meet_client: MeetClient,
-    seed_prober: cluster::SeedProber,
-    /// Handle to the HTTP thread. `None` if the metrics port is not open.
-    metrics: Option<MetricsHandle>,
-    /// TLS handshakes in progress.
+    low_water_marks: LowWaterMarks,
     handshakes: TlsHandshakes,
-    io_threads: IoThreads,
-    /// Set to stop the loop: the exit status, or a fatal error.
-    exit: Option<Result<i32, String>>,
+    io_threads: IoThreads<H::Socket>,
 }
 
-impl Reactor {
-    /// Loads the TLS certificates, binds the configured addresses and opens the metrics port.
-    ///
-    /// # Errors
-    /// Fails if a certificate cannot be loaded or an address cannot be bound. The error names the file or
-    /// address.
-    pub(crate) fn new(mut server: Server, signals: Signals) -> io::Result<Reactor> {
-        server.env.load_tls(&server.config).map_err(io::Error::other)?;
-        let poll = Poll::new()?;
-        let mut listeners = Listeners::default();
-        listeners.bind(&server.config, poll.registry())?;
-        poll.registry().register(&mut SourceFd(&signals.fd()), SIGNALS, Interest::READABLE)?;
-        let wake_fd = server.background.wake_fd();
-        poll.registry().register(&mut SourceFd(&wake_fd), BACKGROUND, Interest::READABLE)?;
-        let resolver = Resolver::new(poll.registry(), WAKER)?;
-        let uring = open_uring(&server.config);
-        let mut reactor = Reactor {
-            io_threads: IoThreads::start(&mut server, &resolver.waker(), uring.is_some())?,
-            relay: RelayHandle::start(&server, resolver.waker())?,
-            meet_client: MeetClient::new(resolver.waker()),
-            seed_prober: cluster::SeedProber::new(resolver.waker()),
-            resolver,
-            uring,
-            batch_buffers: vec![0; read::BATCH_BUFFERS_BYTES],
-            prefetch_batch: Vec::new(),
-            metrics: None,
-            handshakes: TlsHandshakes::default(),
-            poll,
+impl<H: Host> Reactor<H> {
+    /// Creates a loop without I/O threads. `poller` must watch the listeners of `host`.
+    pub fn new(server: Server, poller: H::Poller, host: H) -> Reactor<H> {
+        Reactor {
+            poller,
             server,
-            listeners,
-            connections: Connections::default(),
-            signals,
-            ready: Vec::new(),
-            next_ready: Vec::new(),
+            host,
+            acceptor: Acceptor::new("client"),
+            connections: ClientTable::default(),
+            events: Vec::new(),
+            spare_ready: Vec::new(),
             read_budget_left: 0,
             unserved: Vec::new(),
             pipelines: Vec::new(),
             pipelines_ns: 0,
             pending_write: Vec::new(),
+            batch_buffers: vec![0; read::BATCH_BUFFERS_BYTES],
+            prefetch_batch: Vec::new(),
             shared_query_buffer: vec![0; read::READ_BUDGET],
-            accept_retries: Vec::new(),
-            accept_retry_at: MonoMs::default(),
-            low_water_clients: Vec::new(),
-            low_water_reset_at: MonoMs::default(),
-            raft_thread: None,
-            exit: None,
-        };
-        reactor.describe_listeners();
-        reactor.server.env.listen_check = listener::probe;
-        reactor.server.env.reserve_port = cluster::reserve_port;
-        reactor.server.env.open_blocking_socket = Some(|fd| Box::new(BlockingSocket::new(fd)));
-        reactor.server.env.shutdown_socket = process::shutdown_socket;
-        reactor.server.env.dial = blocking_conn::dial;
-        reactor.server.env.process.set_process_title(&reactor.server.config);
-        reactor.start_http_server();
-        Ok(reactor)
+            low_water_marks: LowWaterMarks::default(),
+            handshakes: TlsHandshakes::default(),
+            io_threads: IoThreads::new(),
+        }
     }
 
-    /// Returns the server, for initialization before the loop starts.
-    pub(crate) fn server_mut(&mut self) -> &mut Server {
+    /// Returns the server, for use between iterations.
+    pub fn server_mut(&mut self) -> &mut Server {
         &mut self.server
     }
 
-    /// Returns the listening addresses, formatted for the server log.
-    pub(crate) fn addresses(&self) -> Vec<String> {
-        self.listeners.addresses()
-    }
-
-    /// Returns the names of the active transports (`tcp`, `unix`, `tls`), for the server log.
-    pub(crate) fn transports(&self) -> String {
-        let descriptions = self.listeners.descriptions();
-        let name = |d: &String| d.trim_start_matches("name=").split(',').next().unwrap_or("").to_string();
-        descriptions.iter().map(name).collect::<Vec<_>>().join(" ")
-    }
-
-    /// Runs until shutdown and returns the exit status or a fatal error. The keyspace is leaked, because the
-    /// process is about to exit.
-    pub(crate) fn run(mut self) -> Result<i32, String> {
-        let mut events = Events::with_capacity(EVENTS_MAX);
-        while self.exit.is_none() {
-            self.run_iteration(&mut events);
+    /// Returns the timeout of the next poll in milliseconds. Unless it is 0, the I/O threads wake that poll.
+    #[inline]
+    pub fn prepare_sleep(&self) -> u64 {
+        if self.connections.has_queued() || self.handshakes.has_ready() {
+            return 0;
         }
-        // The service port closes before its clients are disconnected.
-        self.relay = None;
-        self.stop_workers();
-        self.server.keyspace.leak_on_exit();
-        self.exit.unwrap_or(Ok(0))
+        let sleep_ms = self.acceptor.limit_sleep_ms(self.server.sleep_ms(), || self.server.time.now.mono());
+        if sleep_ms > 0 && self.io_threads.try_sleep() { sleep_ms } else { 0 }
     }
 
     /// Runs one iteration: polls, serves the ready clients, runs cron and sends replies.
-    fn run_iteration(&mut self, events: &mut Events) {
-        let has_ready_clients = !self.next_ready.is_empty() || self.handshakes.has_ready();
-        let sleep_ms = if has_ready_clients { 0 } else { self.server.sleep_ms() };
-        let timeout_ms = if sleep_ms > 0 && self.io_threads.try_sleep() { sleep_ms } else { 0 };
-        if let Err(error) = self.poll.poll(events, Some(Duration::from_millis(timeout_ms)))
-            && error.kind() != io::ErrorKind::Interrupted
-        {
-            log::error!("poll failed: {error}");
-        }
+    #[inline]
+    pub fn run_iteration(&mut self, timeout_ms: u64) {
+        self.events.clear();
+        self.poller.poll(&mut self.events, Some(timeout_ms));
         self.server.begin_iteration();
         let start_ns = self.server.time.now.mono_ns;
-        std::mem::swap(&mut self.ready, &mut self.next_ready);
-        for event in events.iter() {
-            self.handle_event(event);
+        for i in 0..self.events.len() {
+            self.handle_event(self.events[i]);
         }
         if self.io_threads.is_active() {
             self.receive_from_workers();
-            self.process_worker_clients();
         }
-        self.process_ready_clients();
+        // New clients are served in the next iteration, by when their first request has probably arrived.
+        let ready = self.connections.take_queue(std::mem::take(&mut self.spare_ready));
+        if self.acceptor.has_backlog() {
+            self.accept();
+        }
+        self.process_ready_clients(&ready);
+        self.spare_ready = ready;
         self.continue_primary_link();
-        self.retry_accepts();
-        self.reset_low_water_marks();
+        if self.low_water_marks.has_raised() {
+            self.reset_low_water_marks();
+        }
         self.server.run_cron();
         self.server.before_sleep();
         self.resume_clients();
-        // Process the server's network requests before sending replies. If CONFIG SET changes a port, the new
-        // port is then open before the client gets its reply.
-        self.process_net_requests();
-        if self.relay.is_some() {
-            self.move_sessions();
-        }
-        // The report of the pause waits for the sessions; see `relay::take_departures`.
-        if self.server.cluster.is_enabled() && !self.relay.as_ref().is_some_and(|r| r.is_moving_sessions) {
-            self.send_cluster_requests();
-        }
+        H::before_replies(self);
         self.send_replies();
         self.send_rdb_transfers();
         // Handshakes are expensive, so they run after the replies are sent.
-        self.process_handshakes();
+        if self.handshakes.is_active() {
+            self.process_handshakes();
+        }
         self.close_clients();
         self.io_threads.post();
-        if let Some(relay) = &mut self.relay {
-            relay.publish(&self.server);
-        }
+        self.host.end_iteration(&self.server);
         self.server.end_iteration(start_ns);
     }
 
-    fn handle_event(&mut self, event: &mio::event::Event) {
-        match event.token() {
-            SIGNALS => self.handle_signals(),
-            BACKGROUND => self.server.on_background_jobs_done(),
-            WAKER => {
-                self.connect_resolved();
-                self.receive_cluster_events();
-                self.receive_service_connections();
-            }
-            RDB_PIPE => self.server.replication.on_rdb_pipe_readable(),
-            METRICS => self.publish_metrics(),
-            Token(token) if token >= FIRST_LISTENER_TOKEN => self.accept(token - FIRST_LISTENER_TOKEN),
-            Token(token) => {
-                let index = token_index(token);
-                let Some(connection) = self.connections.get_mut(index) else {
-                    return;
-                };
-                if connection.token() != token {
-                    return;
-                }
-                if connection.is_connecting() {
-                    connection.on_event_while_connecting(event);
-                    return if connection.is_tls() {
-                        self.queue_handshake(index)
-                    } else {
-                        self.finish_connecting(index)
-                    };
-                }
-                if event.is_writable() && connection.on_writable() {
-                    self.server.clients.schedule_write(index);
-                }
-                if event.is_readable() || event.is_read_closed() || event.is_error() {
-                    connection.on_readable(event);
-                    self.enqueue(index);
-                }
-            }
+    #[inline]
+    fn handle_event(&mut self, event: Event) {
+        let Some((index, connection)) = self.connections.find_token(event.token) else {
+            return match event.token {
+                FIRST_LISTENER_TOKEN.. => self.acceptor.on_event(event.token - FIRST_LISTENER_TOKEN),
+                RESERVED_TOKENS..FIRST_LISTENER_TOKEN => H::handle_event(self, event.token),
+                _ => {}
+            };
+        };
+        if connection.is_connecting() {
+            connection.on_event_while_connecting(event);
+            return if connection.stream().is_tls() {
+                self.handshakes.on_event(index)
+            } else {
+                self.finish_connecting(index)
+            };
         }
-    }
-
-    /// Adds a client to the current ready list unless it is already queued.
-    fn enqueue(&mut self, index: ClientIndex) {
-        if let Some(connection) = self.connections.get_mut(index)
-            && connection.try_mark_queued()
-        {
-            self.ready.push(index);
+        if event.is_writable && connection.on_writable() {
+            self.server.clients.schedule_write(index);
         }
-    }
-
-    /// Adds a client to the next iteration's ready list unless it is already queued. Skips a client that is
-    /// still connecting. Such a client may have reused the index of a closed client, and the caller may have
-    /// meant that closed client.
-    fn enqueue_next(&mut self, index: ClientIndex) {
-        if let Some(connection) = self.connections.get_mut(index)
-            && !connection.is_connecting()
-            && connection.try_mark_queued()
-        {
-            self.next_ready.push(index);
+        if connection.on_input_event(event) {
+            self.connections.enqueue(index);
         }
-    }
-
-    /// Removes a connection, and its entry on a ready list. A client that reuses the index could otherwise be
-    /// listed twice, and two reads of one socket in the same batch would reorder its input.
-    fn remove_connection(&mut self, index: ClientIndex) -> Option<Connection> {
-        let connection = self.connections.remove(index)?;
-        if connection.is_queued() {
-            self.ready.retain(|other| *other != index);
-            self.next_ready.retain(|other| *other != index);
-        }
-        Some(connection)
     }
 
     /// Schedules the clients that have been unblocked.
+    #[inline]
     fn resume_clients(&mut self) {
         for index in self.server.clients.take_woken() {
-            self.enqueue_next(index);
+            self.connections.enqueue(index);
             self.io_threads.enqueue(index);
         }
     }
 
-    fn close_clients(&mut self) {
-        for index in self.server.clients.take_closing() {
-            if self.server.clients.get(index).is_none_or(|c| c.close != Some(CloseMode::Now)) {
-                continue;
-            }
-            if let Some(session) = crate::relay::closed_session(&mut self.server, index) {
-                self.detach_client(index, session);
-            } else if let Some(connection) = self.remove_connection(index) {
-                connection.close(self.poll.registry());
-            } else {
-                self.close_on_worker(index);
-            }
-            if let Some(relay) = &mut self.relay {
-                relay.on_client_closed(index);
-            }
-            self.server.on_connection_closed(index);
-        }
-    }
-
-    // ---- incoming connections ----
-
-    fn accept(&mut self, listener: usize) {
-        let config = &self.server.config;
-        let budget = if self.listeners.is_tls(listener) {
-            config.max_new_tls_connections_per_cycle
-        } else {
-            config.max_new_connections_per_cycle
-        };
-        let budget = budget.max(ACCEPTS_MIN);
-        for _ in 0..budget {
-            match self.listeners.accept(listener) {
-                Ok(Some((stream, conn_info))) => self.admit(stream, conn_info),
-                Ok(None) => return,
-                Err(error) => {
-                    log::limited!(Warn, "failed accepts", "Accepting client connection: {error}");
-                    // The process is probably out of file descriptors or memory. Retry shortly.
-                    if !self.accept_retries.contains(&listener) {
-                        self.accept_retries.push(listener);
-                    }
-                    return;
-                }
-            }
-        }
-        // The backlog may hold more connections, and epoll reports them again only if the listener is
-        // re-armed.
-        self.listeners.rearm(listener, self.poll.registry());
-    }
-
-    /// Retries the listeners on which `accept` failed.
-    fn retry_accepts(&mut self) {
-        let now = self.server.time.now.mono();
-        if self.accept_retries.is_empty() || now < self.accept_retry_at {
-            return;
-        }
-        self.accept_retry_at = now.plus_ms(ACCEPT_RETRY_INTERVAL_MS);
-        for listener in std::mem::take(&mut self.accept_retries) {
-            self.accept(listener);
-        }
-    }
-
-    /// Periodically resets the low-water mark of clients that are sending a big argument, so that the server
-    /// reads the bytes that have arrived so far. Without the reset, a slow sender would look idle. The reset
-    /// also works around older kernels, which report no event if the socket buffer becomes full before the
-    /// low-water mark is reached.
     fn reset_low_water_marks(&mut self) {
-        let now = self.server.time.now.mono();
-        if self.low_water_clients.is_empty() || now < self.low_water_reset_at {
-            return;
-        }
-        self.low_water_reset_at = now.plus_ms(LOW_WATER_RESET_INTERVAL_MS);
-        for index in std::mem::take(&mut self.low_water_clients) {
+        for index in self.low_water_marks.take_due(self.server.time.now.mono()) {
             if let Some(connection) = self.connections.get_mut(index) {
                 connection.set_low_water_mark(None);
             }
         }
     }
 
-    fn admit(&mut self, stream: Stream, conn_info: ConnInfo) {
-        let index = match self.server.accept(conn_info.clone()) {
-            Ok(index) => index,
-            Err(rejection) => return connection::reject(stream, &conn_info, rejection),
-        };
-        let token = client_token(index, self.server.clients.get(index).map_or(ClientId::INTERNAL, |c| c.id));
-        let stream = match (conn_info.is_tls, &self.server.env.tls) {
-            (true, Some(context)) => stream.into_tls(context, None),
-            (true, None) => Err(io::Error::other(TLS_IS_OFF)),
-            (false, _) => Ok(stream),
-        };
-        let stream = match stream {
-            Ok(stream) if self.io_threads.is_active() => return self.assign_to_worker(stream, token),
-            stream => stream,
-        };
-        let register =
-            |stream| Connection::register(stream, token, &self.server.config, self.poll.registry());
-        match stream.and_then(register) {
-            Ok(mut connection) if conn_info.is_tls => {
-                connection.await_handshake();
-                self.connections.insert(index, connection);
-                self.start_handshake_timeout(token);
-            }
-            Ok(connection) => {
-                self.connections.insert(index, connection);
-                // The first request may have arrived already. Reading without waiting for its event saves a
-                // poll.
-                self.enqueue_next(index);
-            }
-            Err(error) => {
-                log::limited!(Warn, "failed accepts", "Failed to register client connection: {error}");
-                self.server.close_client(index, CloseMode::Now);
+    // ---- new connections ----
+
+    fn accept(&mut self) {
+        let (now, config) = (self.server.time.now.mono(), &self.server.config);
+        let (tls, plain) = (config.max_new_tls_connections_per_cycle, config.max_new_connections_per_cycle);
+        loop {
+            let limit = |listener| ACCEPTS_MIN.max(if self.host.is_tls(listener) { tls } else { plain });
+            let accepted = self.acceptor.accept(now, limit, |listener| self.host.accept(listener));
+            let Some((stream, conn_info)) = accepted else { return };
+            self.admit(stream, &conn_info);
+        }
+    }
+
+    fn admit(&mut self, mut stream: H::Socket, conn_info: &ConnInfo) {
+        match self.server.accept(conn_info.clone()) {
+            Ok(index) => match secure(stream, conn_info, self.server.env.tls.as_ref()) {
+                Ok(stream) => self.attach_client(index, stream),
+                Err(error) => {
+                    log::limited!(Warn, "failed accepts", "Accepting client connection: {error}");
+                    self.server.close_client(index, CloseMode::Now);
+                }
+            },
+            // A TLS client gets no message, because its handshake has not happened yet.
+            Err(_) if conn_info.is_tls => {}
+            Err(rejection) => {
+                let _best_effort = stream.write(rejection);
             }
         }
     }
 
-    // ---- outgoing connections ----
-
-    fn connect_resolved(&mut self) {
-        for resolved in self.resolver.take_resolved() {
-            self.connect(resolved);
+    /// Starts to serve a new client, on an I/O thread if there is one.
+    fn attach_client(&mut self, index: ClientIndex, stream: H::Socket) {
+        if self.io_threads.is_active() {
+            return self.assign_to_worker(index, stream);
         }
+        stream.set_tcp_options(self.server.config.tcp_keepalive);
+        self.attach_connection(index, Connection::new(stream));
     }
 
-    /// Registers an outgoing connection whose address has been resolved. A later event reports the result of
-    /// the connect.
-    fn connect(&mut self, resolved: Resolved) {
-        let Resolved { index, id, tls, result } = resolved;
-        if self.server.clients.get(index).is_none_or(|client| client.id != id || client.close.is_some()) {
-            return;
+    fn attach_connection(&mut self, index: ClientIndex, mut connection: Connection<H::Socket>) {
+        connection.attach(&mut self.poller, index);
+        if connection.is_connecting() {
+            self.handshakes.start_incoming(index, self.server.time.now.mono());
         }
-        let registered = result.map(Stream::Tcp).and_then(|stream| {
-            let stream = match (tls, &self.server.env.tls) {
-                (Some(host), Some(context)) => stream.into_tls(context, Some(&host))?,
-                (Some(_), None) => return Err(io::Error::other(TLS_IS_OFF)),
-                (None, _) => stream,
-            };
-            Connection::register(stream, client_token(index, id), &self.server.config, self.poll.registry())
-        });
-        match registered {
-            Ok(mut connection) => {
-                connection.await_connect();
-                self.connections.insert(index, connection);
-            }
-            Err(error) => self
-                .server
-                .with_primary_conn(|conn| conn.on_primary_connect_failed(index, &io_error_text(&error))),
-        }
+        self.connections.insert(index, connection);
+        self.connections.enqueue(index);
     }
 
     fn finish_connecting(&mut self, index: ClientIndex) {
         let Some(connection) = self.connections.get_mut(index) else { return };
-        match connection.connect_result() {
+        match connection.stream().connect_result() {
             None => {}
             Some(Ok(conn_info)) => {
-                connection.mark_established();
                 self.server.with_primary_conn(|conn| conn.on_primary_connected(index, conn_info));
-                self.enqueue_next(index);
+                self.establish(index);
             }
             Some(Err(error)) => self
                 .server
@@ -502,238 +315,60 @@ impl Reactor {
         }
     }
 
-    // ---- metrics, signals and requests from the server ----
+    /// Puts a connection into service after its connect or its TLS handshake.
+    fn establish(&mut self, index: ClientIndex) {
+        if self.connections[index].mark_established() {
+            self.server.clients.schedule_write(index);
+        }
+        self.connections.enqueue(index);
+    }
 
-    /// Starts the HTTP thread on `metrics-port`, unless the thread is already running. A failure is logged
-    /// and is not fatal.
-    fn start_http_server(&mut self) {
-        let config = &self.server.config;
-        if config.metrics_port == 0 || self.metrics.is_some() {
+    // ---- closing ----
+
+    /// Repeats until no client is left, because closing one client can close others.
+    #[inline]
+    fn close_clients(&mut self) {
+        while let closing @ [_, ..] = &self.server.clients.take_closing()[..] {
+            for index in closing {
+                self.close_connection(*index);
+            }
+        }
+    }
+
+    fn close_connection(&mut self, index: ClientIndex) {
+        // The client is gone, or it is checked out and will be listed again.
+        if self.server.clients.get(index).is_none() {
             return;
         }
-        // Nodes on one host often share a configuration file, so a node takes another port if its metrics
-        // port is in use. An operator can still find the new port, because the nodes' dashboards link to each
-        // other.
-        let is_node = config.cluster_enabled || self.server.cluster.is_enabled();
-        let choice = if is_node { PortChoice::AnyIfInUse } else { PortChoice::Fixed };
-        let (clock, registry) = (self.server.time.clock.clone(), self.poll.registry());
-        let start = |listener| MetricsHandle::start(listener, clock, registry, METRICS);
-        match http::bind(config, choice).and_then(start) {
-            Ok(metrics) => {
-                log::info!("Dashboard, metrics and health at http://{}/", metrics.address);
-                self.server.env.process.metrics_address = Some(metrics.address);
-                self.metrics = Some(metrics);
-            }
-            Err(error) => log::warn!(
-                "Metrics disabled: cannot listen on {}:{}: {}. Change metrics-port, or set it to 0.",
-                config.metrics_host,
-                config.metrics_port,
-                io_error_text(&error)
-            ),
-        }
-    }
-
-    fn publish_metrics(&mut self) {
-        if let Some(metrics) = self.metrics.as_mut()
-            && metrics.take_request()
-        {
-            metrics.publish(self.server.metrics_snapshot(metrics.is_dashboard_open()));
-        }
-    }
-
-    fn handle_signals(&mut self) {
-        for signal in self.signals.take() {
-            match signal {
-                Signal::Hangup => {
-                    aikv_sys::logging::request_reopen();
-                    self.server.env.reload_certificates(&self.server.config);
-                }
-                Signal::User1 => aikv_sys::logging::request_reopen(),
-                Signal::Interrupt | Signal::Terminate => self.server.shutdown_by_signal(signal),
-            }
-        }
-    }
-
-    fn process_net_requests(&mut self) {
-        for op in self.server.env.take_net_requests() {
-            match op {
-                NetOp::Exit(status) => {
-                    // Close the listeners before the client connections, so that a client that reconnects at
-                    // once is refused.
-                    self.listeners.remove_socket_files();
-                    self.listeners = Listeners::default();
-                    self.exit = Some(Ok(status));
-                }
-                NetOp::Fail(failure) => self.exit = Some(Err(failure)),
-                NetOp::Rebind => {
-                    self.rebind();
-                    self.server.if_node(|node, ctx| node.announce(ctx));
-                }
-                NetOp::ReloadClusterTls => self.reload_cluster_tls(),
-                NetOp::Connect(index, address) => {
-                    let id = self.server.clients.get(index).map_or(ClientId::INTERNAL, |client| client.id);
-                    if let Some(resolved) = self.resolver.resolve(index, id, address) {
-                        self.connect(resolved);
-                    }
-                }
-                NetOp::StartRaftThread(params) => self.start_raft_thread(*params),
-                NetOp::ConnectToNode(contact) => {
-                    if let Some(raft_thread) = &self.raft_thread {
-                        raft_thread.send([cluster::RaftThreadMsg::Connect(contact)].into_iter());
-                    }
-                }
-                NetOp::LeaveCluster { mode, proposal_id } => {
-                    // Stop the Raft thread first, because its files are about to be removed.
-                    self.raft_thread = None;
-                    self.server.env.process.cluster_port = 0;
-                    self.server.reset_cluster_state(mode, proposal_id);
-                    self.process_net_requests();
-                }
-                NetOp::Meet(exchange) => {
-                    let tls = self.server.env.tls.clone().filter(|_| exchange.to.tls);
-                    self.meet_client.start(*exchange, tls);
-                }
-                NetOp::ProbeSeeds(round) => {
-                    let tls = self.server.env.tls.clone().filter(|_| round.tls);
-                    self.seed_prober.start(*round, tls);
-                }
-                NetOp::DisableTcpNoDelay(index) => match self.connections.get(index) {
-                    Some(connection) => connection.enable_coalescing(),
-                    None => self.io_threads.enable_coalescing(index),
-                },
-                NetOp::WatchFd(fd) => {
-                    let registry = self.poll.registry();
-                    if let Err(error) = registry.register(&mut SourceFd(&fd), RDB_PIPE, Interest::READABLE) {
-                        log::error!("Failed to register the RDB pipe: {error}");
-                    }
-                }
-            }
-        }
-    }
-
-    // ---- cluster ----
-
-    fn start_raft_thread(&mut self, params: RaftStartParams) {
-        let choice = if has_fixed_cluster_port(&self.server.config) {
-            PortChoice::Fixed
+        if let Some(session) = crate::relay::closed_session(&mut self.server, index) {
+            self.detach_client(index, session);
+        } else if let Some(connection) = self.connections.remove(index) {
+            self.handshakes.end(index);
+            connection.close(&mut self.poller);
         } else {
-            PortChoice::AnyIfInUse
-        };
-        let listener = ClusterListener::bind(&self.server.env.process.addresses, params.cluster_port, choice);
-        self.server.env.process.cluster_port = listener.port();
-        match RaftThreadHandle::start(params, listener, self.cluster_tls(), self.resolver.waker()) {
-            Ok(raft_thread) => {
-                raft_thread
-                    .send(self.relay.iter().map(|relay| cluster::RaftThreadMsg::SetRelay(relay.link())));
-                self.raft_thread = Some(raft_thread);
+            self.close_on_worker(index);
+        }
+        self.host.on_client_closed(index);
+        self.server.on_connection_closed(index);
+    }
+
+    /// Passes a client's socket to the relay thread, unless it is already there.
+    fn detach_client(&mut self, index: ClientIndex, session: DetachedSession) {
+        match self.connections.remove(index) {
+            Some(mut connection) => {
+                connection.detach(&mut self.poller);
+                self.host
+                    .return_to_relay(&self.server, ServiceConn { link: connection.into_stream(), session });
             }
-            Err(error) => self.exit = Some(Err(format!("Failed to start the cluster node: {error}"))),
+            None => self.release_moving_session(index, session),
         }
-        // Try the metrics port again. If the port was in use while this server was standalone, the server has
-        // been running without metrics. As a cluster node, it may choose another port.
-        self.start_http_server();
-        self.server.if_node(|node, ctx| node.announce(ctx));
-    }
-
-    fn reload_cluster_tls(&self) {
-        if let Some(raft_thread) = &self.raft_thread {
-            raft_thread.send([cluster::RaftThreadMsg::SetTls(self.cluster_tls())].into_iter());
-        }
-        if let Some(relay) = &self.relay {
-            relay.set_tls(self.server.env.tls.clone());
-        }
-    }
-
-    /// Returns the current TLS settings for node-to-node connections.
-    fn cluster_tls(&self) -> ClusterTls {
-        ClusterTls { context: self.server.env.tls.clone(), required: self.server.config.tls_cluster }
-    }
-
-    /// Passes all pending cluster input to the server: `CLUSTER MEET` results, seed replies and the Raft
-    /// thread's events.
-    fn receive_cluster_events(&mut self) {
-        while let Some(MeetResult { id, response }) = self.meet_client.take_result() {
-            self.server.on_meet_response(id, response);
-        }
-        if let Some(replies) = self.seed_prober.take_result() {
-            self.server.on_seed_replies(replies);
-        }
-        while let Some(event) =
-            self.raft_thread.as_ref().and_then(|raft_thread| raft_thread.events.try_recv().ok())
-        {
-            self.server.handle_cluster_event(event);
-        }
-    }
-
-    /// Sends the queued cluster requests to the Raft thread.
-    fn send_cluster_requests(&mut self) {
-        let requests =
-            self.server.cluster.node_mut().map(|cluster| cluster.take_outbox()).unwrap_or_default();
-        if let Some(raft_thread) = self.raft_thread.as_ref().filter(|_| !requests.is_empty()) {
-            raft_thread.send(requests.into_iter().map(cluster::RaftThreadMsg::Request));
-        }
-    }
-
-    /// Switches the listeners to the configured addresses. CONFIG SET has already probed them; if binding
-    /// fails anyway, the previous addresses and option values are restored.
-    fn rebind(&mut self) {
-        let result = self.listen(self.server.config.clone());
-        if let Err(error) = result {
-            log::error!("Failed to bind the new listening addresses: {error}");
-            let config = &mut self.server.config;
-            let process = &self.server.env.process;
-            config.port = process.port;
-            config.tls_port = process.tls_port;
-            config.bind = process.bind.clone();
-            if let Err(error) = self.listen(self.server.config.clone()) {
-                log::error!("Failed to restore the previous listening addresses: {error}");
-            }
-        }
-        self.describe_listeners();
-    }
-
-    fn listen(&mut self, config: Config) -> io::Result<()> {
-        let mut fresh = Listeners::default();
-        let result = fresh.rebind(&mut self.listeners, &config, self.poll.registry());
-        self.listeners = fresh;
-        result
-    }
-
-    fn describe_listeners(&mut self) {
-        let process = &mut self.server.env.process;
-        process.listeners = self.listeners.descriptions();
-        process.addresses = self.listeners.tcp_addresses();
-        process.port = self.server.config.port;
-        process.tls_port = self.server.config.tls_port;
-        process.bind = self.server.config.bind.clone();
     }
 }
 
-/// Sets up io_uring if it is enabled and the kernel allows it.
-fn open_uring(config: &Config) -> Option<UringBatch> {
-    let log_error = |error: &_| {
-        log::info!("No io_uring ({}); socket I/O is not batched", io_error_text(error));
-    };
-    config.io_uring.then(UringBatch::new)?.inspect_err(log_error).ok()
+/// Wraps an accepted socket in TLS if its listener requires that.
+fn secure<S: ClientSocket>(stream: S, conn_info: &ConnInfo, tls: Option<&TlsContext>) -> io::Result<S> {
+    if !conn_info.is_tls {
+        return Ok(stream);
+    }
+    stream.into_tls(tls.ok_or_else(|| io::Error::other(TLS_IS_OFF))?, None)
 }
-
-/// Builds the mio token for a client from its index and ID.
-fn client_token(index: ClientIndex, id: ClientId) -> usize {
-    assert!(index.get() < 1 << INDEX_BITS, "the client index must fit in its token bits");
-    index.get() | (id.get() as usize & ((1 << (62 - INDEX_BITS)) - 1)) << INDEX_BITS
-}
-
-/// Extracts the client index from a token built by [`client_token`].
-#[inline]
-fn token_index(token: usize) -> ClientIndex {
-    ClientIndex::new(token & ((1 << INDEX_BITS) - 1))
-}
-
-/// Error for a connection that needs TLS after TLS was disabled. Such a connection never falls back to
-/// plaintext.
-const TLS_IS_OFF: &str = "TLS has been disabled";
-/// Lower bound on the number of connections accepted per event.
-const ACCEPTS_MIN: u32 = 10;
-/// Interval between low-water mark resets. Short enough that a slow sender never hits the idle `timeout`.
-const LOW_WATER_RESET_INTERVAL_MS: u64 = 500;
-const ACCEPT_RETRY_INTERVAL_MS: u64 = 100;

@@ -4,14 +4,15 @@
 //! `net::write`. After all clients have run their batch, long pipelines and the link to the primary continue
 //! in proportion to the time of those batches.
 
-use super::Reactor;
-use super::connection::{Connection, ReadResult};
+use super::batch::{self, BATCH_READ_BYTES, SHORT_INPUT};
+use super::connection::Connection;
+use super::{Host, Reactor};
 use crate::server::Server;
+use crate::server::connections::PeerState;
 use crate::server::exec::prefetch::PREFETCH_CLIENTS;
 use crate::server::exec::request::BatchResult;
-use aikv_clients::client::{BlockReason, Client, ClientRole, CloseMode};
+use aikv_clients::client::{Client, ClientRole, DebugMode};
 use aikv_db::client_id::ClientIndex;
-use std::os::fd::BorrowedFd;
 
 /// Maximum bytes read from one connection per iteration, as in Redis. The rest waits in the socket, which
 /// slows down the sender.
@@ -22,31 +23,36 @@ pub(super) const READ_BUDGET: usize = 16 * 1024;
 const ITERATION_READ_BUDGET: usize = 1024 * 1024;
 /// Maximum bytes per read from the primary, which sends in bulk. An iteration can have many such reads.
 const PRIMARY_READ_BUDGET: usize = 256 * 1024;
-/// Input of up to this many bytes counts as short. A short input holds too few requests to overlap their
-/// cache misses, so prefetching the keys of just one such input gains little.
-pub(super) const SHORT_INPUT: usize = 256;
-/// Buffer size per client in a batched read.
-pub(super) const BATCH_READ_BYTES: usize = 2048;
 pub(super) const BATCH_BUFFERS_BYTES: usize = BATCH_READ_BYTES * PREFETCH_CLIENTS;
 
-/// Returns the socket if the client is eligible for a batched read: a normal plaintext client that is between
-/// requests and whose last read was short.
-fn batch_read_socket<'a>(connection: &'a Connection, client: &Client) -> Option<BorrowedFd<'a>> {
-    let is_normal = client.role == ClientRole::Normal && client.close.is_none();
-    let is_between_requests = !client.has_pending_input();
-    let was_short = connection.is_readable() && connection.last_read <= SHORT_INPUT;
-    connection.batchable_socket().filter(|_| is_normal && is_between_requests && was_short)
+/// Returns true if the client has requests left that may run without another visit to its connection.
+fn is_pipeline(client: &Client) -> bool {
+    client.role == ClientRole::Normal && client.debug == DebugMode::Off && client.query_buf.has_more()
 }
 
-/// Returns true if a blocked client that has sent EOF must still be served.
-fn must_stay_open(connection: &Connection, client: &Client) -> bool {
-    let survives_half_close = client.blocked.as_deref().is_some_and(BlockReason::survives_half_close);
-    client.outlives_connection() || (survives_half_close && !connection.has_failed())
+/// A blocked client is still read, to detect a disconnect.
+#[inline]
+fn wants_input(client: &Client) -> bool {
+    client.close.is_none() && client.wants_input()
 }
 
-impl Reactor {
-    pub(super) fn process_ready_clients(&mut self) {
-        let (mut ready, start_ns) = (std::mem::take(&mut self.ready), self.server.time.now.mono_ns);
+/// Counts the input, and disconnects the client if it exceeds `client-query-buffer-limit`.
+#[inline]
+fn account_read(server: &mut Server, budget_left: &mut usize, index: ClientIndex, bytes: usize) {
+    *budget_left = budget_left.saturating_sub(bytes);
+    server.stats.counters.net_input_bytes += bytes as u64;
+    server.stats.counters.reads += 1;
+    server.limit_input(index);
+}
+
+impl<H: Host> Reactor<H> {
+    /// Serves the ready clients of the I/O threads, and then those of the main thread, which are `ready`.
+    #[inline]
+    pub(super) fn process_ready_clients(&mut self, ready: &[ClientIndex]) {
+        let start_ns = self.server.time.now.mono_ns;
+        if self.io_threads.is_active() {
+            self.process_worker_clients();
+        }
         self.read_budget_left = ITERATION_READ_BUDGET;
         for indexes in ready.chunks(PREFETCH_CLIENTS) {
             if self.read_budget_left > 0 {
@@ -55,11 +61,9 @@ impl Reactor {
                 self.unserved.extend_from_slice(indexes);
             }
         }
-        if !self.unserved.is_empty() {
-            self.next_ready.splice(..0, self.unserved.drain(..));
+        while let Some(index) = self.unserved.pop() {
+            self.connections.enqueue_first(index);
         }
-        ready.clear();
-        self.ready = ready;
         if !self.pipelines.is_empty() {
             self.continue_pipelines(start_ns);
         }
@@ -75,7 +79,10 @@ impl Reactor {
         while !self.pipelines.is_empty() {
             self.pipelines.retain(|index| {
                 server.time.clock.mono_ns() < deadline_ns
-                    && server.clients.get(*index).is_some_and(|client| !client.has_delayed_requests())
+                    && server
+                        .clients
+                        .get(*index)
+                        .is_some_and(|it| is_pipeline(it) && !it.has_delayed_requests())
                     && server.process_input(*index) == BatchResult::More
             });
         }
@@ -85,7 +92,7 @@ impl Reactor {
     /// primary's commands create background work too, so their time counts as that of requests afterward.
     pub(super) fn continue_primary_link(&mut self) {
         // A link with input left is on the next ready list, and stays there.
-        let has_input = |index: &ClientIndex| self.connections.get(*index).is_some_and(Connection::is_queued);
+        let has_input = |index: &ClientIndex| self.connections.is_queued(*index);
         let Some(index) = self.server.primary_link_index().filter(has_input) else { return };
         let deadline_ns = self.server.proportional_deadline_ns();
         let progress =
@@ -93,8 +100,8 @@ impl Reactor {
         while self.server.time.clock.mono_ns() < deadline_ns {
             let before = progress(&self.server);
             self.server.continue_diskless_load(deadline_ns);
-            let has_more = self.read_client(index) && self.run_client(index);
-            if !has_more || progress(&self.server) == before {
+            self.read_client(index);
+            if !self.serve_client(index) || progress(&self.server) == before {
                 break;
             }
         }
@@ -108,15 +115,17 @@ impl Reactor {
                 self.unserved.push(index);
                 continue;
             }
-            let Some(connection) = self.connections.get_mut(index) else { continue };
-            connection.mark_dequeued();
-            if !(was_read || self.read_client(index)) || (indexes.len() > 1 && self.defer_for_prefetch(index))
-            {
+            if !was_read {
+                self.read_client(index);
+            }
+            if indexes.len() > 1 && self.defer_for_prefetch(index) {
                 continue;
             }
-            self.run_prefetch_batch();
+            if !self.prefetch_batch.is_empty() {
+                self.run_prefetch_batch();
+            }
             let start_ns = self.server.time.now.mono_ns;
-            let mut has_more_work = self.run_client(index);
+            let mut has_more_work = self.serve_client(index);
             if was_read && let Some(client) = self.server.clients.get_mut(index) {
                 // A batched read fills the client's own buffer. Shrink that buffer to the size of the
                 // remaining input. The client then keeps no more memory than if it had used the shared query
@@ -125,19 +134,21 @@ impl Reactor {
             }
             // The rest of a big argument has probably arrived already. Reading it now saves an iteration.
             if has_more_work && self.read_budget_left > 0 && self.is_reading_big_arg(index) {
-                has_more_work = self.read_client(index) && self.run_client(index);
+                self.read_client(index);
+                has_more_work = self.serve_client(index);
             }
             if has_more_work {
-                self.enqueue_next(index);
+                self.connections.enqueue(index);
                 self.note_pipeline(index, start_ns);
             }
         }
-        self.run_prefetch_batch();
+        if !self.prefetch_batch.is_empty() {
+            self.run_prefetch_batch();
+        }
     }
 
     /// Queues a client for [`Reactor::continue_pipelines`] if its batch since `start_ns` has left requests.
-    fn note_pipeline(&mut self, index: ClientIndex, start_ns: u64) {
-        let is_pipeline = |client: &Client| client.role == ClientRole::Normal && client.query_buf.has_more();
+    pub(super) fn note_pipeline(&mut self, index: ClientIndex, start_ns: u64) {
         if self.server.clients.get(index).is_some_and(is_pipeline) {
             self.pipelines.push(index);
             self.pipelines_ns += self.server.time.now.mono_ns - start_ns;
@@ -148,58 +159,43 @@ impl Reactor {
     /// request. Returns, for each position in `indexes`, whether data was read.
     fn batch_read(&mut self, indexes: &[ClientIndex]) -> [bool; PREFETCH_CLIENTS] {
         let mut has_data = [false; PREFETCH_CLIENTS];
-        let Some(uring) = self.uring.as_mut().filter(|_| indexes.len() > 1) else { return has_data };
-        let sockets: [_; PREFETCH_CLIENTS] = std::array::from_fn(|i| {
-            let index = *indexes.get(i)?;
-            batch_read_socket(self.connections.get(index)?, self.server.clients.get(index)?)
-        });
-        if sockets.iter().flatten().count() < 2 {
-            return has_data;
-        }
-        let lengths =
-            uring.receive(sockets.into_iter().flatten().zip(self.batch_buffers.chunks_mut(BATCH_READ_BYTES)));
-        let submitted = sockets.map(|socket| socket.is_some());
-        for (buffer, i) in (0..indexes.len()).filter(|i| submitted[*i]).enumerate() {
-            let (index, mut n) = (indexes[i], lengths[buffer]);
-            if n > 0
-                && let Some(connection) = self.connections.get_mut(index)
-                && let Some(client) = self.server.clients.get_mut(index)
-            {
-                connection.record_read(n, BATCH_READ_BYTES);
-                client.query_buf.feed(&self.batch_buffers[buffer * BATCH_READ_BYTES..][..n]);
-                // If the batch buffer was filled, continue reading up to the normal budget. A client that
-                // disconnects right after sending may not be served again, so its requests must be read now.
-                // An EOF can be ignored here, because the next read reports it again.
-                if n == BATCH_READ_BYTES
-                    && let ReadResult::Bytes(more) = connection.read(&mut client.query_buf, READ_BUDGET - n)
-                {
-                    n += more;
-                }
-                self.account_read(index, n);
-                has_data[i] = true;
+        let is_between_requests = |client: &Client| {
+            client.role == ClientRole::Normal && client.close.is_none() && !client.has_pending_input()
+        };
+        let find = |index| {
+            self.connections
+                .get(index)
+                .filter(|_| self.server.clients.get(index).is_some_and(is_between_requests))
+        };
+        let inputs =
+            batch::receive::<_, PREFETCH_CLIENTS>(&mut self.poller, indexes, &mut self.batch_buffers, find);
+        let Some(inputs) = &inputs else { return has_data };
+        for ((&index, input), has_data) in indexes.iter().zip(inputs).zip(&mut has_data) {
+            let Some(client) = self.server.clients.get_mut(index).filter(|_| !input.is_empty()) else {
+                continue;
+            };
+            let (connection, mut n) = (&mut self.connections[index], input.len());
+            connection.record_read(n, BATCH_READ_BYTES);
+            client.query_buf.feed(input);
+            if n == BATCH_READ_BYTES {
+                n += connection.read(&mut client.query_buf, READ_BUDGET - n);
             }
+            client.bytes_in += n as u64;
+            account_read(&mut self.server, &mut self.read_budget_left, index, n);
+            *has_data = true;
         }
         has_data
-    }
-
-    /// Counts the input, and disconnects the client if it exceeds `client-query-buffer-limit`.
-    fn account_read(&mut self, index: ClientIndex, bytes: usize) {
-        if let Some(client) = self.server.clients.get_mut(index) {
-            client.bytes_in += bytes as u64;
-        }
-        self.read_budget_left = self.read_budget_left.saturating_sub(bytes);
-        self.server.stats.counters.net_input_bytes += bytes as u64;
-        self.server.stats.counters.reads += 1;
-        self.server.limit_input(index);
     }
 
     /// Defers a client with a short request, so that its cache misses overlap with those of the following
     /// clients. This saves about a twelfth of the cost of a single GET. Returns false if the client is not
     /// eligible.
     fn defer_for_prefetch(&mut self, index: ClientIndex) -> bool {
-        let is_drained = self.connections.get(index).is_some_and(|connection| !connection.is_readable());
+        let is_drained = |it: &Connection<_>| !it.is_readable() && it.peer() == PeerState::Open;
         let Some(client) = self.server.clients.get_mut(index) else { return false };
-        if !is_drained || client.query_buf.pending_bytes() > SHORT_INPUT {
+        if client.query_buf.pending_bytes() > SHORT_INPUT
+            || !self.connections.get(index).is_some_and(is_drained)
+        {
             return false;
         }
         client.query_buf.return_shared(&mut self.shared_query_buffer);
@@ -214,7 +210,7 @@ impl Reactor {
         self.server.prefetch_for(&batch);
         for index in batch.drain(..) {
             if self.server.process_input(index) == BatchResult::More {
-                self.enqueue_next(index);
+                self.connections.enqueue(index);
             }
             if let Some(client) = self.server.clients.get_mut(index) {
                 client.query_buf.compact();
@@ -228,65 +224,34 @@ impl Reactor {
         self.server.clients.get(index).is_some_and(|client| client.query_buf.big_arg_remaining().is_some())
     }
 
-    /// Reads once from a client. Returns false if the client is closing and its requests must not run.
-    fn read_client(&mut self, index: ClientIndex) -> bool {
-        let Some(connection) = self.connections.get_mut(index) else { return false };
-        let Some(client) = self.server.clients.get_mut(index) else { return false };
-        if client.close.is_some() {
-            // Remaining output is still flushed, unless the connection is broken.
-            if connection.has_failed() {
-                self.server.close_client(index, CloseMode::Now);
-            }
-            return false;
+    /// Reads once from a client, unless its earlier requests are waiting to run.
+    fn read_client(&mut self, index: ClientIndex) {
+        let Some(connection) = self.connections.get_mut(index).filter(|it| it.is_readable()) else { return };
+        let Some(client) = self.server.clients.get_mut(index).filter(|it| wants_input(it)) else { return };
+        let budget = if client.role == ClientRole::Primary { PRIMARY_READ_BUDGET } else { READ_BUDGET };
+        client.query_buf.borrow_shared(&mut self.shared_query_buffer);
+        let n = connection.read(&mut client.query_buf, budget);
+        // Update the low-water mark before any request runs. A request can start the Lua debugger, which
+        // reads from this socket and must not be delayed by a stale mark.
+        self.low_water_marks.update(index, connection, client.query_buf.big_arg_remaining().unwrap_or(0));
+        if n > 0 {
+            client.bytes_in += n as u64;
+            account_read(&mut self.server, &mut self.read_budget_left, index, n);
         }
-        // A blocked client is still read, to detect a disconnect.
-        if connection.is_readable() && client.wants_input() {
-            let budget = if client.role == ClientRole::Primary { PRIMARY_READ_BUDGET } else { READ_BUDGET };
-            client.query_buf.borrow_shared(&mut self.shared_query_buffer);
-            let result = connection.read(&mut client.query_buf, budget);
-            // Update the low-water mark before any request runs. A request can start the Lua debugger, which
-            // reads from this socket and must not be delayed by a stale mark.
-            if connection.set_low_water_mark(
-                client.query_buf.big_arg_remaining().filter(|_| !connection.is_readable()),
-            ) {
-                self.low_water_clients.push(index);
-            }
-            match result {
-                ReadResult::Bytes(n) => self.account_read(index, n),
-                ReadResult::WouldBlock => {}
-                // The EOF is read again after the delayed requests have run.
-                ReadResult::Closed if client.is_paused() => self.server.clients.end_backpressure(index),
-                ReadResult::Closed if self.server.replication.has_buffered_stream(client.id) => {}
-                ReadResult::Closed => {
-                    client.query_buf.return_shared(&mut self.shared_query_buffer);
-                    if must_stay_open(connection, client) {
-                        // The EOF is read again when the client is unblocked.
-                        self.server.clients.probe_after_eof(index);
-                        return false;
-                    }
-                    let close = if connection.has_failed() {
-                        CloseMode::Now
-                    } else {
-                        self.server.clients.close_mode_at_eof(index)
-                    };
-                    self.server.close_client(index, close);
-                    return false;
-                }
-            }
-        } else if connection.is_read_closed()
-            && client.blocked.is_some()
-            && !must_stay_open(connection, client)
-        {
-            // The client disconnected while blocked. Its remaining requests are dropped.
-            self.server.close_client(index, CloseMode::Now);
-            return false;
-        }
-        true
     }
 
-    /// Runs one batch of a client's requests. Returns true if the client must be served again without a new
-    /// event.
-    pub(super) fn run_client(&mut self, index: ClientIndex) -> bool {
+    /// Runs one batch for a client of the main thread. Returns true if the client must be served again
+    /// without a new event.
+    fn serve_client(&mut self, index: ClientIndex) -> bool {
+        let Some(connection) = self.connections.get(index) else { return false };
+        let (peer, is_readable) = (connection.peer(), connection.is_readable());
+        self.run_client(index, peer)
+            || (is_readable && self.server.clients.get(index).is_some_and(wants_input))
+    }
+
+    /// Runs one batch of a client's requests. Returns true if more of them can run now.
+    #[inline]
+    pub(super) fn run_client(&mut self, index: ClientIndex, peer: PeerState) -> bool {
         let result = self.server.process_input(index);
         if let Some(client) = self.server.clients.get_mut(index) {
             client.query_buf.return_shared(&mut self.shared_query_buffer);
@@ -295,17 +260,9 @@ impl Reactor {
             // Allocate a new shared buffer, because a client kept the old one for its unfinished batch.
             self.shared_query_buffer = vec![0; READ_BUDGET];
         }
-        result == BatchResult::More || self.should_read_again(index)
-    }
-
-    /// Returns true if the socket may have more data and the client should be read again. epoll will not
-    /// repeat the event for that data or for EOF. A client is not read while its earlier requests are waiting
-    /// to run. The exception is a client that has disconnected while blocked, if its command may block
-    /// forever, as BLPOP can.
-    fn should_read_again(&self, index: ClientIndex) -> bool {
-        let Some(connection) = self.connections.get(index).filter(|c| c.is_readable()) else { return false };
-        let is_blocked = |c: &Client| c.blocked.as_deref().is_some_and(BlockReason::is_indefinite);
-        let can_read = |c: &Client| c.wants_input() || (connection.is_read_closed() && is_blocked(c));
-        self.server.clients.get(index).is_some_and(|c| c.close.is_none() && can_read(c))
+        if peer != PeerState::Open {
+            self.server.wind_down(index, peer);
+        }
+        result == BatchResult::More
     }
 }

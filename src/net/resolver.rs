@@ -2,10 +2,10 @@
 //! blocking the event loop. IP addresses are handled inline.
 
 use crate::environment::RemoteAddress;
-use aikv_db::client_id::{ClientId, ClientIndex};
+use aikv_db::client_id::ClientIndex;
 use aikv_sys::background;
+use mio::Waker;
 use mio::net::TcpStream;
-use mio::{Registry, Token, Waker};
 use socket2::{Domain, Protocol, Socket, Type};
 use std::io;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
@@ -16,8 +16,6 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 pub(super) struct Resolved {
     /// Index of the client that the connection is for.
     pub index: ClientIndex,
-    /// ID of that client. Used to detect that the index now belongs to another client.
-    pub id: ClientId,
     /// The TLS server name, or `None` for a plaintext connection.
     pub tls: Option<String>,
     /// The socket, with its non-blocking connect in progress.
@@ -32,30 +30,19 @@ pub(super) struct Resolver {
 }
 
 impl Resolver {
-    /// Creates a resolver that signals finished lookups with `token`.
-    pub(super) fn new(registry: &Registry, token: Token) -> io::Result<Resolver> {
+    pub(super) fn new(waker: Arc<Waker>) -> Resolver {
         let (sender, receiver) = channel();
-        Ok(Resolver { sender, receiver, waker: Arc::new(Waker::new(registry, token)?) })
-    }
-
-    /// Returns the event loop's waker. mio allows only one per poll, so other threads must share it.
-    pub(crate) fn waker(&self) -> Arc<Waker> {
-        Arc::clone(&self.waker)
+        Resolver { sender, receiver, waker }
     }
 
     /// Starts connecting a client to `address`. Returns the result at once for an IP address. For a hostname,
     /// returns `None` and delivers the result through [`Resolver::take_resolved`].
-    pub(crate) fn resolve(
-        &self,
-        index: ClientIndex,
-        id: ClientId,
-        address: RemoteAddress,
-    ) -> Option<Resolved> {
+    pub(crate) fn resolve(&self, index: ClientIndex, address: RemoteAddress) -> Option<Resolved> {
         let host = address.host.trim_matches(['[', ']']);
         let tls = address.tls.then(|| host.to_owned());
         if let Ok(ip) = host.parse::<IpAddr>() {
             let result = start_connect(SocketAddr::new(ip, address.port), &address.source_addr);
-            return Some(Resolved { index, id, tls, result });
+            return Some(Resolved { index, tls, result });
         }
         let (sender, waker) = (self.sender.clone(), Arc::clone(&self.waker));
         let work = move || {
@@ -64,11 +51,11 @@ impl Resolver {
                 addresses.and_then(|mut all| all.next().ok_or(io::ErrorKind::AddrNotAvailable.into()));
             let result = first.and_then(|to| start_connect(to, &address.source_addr));
             // Both calls fail only if the event loop has exited.
-            let _gone = sender.send(Resolved { index, id, tls, result });
+            let _gone = sender.send(Resolved { index, tls, result });
             let _gone = waker.wake();
         };
         let started = background::spawn_thread("aikv-names", work);
-        started.err().map(|error| Resolved { index, id, tls: None, result: Err(error) })
+        started.err().map(|error| Resolved { index, tls: None, result: Err(error) })
     }
 
     /// Returns the lookups that have finished since the last call.

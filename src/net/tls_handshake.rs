@@ -3,10 +3,10 @@
 //! budget keeps a connection storm from stalling established clients. Clients that do not finish their
 //! handshake in time are disconnected.
 
-use super::connection::Connection;
-use super::{Reactor, token_index};
+use super::{ClientSocket, Host, Reactor};
+use crate::relay::Link;
 use aikv_clients::client::{ClientRole, CloseMode};
-use aikv_db::client_id::ClientIndex;
+use aikv_db::client_id::{ClientIndex, ClientTable};
 use aikv_sys::clock::MonoMs;
 use aikv_sys::log;
 use aikv_tls::describe_error;
@@ -19,118 +19,100 @@ pub(super) const HANDSHAKE_BUDGET_NS: u64 = 500_000;
 /// Time that a client has to complete its handshake.
 const HANDSHAKE_TIMEOUT_MS: u64 = 10_000;
 
-/// One thread's TLS handshakes in progress, identified by their connection tokens.
+/// One thread's TLS handshakes in progress.
 #[derive(Default)]
 pub(super) struct TlsHandshakes {
-    /// Handshakes that can make progress.
-    ready: VecDeque<usize>,
+    /// The queue has the handshakes that can make progress.
+    pending: ClientTable<()>,
     /// Incoming handshakes, oldest first, each with the start of its timeout.
-    incoming: VecDeque<(usize, MonoMs)>,
+    incoming: VecDeque<(ClientIndex, MonoMs)>,
 }
 
 impl TlsHandshakes {
     /// Returns true if any handshake can make progress.
-    pub(crate) fn has_ready(&self) -> bool {
-        !self.ready.is_empty()
-    }
-
-    /// Returns true if an incoming handshake may still time out.
-    pub(super) fn has_timeouts(&self) -> bool {
-        !self.incoming.is_empty()
-    }
-
-    /// Starts the timeout for a newly accepted client.
-    pub(super) fn start_timeout(&mut self, token: usize, now: MonoMs) {
-        self.incoming.push_back((token, now));
-    }
-
-    /// Queues a handshake after an event on its socket.
-    pub(super) fn queue(&mut self, connection: &mut Connection) {
-        if connection.try_mark_queued() {
-            self.ready.push_back(connection.token());
-        }
-    }
-
-    /// Takes the token of the next handshake that can make progress.
-    pub(super) fn take_ready(&mut self) -> Option<usize> {
-        self.ready.pop_front()
-    }
-
-    /// Takes the token of the next handshake that has timed out. `find` looks up a connection by token.
     #[inline]
-    pub(super) fn take_timed_out<'a>(
-        &mut self,
-        now: MonoMs,
-        find: impl Fn(usize) -> Option<&'a Connection>,
-    ) -> Option<usize> {
-        while let Some((token, since)) = self.incoming.front().copied() {
-            let connection = find(token).filter(|known| known.token() == token && known.is_connecting());
-            if connection.is_some() && now.ms_since(since) < HANDSHAKE_TIMEOUT_MS {
+    pub(super) fn has_ready(&self) -> bool {
+        self.pending.has_queued()
+    }
+
+    /// Returns true if any handshake can make progress or may still time out.
+    #[inline]
+    pub(super) fn is_active(&self) -> bool {
+        self.has_ready() || !self.incoming.is_empty()
+    }
+
+    pub(super) fn start(&mut self, index: ClientIndex) {
+        self.pending.insert(index, ());
+    }
+
+    /// Like [`TlsHandshakes::start`], with a timeout.
+    pub(super) fn start_incoming(&mut self, index: ClientIndex, now: MonoMs) {
+        self.start(index);
+        self.incoming.push_back((index, now));
+    }
+
+    /// Must be called when a handshake has a result, and when its connection is closed.
+    pub(super) fn end(&mut self, index: ClientIndex) {
+        self.pending.remove(index);
+    }
+
+    pub(super) fn on_event(&mut self, index: ClientIndex) {
+        self.pending.enqueue(index);
+    }
+
+    /// Takes the next handshake that can make progress.
+    pub(super) fn take_ready(&mut self) -> Option<ClientIndex> {
+        self.pending.dequeue()
+    }
+
+    /// Takes the next handshake that has timed out.
+    pub(super) fn take_timed_out(&mut self, now: MonoMs) -> Option<ClientIndex> {
+        loop {
+            let (index, since) = *self.incoming.front()?;
+            let is_pending = self.pending.get(index).is_some();
+            if is_pending && now.ms_since(since) < HANDSHAKE_TIMEOUT_MS {
                 return None;
             }
             self.incoming.pop_front();
-            match connection {
-                None => {}
+            if self.pending.is_queued(index) {
                 // The handshake is waiting in this server's queue, so the delay is not the client's fault.
-                // Restart the timeout.
-                Some(connection) if connection.is_queued() => self.start_timeout(token, now),
-                Some(_) => return Some(token),
+                self.incoming.push_back((index, now));
+            } else if is_pending {
+                return Some(index);
             }
         }
-        None
     }
 }
 
-impl Reactor {
-    /// Starts the handshake timeout for a newly accepted client.
-    pub(super) fn start_handshake_timeout(&mut self, token: usize) {
-        self.handshakes.start_timeout(token, self.server.time.now.mono());
-    }
-
-    /// Queues a handshake after an event on its socket.
-    pub(super) fn queue_handshake(&mut self, index: ClientIndex) {
-        if let Some(connection) = self.connections.get_mut(index) {
-            self.handshakes.queue(connection);
-        }
-    }
-
+impl<H: Host> Reactor<H> {
     /// Advances queued handshakes until the time budget is used up. Always advances at least one.
     pub(super) fn process_handshakes(&mut self) {
-        self.time_out_handshakes();
+        while let Some(index) = self.handshakes.take_timed_out(self.server.time.now.mono()) {
+            self.fail_handshake(index, &io::ErrorKind::TimedOut.into());
+        }
         if !self.handshakes.has_ready() {
             return;
         }
         let min_deadline_ns = self.server.time.clock.mono_ns() + HANDSHAKE_BUDGET_NS;
         let deadline_ns = self.server.proportional_deadline_ns().max(min_deadline_ns);
-        while let Some(token) = self.handshakes.take_ready() {
-            self.advance_handshake(token);
+        while let Some(index) = self.handshakes.take_ready() {
+            match self.connections[index].handshake() {
+                Ok(true) => self.finish_handshake(index),
+                Ok(false) => {}
+                Err(error) => self.fail_handshake(index, &error),
+            }
             if self.server.time.clock.mono_ns() >= deadline_ns {
                 break;
             }
         }
     }
 
-    fn advance_handshake(&mut self, token: usize) {
-        let index = token_index(token);
-        let Some(connection) = self.connections.get_mut(index) else { return };
-        if connection.token() != token {
-            return;
-        }
-        connection.mark_dequeued();
-        match connection.handshake() {
-            Ok(true) => self.finish_handshake(index),
-            Ok(false) => {}
-            Err(error) => self.fail_handshake(index, &error),
-        }
-    }
-
     /// Finishes a successful handshake and puts the connection into normal service.
     fn finish_handshake(&mut self, index: ClientIndex) {
-        let Some(connection) = self.connections.get_mut(index) else { return };
-        connection.mark_established();
-        let has_blocked_output = std::mem::take(&mut connection.blocked_on_write);
+        self.handshakes.end(index);
+        let stream = self.connections[index].stream();
         match self.server.clients.get(index).map(|client| client.role) {
-            Some(ClientRole::Primary) => match connection.connect_result() {
+            Some(ClientRole::Primary) => match stream.connect_result() {
                 Some(Ok(conn_info)) => {
                     self.server.with_primary_conn(|conn| conn.on_primary_connected(index, conn_info))
                 }
@@ -139,17 +121,15 @@ impl Reactor {
                 }),
             },
             _ => {
-                let names = connection.peer_names(self.server.config.tls_auth_clients_user);
+                let names = stream.peer_names(self.server.config.tls_auth_clients_user);
                 self.server.on_tls_established(index, &names);
             }
         }
-        if has_blocked_output {
-            self.server.clients.schedule_write(index);
-        }
-        self.enqueue_next(index);
+        self.establish(index);
     }
 
     pub(super) fn fail_handshake(&mut self, index: ClientIndex, error: &io::Error) {
+        self.handshakes.end(index);
         let Some(client) = self.server.clients.get(index) else { return };
         if client.role == ClientRole::Primary {
             return self.server.with_primary_conn(|conn| {
@@ -169,14 +149,5 @@ impl Reactor {
             );
         }
         self.server.close_client(index, CloseMode::Now);
-    }
-
-    fn time_out_handshakes(&mut self) {
-        let now = self.server.time.now.mono();
-        while let Some(token) =
-            self.handshakes.take_timed_out(now, |token| self.connections.get(token_index(token)))
-        {
-            self.fail_handshake(token_index(token), &io::ErrorKind::TimedOut.into());
-        }
     }
 }

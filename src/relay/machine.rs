@@ -15,11 +15,11 @@ use crate::server::cluster::sessions::PendingBytes;
 use crate::server::connections::MAXCLIENTS_REACHED;
 use aikv_clients::client::ConnInfo;
 use aikv_cluster::timing::Timing;
+use aikv_db::handle::{Handle, HandleIssuer, HandleTable};
 use aikv_sys::clock::MonoMs;
 use aikv_sys::log;
 use aikv_sys::util::sort::DynSort;
 use aikv_tls::describe_error;
-use slab::Slab;
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
@@ -54,6 +54,11 @@ const NOTICE_INTERVAL_MS: u64 = 100;
 const TIMER_INTERVAL_MS: u64 = 10;
 const WARNING_INTERVAL_MS: u64 = 5_000;
 
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum OfSession {}
+
+type SessionKey = Handle<OfSession>;
+
 /// The drain notices of a stopping node.
 struct Drain<D> {
     /// When the first notice was started.
@@ -86,18 +91,19 @@ pub struct Relay<N: Network> {
     silence_limit_ms: u64,
     /// When the remaining connections are abandoned. Set by [`Relay::shut_down`].
     exit_at: Option<MonoMs>,
-    sessions: Slab<Session<N>>,
+    /// The queue has the sessions to serve.
+    sessions: HandleTable<OfSession, Session<N>>,
+    issuer: HandleIssuer<OfSession>,
     /// The sessions that are neither relaying nor closing.
-    unsettled: BTreeSet<usize>,
+    unsettled: BTreeSet<SessionKey>,
     /// When the unsettled sessions are next examined.
     settle_at: MonoMs,
     /// The sessions in [`Stage::Closing`].
-    closing: BTreeSet<usize>,
+    closing: BTreeSet<SessionKey>,
     /// When the closing sessions are next examined.
     linger_at: MonoMs,
-    ready: Vec<usize>,
-    /// An empty list whose allocation `ready` reuses.
-    spare_ready: Vec<usize>,
+    /// Reusable allocation for the queue of `sessions`.
+    spare_ready: Vec<SessionKey>,
     buffer: Box<[u8]>,
     next_warning: MonoMs,
 }
@@ -116,12 +122,12 @@ impl<N: Network> Relay<N> {
             drained_at: MonoMs::default(),
             silence_limit_ms: LEADER_CHANGE_DRAIN_MS,
             exit_at: None,
-            sessions: Slab::new(),
+            sessions: HandleTable::default(),
+            issuer: HandleIssuer::default(),
             unsettled: BTreeSet::new(),
             settle_at: MonoMs::default(),
             closing: BTreeSet::new(),
             linger_at: MonoMs::default(),
-            ready: Vec::new(),
             spare_ready: Vec::new(),
             buffer: vec![0; BUFFER_BYTES].into_boxed_slice(),
             next_warning: MonoMs::default(),
@@ -135,7 +141,7 @@ impl<N: Network> Relay<N> {
 
     /// Does the work that is due. Reads no clock while all sessions are relaying.
     pub fn run(&mut self) {
-        let mut ready = std::mem::replace(&mut self.ready, std::mem::take(&mut self.spare_ready));
+        let mut ready = self.sessions.take_queue(std::mem::take(&mut self.spare_ready));
         if ready.len() >= BATCH_MIN && self.net.can_batch() {
             for keys in ready.chunks(BATCH_MAX) {
                 self.forward_batch(keys);
@@ -161,7 +167,7 @@ impl<N: Network> Relay<N> {
     pub(crate) fn sleep_ms(&self) -> Option<u64> {
         let has_timers =
             !self.unsettled.is_empty() || !self.closing.is_empty() || self.main_state.is_draining;
-        if self.ready.is_empty() { has_timers.then_some(TIMER_INTERVAL_MS) } else { Some(0) }
+        if self.sessions.has_queued() { Some(0) } else { has_timers.then_some(TIMER_INTERVAL_MS) }
     }
 
     /// Returns true if the service port should be open.
@@ -178,10 +184,10 @@ impl<N: Network> Relay<N> {
 
     /// Notes an event of a watched link. A spurious event is harmless.
     pub fn on_event(&mut self, id: LinkId, readiness: Readiness) {
-        let (LinkId::Client(key) | LinkId::Leader(key)) = id else { return };
-        if let Some(session) = self.sessions.get_mut(key) {
+        let (LinkId::Client(token) | LinkId::Leader(token)) = id else { return };
+        if let Some((key, session)) = self.sessions.find_token(token) {
             session.on_event(id, readiness);
-            self.enqueue(key);
+            self.sessions.enqueue(key);
         }
     }
 
@@ -279,8 +285,9 @@ impl<N: Network> Relay<N> {
         stage: Stage<N>,
         pending: PendingBytes,
     ) {
-        let key = self.sessions.vacant_key();
-        if let Err(error) = self.net.watch(&mut link, LinkId::Client(key)) {
+        let key = self.issuer.issue();
+        if let Err(error) = self.net.watch(&mut link, LinkId::Client(key.token())) {
+            self.issuer.retire(key);
             return self.warn(&format!("Failed to register a connection to the service port: {error}"));
         }
         let limit_ms = match stage {
@@ -295,12 +302,12 @@ impl<N: Network> Relay<N> {
             self.settle_soon();
         }
         let (client, deadline) = (Socket::new(link), self.net.now().plus_ms(limit_ms));
-        self.sessions.insert(Session { client, origin, stage, pending, deadline, is_queued: false });
+        self.sessions.insert(key, Session { client, origin, stage, pending, deadline });
         self.publish_connection_count();
     }
 
-    fn keys(&self) -> Vec<usize> {
-        self.sessions.iter().map(|(key, _)| key).collect()
+    fn keys(&self) -> Vec<SessionKey> {
+        self.sessions.handles_from(0).collect()
     }
 
     fn connection_count(&self) -> usize {
@@ -311,19 +318,13 @@ impl<N: Network> Relay<N> {
         self.status.connections.store(self.connection_count(), Relaxed);
     }
 
-    fn enqueue(&mut self, key: usize) {
-        if !std::mem::replace(&mut self.sessions[key].is_queued, true) {
-            self.ready.push(key);
-        }
-    }
-
-    fn drain(&mut self, key: usize, limit_ms: u64) {
+    fn drain(&mut self, key: SessionKey, limit_ms: u64) {
         let deadline = self.net.now().plus_ms(self.timing.scale(limit_ms));
         // All sessions drain at once, and share the limit.
         let backlog_max = self.main_state.moved_bytes_max / self.sessions.len();
         self.sessions[key].drain(deadline, backlog_max.max(1));
         self.unsettled.insert(key);
-        self.enqueue(key);
+        self.sessions.enqueue(key);
     }
 
     /// Advances the current drain notice, or starts the next one. A failed notice is simply repeated.
@@ -343,17 +344,14 @@ impl<N: Network> Relay<N> {
     // ---- serving ----
 
     /// Forwards one read of each relaying session. [`Relay::serve`] must follow for each key.
-    fn forward_batch(&mut self, keys: &[usize]) {
+    fn forward_batch(&mut self, keys: &[SessionKey]) {
         let (mut flows, mut transfers) = (Vec::with_capacity(keys.len()), Vec::with_capacity(keys.len()));
         for key in keys {
             let Some(Session { client, stage: Stage::Relaying(pipe), .. }) = self.sessions.get(*key) else {
                 continue;
             };
             let ready = |direction| Some((direction, pipe.transfer(client, direction)?));
-            // A closed session's key may have been reused, and so be in the list twice.
-            if let Some((direction, transfer)) = ready(Direction::Replies).or(ready(Direction::Requests))
-                && flows.iter().all(|(other, _)| other != key)
-            {
+            if let Some((direction, transfer)) = ready(Direction::Replies).or(ready(Direction::Requests)) {
                 flows.push((*key, direction));
                 transfers.push(transfer);
             }
@@ -372,9 +370,8 @@ impl<N: Network> Relay<N> {
         }
     }
 
-    fn serve(&mut self, key: usize) {
+    fn serve(&mut self, key: SessionKey) {
         let Some(session) = self.sessions.get_mut(key) else { return };
-        session.is_queued = false;
         let is_draining = matches!(session.stage, Stage::Draining(_));
         let (client, buffer) = (&mut session.client, &mut self.buffer[..]);
         let state = match &mut session.stage {
@@ -399,7 +396,7 @@ impl<N: Network> Relay<N> {
         };
         match state {
             PipeState::Idle => {}
-            PipeState::HasWork => self.enqueue(key),
+            PipeState::HasWork => self.sessions.enqueue(key),
             PipeState::Returned { trailer, output } => self.on_session_returned(key, trailer, output),
             PipeState::Finished if is_draining => self.close_unmoved(key),
             PipeState::Finished => self.close(key),
@@ -407,7 +404,7 @@ impl<N: Network> Relay<N> {
         }
     }
 
-    fn on_session_returned(&mut self, key: usize, trailer: Trailer, output: Vec<u8>) {
+    fn on_session_returned(&mut self, key: SessionKey, trailer: Trailer, output: Vec<u8>) {
         self.disconnect_leader(key);
         let session = &mut self.sessions[key];
         session.origin.session = Some(trailer.session);
@@ -421,7 +418,7 @@ impl<N: Network> Relay<N> {
         self.settle_soon();
     }
 
-    fn advance_tls_handshake(&mut self, key: usize) {
+    fn advance_tls_handshake(&mut self, key: SessionKey) {
         let session = &mut self.sessions[key];
         match session.client.link.handshake() {
             Ok(false) => {}
@@ -442,7 +439,7 @@ impl<N: Network> Relay<N> {
         }
     }
 
-    fn advance_dial(&mut self, key: usize) {
+    fn advance_dial(&mut self, key: SessionKey) {
         if let Err(error) = self.sessions[key].connect(&mut self.net) {
             return self.on_dial_failed(key, error);
         }
@@ -451,7 +448,7 @@ impl<N: Network> Relay<N> {
                 self.failed_dial = None;
                 self.status.connections_total.fetch_add(1, Relaxed);
                 self.unsettled.remove(&key);
-                self.enqueue(key);
+                self.sessions.enqueue(key);
             }
             // The leader has counted its reason, or the client is gone.
             Stage::Refused(Response::Refused | Response::ResumedBlocked) => self.close(key),
@@ -461,7 +458,7 @@ impl<N: Network> Relay<N> {
         self.settle_soon();
     }
 
-    fn on_dial_failed(&mut self, key: usize, error: DialError) {
+    fn on_dial_failed(&mut self, key: SessionKey, error: DialError) {
         self.disconnect_leader(key);
         let now = self.net.now();
         let reason = match &error {
@@ -498,7 +495,7 @@ impl<N: Network> Relay<N> {
         let now = self.net.now();
         self.settle_at = now.plus_ms(TIMER_INTERVAL_MS);
         // The next leader pauses all commands until the awaited sessions have arrived, so they go first.
-        let (mut keys, others): (Vec<usize>, Vec<usize>) =
+        let (mut keys, others): (Vec<SessionKey>, Vec<SessionKey>) =
             self.unsettled.iter().partition(|key| self.sessions[**key].origin.is_awaited);
         keys.extend(others);
         let mut dials =
@@ -537,13 +534,13 @@ impl<N: Network> Relay<N> {
         }
     }
 
-    fn dial(&mut self, key: usize, now: MonoMs) -> io::Result<()> {
+    fn dial(&mut self, key: SessionKey, now: MonoMs) -> io::Result<()> {
         let session = &mut self.sessions[key];
         if session.origin.is_tls() && !self.leader.as_ref().is_some_and(|leader| leader.is_tls) {
             return Err(io::Error::other("a TLS client cannot be relayed while tls-cluster is off"));
         }
         session.origin.marker = new_marker();
-        let dial = self.net.dial(Preamble::encode(&session.origin), LinkId::Leader(key))?;
+        let dial = self.net.dial(Preamble::encode(&session.origin), LinkId::Leader(key.token()))?;
         session.stage = Stage::Dialing(dial, now.plus_ms(self.timing.scale(DIAL_TIMEOUT_MS)));
         Ok(())
     }
@@ -553,12 +550,12 @@ impl<N: Network> Relay<N> {
         self.main_state.serving_term.is_some() && self.leader.is_none()
     }
 
-    fn serve_here(&mut self, key: usize) {
+    fn serve_here(&mut self, key: SessionKey) {
         let session = self.remove(key);
         self.net.serve(session.into_service_conn());
     }
 
-    fn refuse(&mut self, key: usize) {
+    fn refuse(&mut self, key: SessionKey) {
         self.warn(&format!("Closing connections to the service port: {}", self.obstacle()));
         self.status.refused.fetch_add(1, Relaxed);
         self.close(key);
@@ -566,13 +563,13 @@ impl<N: Network> Relay<N> {
 
     // ---- closing ----
 
-    fn close_unmoved(&mut self, key: usize) {
+    fn close_unmoved(&mut self, key: SessionKey) {
         self.status.count_closed(CloseReason::LeaderChange);
         self.close(key);
     }
 
     /// Ends a session. Its connection stays open until the peer has the remaining replies.
-    fn close(&mut self, key: usize) {
+    fn close(&mut self, key: SessionKey) {
         if matches!(self.sessions[key].stage, Stage::Handshaking) {
             return drop(self.remove(key));
         }
@@ -582,7 +579,7 @@ impl<N: Network> Relay<N> {
         self.unsettled.remove(&key);
         self.closing.insert(key);
         self.publish_connection_count();
-        self.enqueue(key);
+        self.sessions.enqueue(key);
     }
 
     /// Enforces the deadlines of the closing sessions. No event reports that bytes have been delivered.
@@ -594,7 +591,7 @@ impl<N: Network> Relay<N> {
             let Stage::Closing(closing) = &mut session.stage else { unreachable!("the session is closing") };
             if let Some(undelivered) = closing.poll_progress(&session.client) {
                 session.deadline = now.plus_ms(if undelivered == 0 { LINGER_MS } else { STALLED_CLOSE_MS });
-                self.enqueue(key);
+                self.sessions.enqueue(key);
             } else if now >= session.deadline {
                 drop(self.remove(key));
             }
@@ -609,7 +606,7 @@ impl<N: Network> Relay<N> {
         }
         let limit = CLOSING_RESERVE + 2 * self.status.client_room().saturating_sub(self.connection_count());
         if self.closing.len() > limit {
-            let mut keys: Vec<usize> = self.closing.iter().copied().collect();
+            let mut keys: Vec<SessionKey> = self.closing.iter().copied().collect();
             keys.dyn_sort_by_key(|key| Reverse(self.sessions[*key].deadline));
             // Some more are dropped, so that not every close needs a sort.
             for key in keys.split_off(limit - limit / 8) {
@@ -619,8 +616,9 @@ impl<N: Network> Relay<N> {
     }
 
     /// Removes a session that has no connection to a leader.
-    fn remove(&mut self, key: usize) -> Session<N> {
-        let mut session = self.sessions.remove(key);
+    fn remove(&mut self, key: SessionKey) -> Session<N> {
+        let mut session = self.sessions.remove(key).expect("the session exists");
+        self.issuer.retire(key);
         self.unsettled.remove(&key);
         self.closing.remove(&key);
         self.publish_connection_count();
@@ -628,7 +626,7 @@ impl<N: Network> Relay<N> {
         session
     }
 
-    fn disconnect_leader(&mut self, key: usize) {
+    fn disconnect_leader(&mut self, key: SessionKey) {
         if let Some(mut link) = self.sessions[key].take_leader_link() {
             self.net.unwatch(&mut link);
         }

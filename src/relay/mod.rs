@@ -146,7 +146,7 @@ pub struct Forwarded<'a> {
     pub sent: usize,
 }
 
-/// Identifies a watched link. The number is the key of its session.
+/// Identifies a watched link. The number is the token of its session's key.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum LinkId {
     /// The connection that this node has accepted.

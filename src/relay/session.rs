@@ -51,8 +51,6 @@ pub(super) struct Session<N: Network> {
     pub pending: PendingBytes,
     /// The time limit for the current stage, unless the session is relaying.
     pub deadline: MonoMs,
-    /// The session is on the ready list.
-    pub is_queued: bool,
 }
 
 impl<N: Network> Session<N> {

@@ -189,6 +189,9 @@ impl SimServer {
             if self.server.process_input(index) == BatchResult::More {
                 self.ready_again.push(index);
             }
+            if let Some(port) = &self.service_port {
+                port.after_batch(&mut self.server, index);
+            }
         }
         self.server.run_cron();
         self.server.before_sleep();
@@ -214,7 +217,7 @@ impl SimServer {
             self.client_indexes.iter().map(|(conn_id, index)| (*index, *conn_id)).collect();
         let (durable_offset, mut replies) = (self.server.repl_stream.durable_offset(), Vec::new());
         for index in self.server.clients.take_pending_writes(Vec::new()) {
-            let Some(client) = self.server.clients.client_for_write(index) else { continue };
+            let Some(client) = self.server.clients.get_mut(index) else { continue };
             let is_relayed = self.service_port.as_ref().is_some_and(|port| port.has_link(index));
             if is_relayed || client.close == Some(CloseMode::Now) {
                 continue;

@@ -3,6 +3,7 @@
 use crate::world::relay::RelayInput;
 use crate::world::tcp::TcpLink;
 use crate::world::world;
+use aikv::testing::net::PeerState;
 use aikv::testing::relay::{self, Admission, Arrival, DetachedSession, Link, MainThreadState, ServiceConn};
 use aikv::testing::server::Server;
 use aikv_clients::client::{BlockReason, CloseMode};
@@ -13,6 +14,8 @@ use std::io::ErrorKind;
 #[derive(Default)]
 pub struct ServicePort {
     links: BTreeMap<ClientIndex, TcpLink>,
+    /// The links that are not open.
+    peers: BTreeMap<ClientIndex, PeerState>,
     state: MainThreadState,
     returned: Vec<ServiceConn<TcpLink>>,
 }
@@ -41,11 +44,21 @@ impl ServicePort {
             }
         }
         for (index, link) in &mut self.links {
-            if read(server, *index, link) {
+            let has_input = read(server, *index, link);
+            let peer = link.peer_state();
+            let has_advanced = peer != PeerState::Open && self.peers.insert(*index, peer) != Some(peer);
+            if has_input || has_advanced {
                 ready.push(*index);
             }
         }
         ready
+    }
+
+    /// Must follow each batch of a client's requests.
+    pub fn after_batch(&self, server: &mut Server, index: ClientIndex) {
+        if let Some(peer) = self.peers.get(&index) {
+            server.wind_down(index, *peer);
+        }
     }
 
     /// Writes the replies that are not held.
@@ -93,6 +106,7 @@ impl ServicePort {
     }
 
     fn detach(&mut self, index: ClientIndex, session: DetachedSession) {
+        self.peers.remove(&index);
         self.returned.extend(self.links.remove(&index).map(|link| ServiceConn { link, session }));
     }
 
@@ -110,23 +124,7 @@ fn read(server: &mut Server, index: ClientIndex, link: &mut TcpLink) -> bool {
         return false;
     };
     let mut buffer = [0; 4096];
-    let has_ended = if client.wants_input() {
-        match link.read(&mut buffer) {
-            Ok(len @ 1..) => {
-                client.query_buf.feed(&buffer[..len]);
-                return true;
-            }
-            result => !result.is_err_and(|error| error.kind() == ErrorKind::WouldBlock),
-        }
-    } else {
-        client.blocked.is_some() && link.has_peer_closed()
-    };
-    if has_ended && client.is_paused() {
-        server.clients.end_backpressure(index);
-        return true;
-    }
-    if has_ended && !client.blocked.as_deref().is_some_and(BlockReason::survives_half_close) {
-        server.close_client(index, server.clients.close_mode_at_eof(index));
-    }
-    false
+    let len = if client.wants_input() { link.read(&mut buffer).unwrap_or(0) } else { 0 };
+    client.query_buf.feed(&buffer[..len]);
+    len > 0
 }

@@ -85,7 +85,7 @@ impl Harness {
     fn collect(&mut self) {
         drop(self.server.clients.take_pending_writes(Vec::new()));
         for (index, replies) in &mut self.clients {
-            let Some(client) = self.server.clients.client_for_write(*index) else { continue };
+            let Some(client) = self.server.clients.get_mut(*index) else { continue };
             replies.extend(client.reply.take());
             if client.close == Some(CloseMode::AfterReply) {
                 self.server.close_client(*index, CloseMode::Now);

@@ -9,7 +9,7 @@ use std::path::Path;
 /// The source directories that have several layers, each with its modules, bottom layer first. A module may
 /// import only from the modules before it. Cargo enforces the order between crates.
 const LAYERS: &[(&str, &str)] = &[
-    ("crates/aikv-db/src/", "client_id budget resp value keyspace search command stats propagation"),
+    ("crates/aikv-db/src/", "handle client_id budget resp value keyspace search command stats propagation"),
     ("crates/aikv-persistence/src/", "history progress_bar rdb aof replication manager"),
     ("crates/aikv-clients/src/", "tracking pubsub acl client"),
     ("src/", "scripting memory rejection lifecycle environment cluster server relay net startup testing"),

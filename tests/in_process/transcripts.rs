@@ -358,7 +358,7 @@ impl Fixture {
     fn outputs(&mut self) -> BTreeMap<usize, Output> {
         let mut outputs = BTreeMap::new();
         for (number, index) in &self.client_indexes {
-            let Some(client) = self.server.clients.client_for_write(*index) else { continue };
+            let Some(client) = self.server.clients.get_mut(*index) else { continue };
             let output = Output { bytes: client.reply.take(), closed: self.closed.contains(index) };
             if output.closed || !output.bytes.is_empty() {
                 outputs.insert(*number, output);

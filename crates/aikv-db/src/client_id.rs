@@ -1,6 +1,7 @@
 //! The two ways to refer to a client. These types are defined outside `aikv-clients`, so that persistence
 //! and replication can use them without depending on that crate.
 
+use crate::handle::{Handle, HandleTable};
 use std::fmt;
 
 /// A client's ID, as reported by CLIENT ID. IDs increase and are never reused.
@@ -38,24 +39,13 @@ impl fmt::Display for ClientId {
     }
 }
 
-/// A client's position in the client registry and in the table of connections. A lookup by index is cheaper
-/// than one by [`ClientId`], but the index is reused after the client has been removed.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct ClientIndex(usize);
+/// The kind of the handles that the client registry issues.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum OfClient {}
 
-impl ClientIndex {
-    /// The index of internal clients, which have no connection and are not in the registry.
-    pub const INTERNAL: ClientIndex = ClientIndex(usize::MAX);
+/// A client's handle in the client registry and in the tables of connections. A lookup by index is cheaper
+/// than one by [`ClientId`]. The index of a removed client finds nothing.
+pub type ClientIndex = Handle<OfClient>;
 
-    /// Wraps a position in the client registry.
-    #[inline]
-    pub const fn new(index: usize) -> ClientIndex {
-        ClientIndex(index)
-    }
-
-    /// Returns the position in the client registry.
-    #[inline]
-    pub const fn get(self) -> usize {
-        self.0
-    }
-}
+/// A value for some of the clients, and a queue of those clients.
+pub type ClientTable<T> = HandleTable<OfClient, T>;

@@ -12,6 +12,7 @@
 pub mod budget;
 pub mod client_id;
 pub mod command;
+pub mod handle;
 pub mod keyspace;
 pub mod propagation;
 pub mod resp;

@@ -14,8 +14,10 @@
 //! the connection runs over TLS.
 
 use super::send_queue::SendQueue;
-use crate::net::connection::Stream;
+use crate::net::poller::ClientSocket;
 use crate::net::resolver::start_connect;
+use crate::net::stream::Stream;
+use crate::relay::Link;
 use aikv_cluster::ids::NodeId;
 use aikv_cluster::meet::auth::tags_match;
 use aikv_cluster::message::{EncodedMessage, EntrySpan, MAX_MESSAGE_BYTES, ZERO_COPY_MIN_BYTES};

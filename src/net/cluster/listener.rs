@@ -1,7 +1,9 @@
 //! The cluster port. It is open on the same IP addresses as the client port.
 
 use crate::environment::PortReservation;
+use crate::net::accept::{ACCEPTS_MAX, Acceptor};
 use crate::net::listener::open_tcp;
+use aikv_sys::clock::{MonoMs, boot_time_us};
 use aikv_sys::log;
 use mio::net::{TcpListener, TcpStream};
 use mio::{Interest, Registry, Token};
@@ -28,6 +30,7 @@ pub(crate) struct ClusterListener {
     port: u16,
     /// One for each IP address, or none if binding failed.
     sockets: Vec<TcpListener>,
+    acceptor: Acceptor,
     /// When to bind again. `None` until a retry has failed.
     retry_at_us: Option<u64>,
 }
@@ -51,7 +54,7 @@ impl ClusterListener {
                  fixed port"
             );
         }
-        ClusterListener { ips, port: bound, sockets, retry_at_us: None }
+        ClusterListener { ips, port: bound, sockets, acceptor: Acceptor::new("cluster"), retry_at_us: None }
     }
 
     pub(crate) fn port(&self) -> u16 {
@@ -86,10 +89,26 @@ impl ClusterListener {
         }
     }
 
-    /// Returns a waiting connection, if there is one.
-    pub(super) fn accept(&self) -> Option<TcpStream> {
-        self.sockets.iter().find_map(|socket| socket.accept().ok()).map(|(stream, _)| stream)
+    pub(super) fn on_event(&mut self) {
+        for listener in 0..self.sockets.len() {
+            self.acceptor.on_event(listener);
+        }
     }
+
+    /// Returns the time until [`ClusterListener::accept`] must be called without an event.
+    pub(super) fn sleep_us(&self) -> u64 {
+        self.acceptor.limit_sleep_ms(u64::MAX, now).saturating_mul(1000)
+    }
+
+    /// See [`Acceptor::accept`].
+    pub(super) fn accept(&mut self) -> Option<TcpStream> {
+        let now = self.acceptor.has_backlog().then(now)?;
+        self.acceptor.accept(now, |_| ACCEPTS_MAX, |i| self.sockets[i].accept()).map(|(stream, _)| stream)
+    }
+}
+
+fn now() -> MonoMs {
+    MonoMs::from_ms(boot_time_us() / 1000)
 }
 
 /// Listens on a port without accepting connections. Another server can still test that the port is reachable,

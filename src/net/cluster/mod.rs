@@ -312,7 +312,7 @@ impl RaftThread {
         let wake_on =
             if self.multi_raft.awaits_local_progress() { WakeOn::AnyMessage } else { WakeOn::UrgentMessage };
         let may_sleep = self.pending_conns.is_empty() && self.inbox.try_sleep(wake_on);
-        let wait = Duration::from_micros(if may_sleep { sleep_us } else { 0 });
+        let wait = Duration::from_micros(if may_sleep { sleep_us.min(self.listener.sleep_us()) } else { 0 });
         if let Err(error) = self.poll.poll(events, Some(wait))
             && error.kind() != ErrorKind::Interrupted
         {
@@ -405,12 +405,13 @@ impl RaftThread {
             || boot_time_us() > *handshake_deadline_us.get_or_insert(boot_time_us() + HANDSHAKE_BUDGET_US);
         for token in ready {
             match token {
-                LISTENER => self.accept(),
+                LISTENER => self.listener.on_event(),
                 WAKER => {}
                 Token(id) if self.is_unauthenticated(id) && is_over_budget() => self.serve_again(id),
                 Token(id) => self.serve(id, output),
             }
         }
+        self.accept();
     }
 
     /// Returns the queued WAL jobs if this thread should run them itself. On a primary, the jobs always go to

@@ -5,8 +5,8 @@
 use super::connection::{ConnState, LINE_MAX, NodeConn};
 use super::transport::UNAUTHENTICATED_MAX;
 use super::{ClusterTls, FRAME_RELAY, RaftThread};
-use crate::net::connection::Stream;
 use crate::net::relay::RelayLink;
+use crate::net::stream::Stream;
 use crate::relay::{Leader, LeaderChange};
 use aikv_cluster::ids::{NodeId, Term};
 use aikv_cluster::message::EncodedMessage;

@@ -8,6 +8,7 @@ use super::{
     FRAME_SNAPSHOT_CHUNK, RaftThread, RaftThreadMsg, WARNING_LOG_INTERVAL_US,
 };
 use crate::environment::loopback_alias;
+use crate::relay::Link;
 use aikv_cluster::ids::NodeId;
 use aikv_cluster::message::ClusterMessage;
 use aikv_cluster::multi_raft::MultiRaftReady;

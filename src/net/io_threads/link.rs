@@ -7,17 +7,17 @@
 use super::IoThreads;
 use super::mailbox::Batch;
 use super::message::{
-    Adoption, FromWorker, INPUT_WINDOW_BYTES, InputWindow, Output, Payload, PeerState, Report, ToWorker,
+    Adoption, FromWorker, INPUT_WINDOW_BYTES, InputWindow, Output, Payload, Report, ToWorker,
 };
 use crate::memory::guard::MemoryGuard;
-use crate::net::connection::{Connection, Stream};
-use crate::net::{Reactor, token_index};
+use crate::net::connection::Connection;
+use crate::net::{ClientSocket, Host, Reactor};
 use crate::relay::{DetachedSession, ServiceConn};
+use crate::server::connections::PeerState;
 use crate::server::exec::prefetch::PREFETCH_CLIENTS;
 use aikv_clients::client::{Client, ClientRole, CloseMode, DebugMode};
 use aikv_db::client_id::ClientIndex;
 use aikv_db::resp::reply::OutputPart;
-use aikv_sys::log;
 
 /// Minimum size of the output window. The window limits how many bytes of a client's output the worker may
 /// hold.
@@ -34,25 +34,13 @@ const BIG_ARG_WINDOW_BYTES: u64 = 1024 * 1024;
 /// The size up to which a query buffer is kept between requests.
 const KEPT_QUERY_BYTES: usize = 2048;
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum LinkState {
-    Serving,
-    /// The client has disconnected while blocked. It is closed in the next iteration, after its earlier
-    /// replies have been handed over.
-    Flushing,
-    /// The main thread has sent `Release`. No request runs until the worker has returned the connection.
-    Releasing,
-}
-
 /// The main thread's record of a connection that a worker owns.
 pub(super) struct Link {
-    token: usize,
     /// The worker's position in `IoThreads::workers`.
     worker: usize,
-    state: LinkState,
+    /// The main thread has sent `Release`. No request runs until the worker has returned the connection.
+    is_releasing: bool,
     peer: PeerState,
-    /// The client is on the ready list.
-    is_queued: bool,
     /// Nagle's algorithm is to be enabled once the connection has been released.
     wants_coalescing: bool,
     /// Input that arrived while the client was checked out, that is, taken out of the client registry while
@@ -78,6 +66,13 @@ pub(super) struct MovingLink {
     session: DetachedSession,
     /// The bytes at the start of the session's output that the worker has written.
     written: usize,
+}
+
+/// The main thread needs the socket in two cases: it sends to a replica whenever the socket has space, and
+/// the Lua debugger uses the socket directly.
+#[inline]
+fn needs_main_thread(client: &Client) -> bool {
+    (client.role == ClientRole::Replica || client.debug != DebugMode::Off) && client.close.is_none()
 }
 
 impl Link {
@@ -109,7 +104,7 @@ impl Link {
     }
 
     /// Adds the client's output to `batch`, up to the offset `end`.
-    fn copy_output(&mut self, client: &Client, end: u64, batch: &mut Batch<ToWorker>) {
+    fn copy_output<S>(&mut self, client: &Client, end: u64, batch: &mut Batch<ToWorker<S>>) {
         let range = (self.handed_over - client.bytes_out) as usize..(end - client.bytes_out) as usize;
         let start = self.handed_over;
         client.reply.for_each_part(range, |part| {
@@ -129,19 +124,15 @@ impl Link {
                     Payload::Copied(len)
                 }
             };
-            batch.push(ToWorker::Output(Output { token: self.token, offset, payload }));
+            batch.push(ToWorker::Output(Output { index: client.index, offset, payload }));
         });
     }
 }
 
-impl IoThreads {
+impl<S> IoThreads<S> {
     /// Adds a client to the ready list, if a worker owns its connection.
     pub(in crate::net) fn enqueue(&mut self, index: ClientIndex) {
-        if let Some(link) = self.links.get_mut(index)
-            && !std::mem::replace(&mut link.is_queued, true)
-        {
-            self.ready.push(index);
-        }
+        self.links.enqueue(index);
     }
 
     /// Enables Nagle's algorithm for a new replica as soon as its worker has released the connection.
@@ -152,10 +143,9 @@ impl IoThreads {
     }
 }
 
-impl Reactor {
+impl<H: Host> Reactor<H> {
     /// Gives a new connection to the worker with the fewest clients.
-    pub(in crate::net) fn assign_to_worker(&mut self, stream: Stream, token: usize) {
-        let index = token_index(token);
+    pub(in crate::net) fn assign_to_worker(&mut self, index: ClientIndex, stream: H::Socket) {
         let workers = self.server.stats.io_workers.iter_mut().enumerate();
         let (worker, stats) = workers.min_by_key(|(_, stats)| stats.clients).expect("there are workers");
         stats.clients += 1;
@@ -164,11 +154,9 @@ impl Reactor {
         // The worker counts input and output offsets from 0, so the client's byte counters must be 0 too.
         debug_assert_eq!((client.bytes_in, client.bytes_out), (0, 0));
         let link = Link {
-            token,
             worker,
-            state: LinkState::Serving,
+            is_releasing: false,
             peer: PeerState::Open,
-            is_queued: false,
             wants_coalescing: false,
             stashed_input: Vec::new(),
             window_end: InputWindow::INITIAL.end,
@@ -179,7 +167,8 @@ impl Reactor {
         };
         self.io_threads.links.insert(index, link);
         let adoption = Adoption {
-            connection: Connection::new(stream, token),
+            index,
+            stream,
             keepalive_s: self.server.config.tcp_keepalive,
             user_field: self.server.config.tls_auth_clients_user,
         };
@@ -189,7 +178,7 @@ impl Reactor {
     /// Makes the client's worker, if it has one, close the connection.
     pub(in crate::net) fn close_on_worker(&mut self, index: ClientIndex) {
         if let Some(link) = self.remove_link(index) {
-            self.io_threads.workers[link.worker].outgoing.push(ToWorker::Close { token: link.token });
+            self.io_threads.workers[link.worker].outgoing.push(ToWorker::Close { index });
         }
     }
 
@@ -203,13 +192,13 @@ impl Reactor {
         let Some(client) = self.server.clients.get(index) else { return };
         session.pending.input.extend_from_slice(&link.stashed_input);
         let written = link.written.saturating_sub(client.bytes_out) as usize;
-        self.io_threads.moving.insert(link.token, MovingLink { session, written });
-        self.io_threads.workers[link.worker].outgoing.push(ToWorker::Release { token: link.token });
+        self.io_threads.moving.insert(index, MovingLink { session, written });
+        self.io_threads.workers[link.worker].outgoing.push(ToWorker::Release { index });
     }
 
     #[cold]
-    fn handle_moving_report(&mut self, message: FromWorker, bytes: &mut &[u8]) {
-        let link = self.io_threads.moving.get_mut(&message.token).expect("the session is moving");
+    fn handle_moving_report(&mut self, message: FromWorker<H::Socket>, bytes: &mut &[u8]) {
+        let link = self.io_threads.moving.get_mut(&message.index).expect("the session is moving");
         match message.report {
             Report::Input(len) => {
                 let input = bytes.split_off(..len).expect("the batch holds the payload");
@@ -218,9 +207,10 @@ impl Reactor {
             Report::Written(len) => link.written += len,
             Report::Released(connection) => {
                 let MovingLink { mut session, written } =
-                    self.io_threads.moving.remove(&message.token).expect("the session is moving");
+                    self.io_threads.moving.remove(&message.index).expect("the session is moving");
                 session.skip_output(written);
-                self.return_to_relay(ServiceConn { link: connection.into_stream(), session });
+                self.host
+                    .return_to_relay(&self.server, ServiceConn { link: connection.into_stream(), session });
             }
             Report::Writable | Report::Peer(_) | Report::Handshake(_) => {}
         }
@@ -236,12 +226,12 @@ impl Reactor {
 
     /// Handles one message, and removes its payload from the front of `bytes`.
     #[inline]
-    pub(super) fn handle_report(&mut self, worker: usize, message: FromWorker, bytes: &mut &[u8]) {
-        if !self.io_threads.moving.is_empty() && self.io_threads.moving.contains_key(&message.token) {
+    pub(super) fn handle_report(&mut self, worker: usize, message: FromWorker<H::Socket>, bytes: &mut &[u8]) {
+        if !self.io_threads.moving.is_empty() && self.io_threads.moving.contains_key(&message.index) {
             return self.handle_moving_report(message, bytes);
         }
-        let index = token_index(message.token);
-        let link = self.io_threads.links.get_mut(index).filter(|link| link.token == message.token);
+        let index = message.index;
+        let link = self.io_threads.links.get_mut(index);
         let stats = &mut self.server.stats;
         match (message.report, link) {
             (Report::Input(len), link) => {
@@ -264,7 +254,7 @@ impl Reactor {
                     self.discard_written_output(index);
                 }
             }
-            (Report::Released(connection), None) => connection.close(self.poll.registry()),
+            (Report::Released(connection), None) => connection.close(&mut self.poller),
             (_, None) => {}
             (Report::Released(connection), Some(_)) => self.take_back(index, *connection),
             (Report::Writable, Some(link)) => {
@@ -328,24 +318,16 @@ impl Reactor {
     /// Moves a released connection to the main thread's poll. Output that the worker did not write is still
     /// in the client's buffer.
     #[cold]
-    fn take_back(&mut self, index: ClientIndex, mut connection: Connection) {
+    fn take_back(&mut self, index: ClientIndex, connection: Connection<H::Socket>) {
         self.discard_written_output(index);
         if self.remove_link(index).is_some_and(|link| link.wants_coalescing) {
-            connection.enable_coalescing();
+            connection.stream().enable_coalescing();
         }
         if let Some(client) = self.server.clients.get_mut(index) {
             client.io_thread = 0;
-            // Pause reading until the buffered requests have run. Otherwise the next read could reach EOF and
-            // close the client before those requests run.
-            client.query_buf.set_read_paused(true);
         }
-        if let Err(error) = connection.attach(self.poll.registry()) {
-            log::limited!(Warn, "failed accepts", "Failed to register client connection: {error}");
-            self.server.close_client(index, CloseMode::Now);
-        }
-        self.connections.insert(index, connection);
+        self.attach_connection(index, connection);
         self.server.clients.schedule_write(index);
-        self.enqueue(index);
     }
 
     // ---- requests ----
@@ -353,29 +335,26 @@ impl Reactor {
     /// Runs one batch of requests for each ready client of the workers.
     pub(in crate::net) fn process_worker_clients(&mut self) {
         let spare = std::mem::take(&mut self.io_threads.spare_ready);
-        let mut ready = std::mem::replace(&mut self.io_threads.ready, spare);
+        let ready = self.io_threads.links.take_queue(spare);
         for indexes in ready.chunks(PREFETCH_CLIENTS) {
             self.server.prefetch_for(indexes);
             for index in indexes {
                 self.run_worker_client(*index, ready.len());
             }
         }
-        ready.clear();
         self.io_threads.spare_ready = ready;
     }
 
     /// Runs one batch of requests for a client. `ready_count` is the number of clients that were on the ready
     /// list, including this one.
     fn run_worker_client(&mut self, index: ClientIndex, ready_count: usize) {
-        let Some(link) = self.io_threads.links.get_mut(index) else { return };
-        link.is_queued = false;
-        match link.state {
-            LinkState::Serving => {}
-            LinkState::Flushing => return self.server.close_client(index, CloseMode::Now),
-            LinkState::Releasing => return,
-        }
+        let Some(link) = self.io_threads.links.get(index) else { return };
+        let peer = link.peer;
         if !link.stashed_input.is_empty() {
             self.deliver_input(index, &[]);
+        }
+        if self.release_if_needed(index) {
+            return;
         }
         // If this is the only ready client, it borrows the shared query buffer and keeps no buffer of its
         // own, as clients do without I/O threads. If several clients are ready, each client keeps its own
@@ -385,65 +364,39 @@ impl Reactor {
         {
             client.query_buf.borrow_shared(&mut self.shared_query_buffer);
         }
-        let has_more = self.run_client(index);
+        let start_ns = self.server.time.now.mono_ns;
+        if self.run_client(index, peer) {
+            self.io_threads.enqueue(index);
+            self.note_pipeline(index, start_ns);
+        }
         let client_count = self.server.clients.len();
         let Some(link) = self.io_threads.links.get_mut(index) else { return };
         // A client that is checked out for a busy script is scheduled again when the script ends.
         let Some(client) = self.server.clients.get_mut(index) else { return };
-        let outgoing = &mut self.io_threads.workers[link.worker].outgoing;
-        if client.close.is_none() {
-            client.query_buf.release_spare(KEPT_QUERY_BYTES);
-            // Take the connection back from the worker. The main thread needs the socket in two cases: it
-            // sends to a replica whenever the socket has space, and the Lua debugger uses the socket
-            // directly.
-            if client.role == ClientRole::Replica || client.debug != DebugMode::Off {
-                link.state = LinkState::Releasing;
-                return outgoing.push(ToWorker::Release { token: link.token });
-            }
-            if let Some(window) = link.advance_window(client, &self.server.memory.guard, client_count) {
-                outgoing.push(ToWorker::Credit { token: link.token, window });
-            }
+        if client.close.is_some() {
+            return;
         }
-        if link.peer == PeerState::Reset || (link.peer == PeerState::Broken && client.has_delayed_requests())
-        {
-            client.discard_output();
+        if !peer.can_write() {
+            // The output has been discarded.
             (link.written, link.handed_over) = (client.bytes_out, client.bytes_out);
         }
-        if link.peer != PeerState::Open && client.is_paused() {
-            self.server.clients.end_backpressure(index);
-            self.io_threads.enqueue(index);
-        } else if has_more {
-            self.io_threads.enqueue(index);
-        } else if link.peer != PeerState::Open {
-            self.handle_disconnect(index);
+        client.query_buf.release_spare(KEPT_QUERY_BYTES);
+        if needs_main_thread(client) {
+            self.release_if_needed(index);
+        } else if let Some(window) = link.advance_window(client, &self.server.memory.guard, client_count) {
+            self.io_threads.workers[link.worker].outgoing.push(ToWorker::Credit { index, window });
         }
     }
 
-    /// Handles a client that has closed its end of the connection and has no request that can run now.
-    fn handle_disconnect(&mut self, index: ClientIndex) {
-        let Some(link) = self.io_threads.links.get_mut(index) else { return };
-        let Some(client) = self.server.clients.get(index) else { return };
-        let is_finished = link.peer == PeerState::Finished && !client.query_buf.needs_processing();
-        let is_lost =
-            link.peer == PeerState::Broken || (link.peer == PeerState::Reset && !client.runs_after_reset());
-        match client.blocked.as_deref() {
-            // Keep the client, because its next request is only waiting for another thread and must
-            // still run. This function is called again after that request has run.
-            _ if client.outlives_connection() => {}
-            _ if is_lost => self.server.close_client(index, CloseMode::Now),
-            _ if client.close.is_some() => {}
-            None if is_finished => self.server.close_client(index, CloseMode::AfterReply),
-            Some(reason) if reason.survives_half_close() => self.server.clients.probe_after_eof(index),
-            // The remaining requests of a blocked client are dropped.
-            Some(reason) if is_finished || reason.is_indefinite() => {
-                if client.output_end() == link.handed_over {
-                    return self.server.close_client(index, CloseMode::Now);
-                }
-                link.state = LinkState::Flushing;
-                self.io_threads.enqueue(index);
-            }
-            _ => {}
+    /// Returns true if the connection is on its way to the main thread.
+    #[inline]
+    fn release_if_needed(&mut self, index: ClientIndex) -> bool {
+        let link = &mut self.io_threads.links[index];
+        if !link.is_releasing && self.server.clients.get(index).is_some_and(needs_main_thread) {
+            link.is_releasing = true;
+            self.io_threads.workers[link.worker].outgoing.push(ToWorker::Release { index });
         }
+        link.is_releasing
     }
 
     // ---- output ----
@@ -471,7 +424,7 @@ impl Reactor {
     fn hand_over(&mut self, index: ClientIndex, window: usize) {
         let Some(link) = self.io_threads.links.get_mut(index) else { return };
         let Some(client) = self.server.clients.get_mut(index) else { return };
-        if client.close == Some(CloseMode::Now) || link.state == LinkState::Releasing {
+        if client.close == Some(CloseMode::Now) || link.is_releasing {
             return;
         }
         let outgoing = &mut self.io_threads.workers[link.worker].outgoing;

@@ -8,8 +8,8 @@
 //! batches, and the added memory causes further evictions.
 
 use super::wake::{Urgency, WakeState};
-use aikv_sys::{alloc, log};
-use mio::Waker;
+use crate::net::Wake;
+use aikv_sys::alloc;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// A buffer of up to this many bytes is always kept for the next batch.
@@ -86,13 +86,13 @@ struct Contents<M> {
 pub(super) struct Mailbox<M> {
     contents: Mutex<Contents<M>>,
     /// Ends the receiver's poll.
-    waker: Arc<Waker>,
+    wake: Wake,
 }
 
 impl<M> Mailbox<M> {
-    pub(super) fn new(waker: Arc<Waker>) -> Arc<Mailbox<M>> {
+    pub(super) fn new(wake: Wake) -> Arc<Mailbox<M>> {
         let contents = Contents { batch: Batch::default(), receiver: WakeState::default() };
-        Arc::new(Mailbox { contents: Mutex::new(contents), waker })
+        Arc::new(Mailbox { contents: Mutex::new(contents), wake })
     }
 
     fn lock(&self) -> MutexGuard<'_, Contents<M>> {
@@ -116,8 +116,8 @@ impl<M> Mailbox<M> {
         contents.batch.exclude_from_used_memory();
         let must_signal = contents.receiver.on_post(urgency);
         drop(contents);
-        if must_signal && let Err(error) = self.waker.wake() {
-            log::error!("Failed to wake a thread for client I/O: {error}");
+        if must_signal {
+            (self.wake)();
         }
         batch.recycle();
     }
@@ -142,12 +142,10 @@ impl<M> Mailbox<M> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use mio::{Poll, Token};
 
     #[test]
     fn posted_batch_does_not_count_as_used_memory() {
-        let poll = Poll::new().expect("a poll");
-        let mailbox = Mailbox::new(Arc::new(Waker::new(poll.registry(), Token(0)).expect("a waker")));
+        let mailbox = Mailbox::new(Box::new(|| {}));
         let (mut outgoing, mut incoming) = (Batch::default(), Batch::default());
         // This size far exceeds what tests on other threads add to the used memory in the meantime. The pages
         // are never touched.

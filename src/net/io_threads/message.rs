@@ -1,9 +1,11 @@
-//! The messages between the main thread and a worker. A message names its connection by token. If the
-//! connection has been closed, the token no longer matches and the message is ignored. Offsets count bytes
+//! The messages between the main thread and a worker. A message names its connection by index. If the
+//! connection has been closed, the index finds nothing and the message is ignored. Offsets count bytes
 //! from the start of the connection.
 
 use crate::net::connection::Connection;
+use crate::server::connections::PeerState;
 use aikv_config::TlsAuthClientsUser;
+use aikv_db::client_id::ClientIndex;
 use bytes::Bytes;
 use std::io;
 
@@ -12,12 +14,12 @@ use std::io;
 pub(super) const INPUT_WINDOW_BYTES: u64 = 32 * 1024;
 
 /// A message from the main thread.
-pub(super) enum ToWorker {
-    Adopt(Box<Adoption>),
+pub(super) enum ToWorker<S> {
+    Adopt(Box<Adoption<S>>),
     Output(Output),
     /// Moves the input window.
     Credit {
-        token: usize,
+        index: ClientIndex,
         window: InputWindow,
     },
     /// Makes the worker wake the main thread after handling the earlier messages. The main thread sends this
@@ -26,27 +28,28 @@ pub(super) enum ToWorker {
     /// Asks the worker to give the connection back to the main thread. The worker responds with
     /// [`Report::Released`].
     Release {
-        token: usize,
+        index: ClientIndex,
     },
     /// Closes the connection. A worker never closes one by itself, so the main thread can use a client's
     /// descriptor for as long as the client exists.
     Close {
-        token: usize,
+        index: ClientIndex,
     },
     /// Ends the thread.
     Stop,
 }
 
 /// A new connection, and the options that apply to it.
-pub(super) struct Adoption {
-    pub connection: Connection,
+pub(super) struct Adoption<S> {
+    pub index: ClientIndex,
+    pub stream: S,
     pub keepalive_s: u32,
     pub user_field: TlsAuthClientsUser,
 }
 
 /// A part of a client's output.
 pub(super) struct Output {
-    pub token: usize,
+    pub index: ClientIndex,
     pub offset: u64,
     pub payload: Payload,
 }
@@ -73,12 +76,12 @@ impl InputWindow {
 }
 
 /// A message from a worker.
-pub(super) struct FromWorker {
-    pub token: usize,
-    pub report: Report,
+pub(super) struct FromWorker<S> {
+    pub index: ClientIndex,
+    pub report: Report<S>,
 }
 
-pub(super) enum Report {
+pub(super) enum Report<S> {
     /// This many bytes were read from the connection and copied into the batch's `bytes`.
     Input(usize),
     /// The worker has written this many more bytes of output. The main thread receives this report before any
@@ -86,25 +89,11 @@ pub(super) enum Report {
     Written(usize),
     /// The socket was full and has space again. The worker has dropped all output that it did not write.
     Writable,
+    /// The state has advanced. The main thread has all input that was read before.
     Peer(PeerState),
     /// The TLS handshake has ended. Holds the user names in the client's certificate.
     Handshake(Box<io::Result<Vec<Vec<u8>>>>),
     /// Returns a connection in response to `Release`. The worker sends no further message about that
     /// connection.
-    Released(Box<Connection>),
-}
-
-/// The state of the client's end of a connection. The state changes only to a later variant.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum PeerState {
-    Open,
-    /// The client has closed its write side. Some of its input is still unread, because that input lies
-    /// beyond the input window.
-    Closing,
-    /// All input has been delivered. The client may still read.
-    Finished,
-    /// Nothing more can be written, but input may remain to be read.
-    Reset,
-    /// Nothing more can be read or written.
-    Broken,
+    Released(Box<Connection<S>>),
 }

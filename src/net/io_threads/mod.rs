@@ -12,83 +12,53 @@ mod message;
 mod wake;
 mod worker;
 
-use super::Reactor;
-use super::connection::ClientTable;
-use crate::server::Server;
-use aikv_db::client_id::ClientIndex;
+use super::poller::{Epoll, Poller};
+use super::{Host, Reactor, System};
+use aikv_db::client_id::{ClientIndex, ClientTable};
 use aikv_db::stats::IoThreadStats;
 use aikv_sys::background::spawn_thread;
 use aikv_sys::log;
+use aikv_sys::uring::UringBatch;
 use link::{Link, MovingLink};
 use mailbox::{Batch, Mailbox};
 use message::{FromWorker, ToWorker};
-use mio::Waker;
 use std::collections::HashMap;
 use std::io;
 use std::sync::{Arc, mpsc};
-use worker::Worker;
+pub use worker::Worker;
 
 /// The main thread's handle to a worker.
-struct WorkerHandle {
-    to_worker: Arc<Mailbox<ToWorker>>,
-    from_worker: Arc<Mailbox<FromWorker>>,
+struct WorkerHandle<S> {
+    to_worker: Arc<Mailbox<ToWorker<S>>>,
+    from_worker: Arc<Mailbox<FromWorker<S>>>,
     /// The messages to send to the worker at the end of this iteration.
-    outgoing: Batch<ToWorker>,
+    outgoing: Batch<ToWorker<S>>,
     /// Disconnects when the thread has ended.
     stopped: mpsc::Receiver<()>,
 }
 
 /// The workers, and the clients that they serve. Empty with `io-threads 1`.
-#[derive(Default)]
-pub(super) struct IoThreads {
-    workers: Vec<WorkerHandle>,
+pub(super) struct IoThreads<S> {
+    workers: Vec<WorkerHandle<S>>,
+    /// The queue has the clients whose requests can run.
     links: ClientTable<Link>,
-    /// The connections of moving sessions that the workers have yet to release, by token.
-    moving: HashMap<usize, MovingLink>,
-    /// Clients whose requests can run.
-    ready: Vec<ClientIndex>,
-    /// Reusable allocation for `ready`.
+    /// The connections of moving sessions that the workers have yet to release.
+    moving: HashMap<ClientIndex, MovingLink>,
+    /// Reusable allocation for the queue of `links`.
     spare_ready: Vec<ClientIndex>,
     /// Reusable allocation for the messages of one worker.
-    incoming: Batch<FromWorker>,
+    incoming: Batch<FromWorker<S>>,
 }
 
-impl IoThreads {
-    /// Starts `io-threads - 1` workers, because the option also counts the main thread. The number of workers
-    /// is capped at the number of CPUs that the affinity mask and the CPU quota allow. `waker` wakes the main
-    /// thread.
-    ///
-    /// # Errors
-    /// Fails if a thread or its poll cannot be created.
-    pub(super) fn start(server: &mut Server, waker: &Arc<Waker>, has_uring: bool) -> io::Result<IoThreads> {
-        let wanted = server.config.io_threads as usize - 1;
-        if wanted == 0 {
-            return Ok(IoThreads::default());
+impl<S> IoThreads<S> {
+    pub(super) fn new() -> IoThreads<S> {
+        IoThreads {
+            workers: Vec::new(),
+            links: ClientTable::default(),
+            moving: HashMap::new(),
+            spare_ready: Vec::new(),
+            incoming: Batch::default(),
         }
-        let count = std::thread::available_parallelism().map_or(wanted, |cpus| wanted.min(cpus.get()));
-        if count < wanted {
-            log::warn!(
-                "Starting {count} of {wanted} I/O worker threads, one for each available CPU. Set io-threads \
-                 to {} or less, or allow more CPUs.",
-                count + 1
-            );
-        }
-        let start_worker = |number: usize| -> io::Result<WorkerHandle> {
-            let from_worker = Mailbox::new(Arc::clone(waker));
-            let worker = Worker::new(Arc::clone(&from_worker), server.time.clock.clone(), has_uring)?;
-            let to_worker = worker.mailbox();
-            let (running, stopped) = mpsc::channel();
-            spawn_thread(&format!("aikv-io-{number}"), move || {
-                worker.run();
-                drop(running);
-            })?;
-            Ok(WorkerHandle { to_worker, from_worker, outgoing: Batch::default(), stopped })
-        };
-        let workers = (1..=count).map(start_worker).collect::<io::Result<_>>().map_err(|error| {
-            io::Error::other(format!("Failed to start an I/O thread: {error}. Lower io-threads."))
-        })?;
-        server.stats.io_workers = vec![IoThreadStats::default(); count];
-        Ok(IoThreads { workers, ..IoThreads::default() })
     }
 
     #[inline]
@@ -103,7 +73,7 @@ impl IoThreads {
     /// Returns true if the main thread may sleep in its next poll. The workers then wake it when necessary.
     #[inline]
     pub(super) fn try_sleep(&self) -> bool {
-        self.ready.is_empty() && self.workers.iter().all(|worker| worker.from_worker.try_sleep())
+        !self.links.has_queued() && self.workers.iter().all(|worker| worker.from_worker.try_sleep())
     }
 
     /// Sends each worker the messages of this iteration.
@@ -115,7 +85,53 @@ impl IoThreads {
     }
 }
 
-impl Reactor {
+impl Reactor<System> {
+    /// Starts `io-threads - 1` workers, because the option also counts the main thread. The number of workers
+    /// is capped at the number of CPUs that the affinity mask and the CPU quota allow.
+    ///
+    /// # Errors
+    /// Fails if a thread or its poll cannot be created.
+    pub(super) fn start_workers(&mut self) -> io::Result<()> {
+        let wanted = self.server.config.io_threads as usize - 1;
+        if wanted == 0 {
+            return Ok(());
+        }
+        let count = std::thread::available_parallelism().map_or(wanted, |cpus| wanted.min(cpus.get()));
+        if count < wanted {
+            log::warn!(
+                "Starting {count} of {wanted} I/O worker threads, one for each available CPU. Set io-threads \
+                 to {} or less, or allow more CPUs.",
+                count + 1
+            );
+        }
+        let start_worker = |number: usize| {
+            let uring = self.poller.can_batch().then(UringBatch::new).and_then(Result::ok);
+            let worker = self.add_worker(Epoll::new(uring)?);
+            spawn_thread(&format!("aikv-io-{number}"), move || worker.run())
+        };
+        (1..=count).try_for_each(start_worker).map_err(|error| {
+            io::Error::other(format!("Failed to start an I/O thread: {error}. Lower io-threads."))
+        })
+    }
+}
+
+impl<H: Host> Reactor<H> {
+    /// Returns a new worker, which the caller must run.
+    pub fn add_worker(&mut self, poller: H::Poller) -> Worker<H::Poller> {
+        let from_worker = Mailbox::new(self.poller.wake_fn());
+        let (running, stopped) = mpsc::channel();
+        let worker = Worker::new(poller, Arc::clone(&from_worker), self.server.time.clock.clone(), running);
+        let to_worker = worker.mailbox();
+        self.io_threads.workers.push(WorkerHandle {
+            to_worker,
+            from_worker,
+            outgoing: Batch::default(),
+            stopped,
+        });
+        self.server.stats.io_workers.push(IoThreadStats::default());
+        worker
+    }
+
     /// Handles the messages of all workers. Runs no request.
     pub(super) fn receive_from_workers(&mut self) {
         let mut batch = std::mem::take(&mut self.io_threads.incoming);

@@ -10,76 +10,21 @@ mod admit;
 mod thread;
 
 use super::cluster::RelayTarget;
-use super::connection::Stream;
+use super::stream::Stream;
 use super::{WAKER, listener};
-use crate::relay::{Arrival, LeaderChange, Link, MainThreadState, ServiceConn};
+use crate::relay::{Arrival, LeaderChange, MainThreadState, ServiceConn};
 use crate::server::Server;
 use aikv_cluster::ids::NodeId;
-use aikv_config::TlsAuthClientsUser;
 use aikv_db::client_id::ClientIndex;
-use aikv_sys::{background, blocking_socket, log};
+use aikv_sys::{background, log};
 use aikv_tls::TlsContext;
 use mio::{Poll, Waker};
-use socket2::{SockRef, Socket};
+use socket2::Socket;
 use std::collections::BTreeMap;
 use std::io;
-use std::net::Shutdown;
-use std::os::fd::{AsFd, AsRawFd};
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
-use std::time::Duration;
 use thread::RelayThread;
-
-impl Link for Stream {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        Stream::read(self, buffer)
-    }
-
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        Stream::write(self, bytes)
-    }
-
-    fn end_writes(&mut self) {
-        if let Stream::Tls(tls) = self {
-            tls.close();
-        }
-        let _already_closed = self.tcp().map(|tcp| tcp.shutdown(Shutdown::Write));
-    }
-
-    fn reset_on_drop(&mut self) {
-        let _already_closed = self.tcp().map(|tcp| SockRef::from(tcp).set_linger(Some(Duration::ZERO)));
-    }
-
-    fn has_peer_closed(&self) -> bool {
-        self.tcp().is_some_and(|tcp| blocking_socket::has_peer_closed(tcp.as_fd()))
-    }
-
-    fn undelivered_bytes(&self) -> usize {
-        // The kernel's count stays as it was after a reset.
-        let connected = self.tcp().filter(|tcp| tcp.peer_addr().is_ok());
-        connected.map_or(0, |tcp| blocking_socket::unacknowledged_bytes(tcp.as_fd()))
-    }
-
-    fn fd(&self) -> i32 {
-        self.tcp().map_or(-1, AsRawFd::as_raw_fd)
-    }
-
-    fn is_tls(&self) -> bool {
-        Stream::is_tls(self)
-    }
-
-    fn may_have_more(&self) -> bool {
-        Stream::may_have_more(self)
-    }
-
-    fn handshake(&mut self) -> io::Result<bool> {
-        Stream::handshake(self)
-    }
-
-    fn peer_names(&self, field: TlsAuthClientsUser) -> Vec<Vec<u8>> {
-        Stream::peer_names(self, field)
-    }
-}
 
 /// Input to the main thread.
 struct MainThreadMsg {
@@ -205,6 +150,13 @@ impl RelayHandle {
 
     pub(super) fn link(&self) -> RelayLink {
         self.link.clone()
+    }
+
+    /// Passes a connection that the main thread does not serve any more to the relay thread.
+    pub(super) fn take_back(&mut self, server: &Server, conn: ServiceConn<Stream>) {
+        // Otherwise the relay thread would return the connection at once.
+        self.publish(server);
+        self.link.send(RelayMsg::Returned(Box::new(conn)));
     }
 
     pub(super) fn on_client_closed(&mut self, index: ClientIndex) {

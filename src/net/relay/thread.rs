@@ -3,10 +3,12 @@
 
 use super::{MainThreadMsg, MainThreadSender, RelayMsg};
 use crate::cluster::service::RelayStatus;
+use crate::net::accept::{ACCEPTS_MAX, Acceptor};
 use crate::net::cluster::{RelayDial, RelayTarget};
-use crate::net::connection::{Stream, set_keepalive};
 use crate::net::listener::Listeners;
-use crate::net::{EVENTS_MAX, FIRST_LISTENER_TOKEN, TLS_IS_OFF, WAKER};
+use crate::net::poller::ClientSocket;
+use crate::net::stream::Stream;
+use crate::net::{EVENTS_MAX, FIRST_LISTENER_TOKEN, WAKER, secure};
 use crate::relay::{
     Arrival, BUFFER_BYTES, Forwarded, LinkId, Network, Readiness, Relay, ServiceConn, Transfer,
 };
@@ -19,26 +21,14 @@ use aikv_tls::TlsContext;
 use mio::event::Event;
 use mio::{Events, Interest, Poll, Token};
 use std::io::{self, ErrorKind};
-use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::mpsc::Receiver;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 const NOTICE: Token = Token(FIRST_LISTENER_TOKEN - 1);
-/// Maximum number of connections accepted per listener and iteration.
-const ACCEPTS_MAX: usize = 32;
-/// Pause after a failure to accept or to listen.
+/// Pause after a failure to listen.
 const RETRY_INTERVAL_MS: u64 = 10;
-
-/// The state of the listeners after the last attempt to accept connections.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Backlog {
-    Empty,
-    More,
-    /// The process is probably out of file descriptors, or another one has taken the port.
-    Failed,
-}
 
 /// The relay's access to the system.
 struct Sockets {
@@ -53,10 +43,6 @@ struct Sockets {
     buffers: Vec<Box<[u8]>>,
 }
 
-fn socket_of(stream: &Stream) -> BorrowedFd<'_> {
-    stream.tcp().expect("the relay uses only TCP").as_fd()
-}
-
 impl Network for Sockets {
     type Link = Stream;
     type Dial = RelayDial;
@@ -66,11 +52,7 @@ impl Network for Sockets {
     }
 
     fn watch(&mut self, stream: &mut Stream, id: LinkId) -> io::Result<()> {
-        if let Some(tcp) = stream.tcp() {
-            // These fail if the peer has already disconnected. The first read will detect that.
-            let _gone = tcp.set_nodelay(true);
-            let _gone = set_keepalive(tcp, self.keepalive_s);
-        }
+        stream.set_tcp_options(self.keepalive_s);
         let token = match id {
             LinkId::Client(key) => Token(2 * key),
             LinkId::Leader(key) => Token(2 * key + 1),
@@ -111,10 +93,10 @@ impl Network for Sockets {
     fn forward(&mut self, transfers: &[Transfer<'_, Stream>]) -> Vec<Forwarded<'_>> {
         let Some(uring) = self.uring.as_mut().filter(|_| !transfers.is_empty()) else { return Vec::new() };
         self.buffers.resize_with(self.buffers.len().max(transfers.len()), || vec![0; BUFFER_BYTES].into());
-        let sources = transfers.iter().map(|transfer| socket_of(transfer.source));
+        let sources = transfers.iter().map(|transfer| transfer.source.socket());
         let lengths = uring.receive(sources.zip(self.buffers.iter_mut().map(|buffer| &mut buffer[..])));
         let received = |index: usize| &self.buffers[index][..lengths[index]];
-        let sinks = transfers.iter().map(|transfer| socket_of(transfer.sink));
+        let sinks = transfers.iter().map(|transfer| transfer.sink.socket());
         let sent = uring.send(sinks.enumerate().map(|(index, sink)| (sink, received(index))));
         (0..transfers.len()).map(|index| Forwarded { received: received(index), sent: sent[index] }).collect()
     }
@@ -126,7 +108,7 @@ pub(super) struct RelayThread {
     config: Box<Config>,
     /// `None` until the node is ready, and while it is draining or exiting.
     listeners: Option<Listeners>,
-    backlog: Backlog,
+    acceptor: Acceptor,
     inbox: Receiver<RelayMsg>,
     status: Arc<RelayStatus>,
     tls: Option<TlsContext>,
@@ -157,7 +139,7 @@ impl RelayThread {
             relay: Relay::new(sockets, server),
             config: Box::new(config),
             listeners: None,
-            backlog: Backlog::Empty,
+            acceptor: Acceptor::new("service port"),
             inbox,
             status,
             tls: server.env.tls.clone(),
@@ -167,11 +149,7 @@ impl RelayThread {
     pub(super) fn run(mut self) {
         let mut events = Events::with_capacity(EVENTS_MAX);
         while !self.relay.has_stopped() {
-            let timeout_ms = match self.backlog {
-                Backlog::Empty => self.relay.sleep_ms(),
-                Backlog::More => Some(0),
-                Backlog::Failed => Some(self.relay.sleep_ms().unwrap_or(RETRY_INTERVAL_MS)),
-            };
+            let timeout_ms = self.sleep_ms();
             if let Err(error) =
                 self.relay.network().poll.poll(&mut events, timeout_ms.map(Duration::from_millis))
                 && error.kind() != ErrorKind::Interrupted
@@ -181,7 +159,7 @@ impl RelayThread {
             for event in &events {
                 self.handle_event(event);
             }
-            if self.backlog != Backlog::Empty {
+            if self.acceptor.has_backlog() {
                 self.accept();
             }
             if self.relay.accepts_clients() != self.listeners.is_some() {
@@ -192,6 +170,15 @@ impl RelayThread {
         }
     }
 
+    /// Returns how long the next poll may sleep. `None` sets no limit.
+    fn sleep_ms(&mut self) -> Option<u64> {
+        let must_listen = self.relay.accepts_clients() && self.listeners.is_none();
+        let sleep_ms = self.relay.sleep_ms().or(must_listen.then_some(RETRY_INTERVAL_MS));
+        let sockets = self.relay.network();
+        let sleep_ms = self.acceptor.limit_sleep_ms(sleep_ms.unwrap_or(u64::MAX), || sockets.now());
+        (sleep_ms < u64::MAX).then_some(sleep_ms)
+    }
+
     fn handle_event(&mut self, event: &Event) {
         match event.token() {
             WAKER => {
@@ -200,7 +187,9 @@ impl RelayThread {
                 }
             }
             NOTICE => {}
-            Token(token) if token >= FIRST_LISTENER_TOKEN => self.backlog = Backlog::More,
+            Token(token) if token >= FIRST_LISTENER_TOKEN => {
+                self.acceptor.on_event(token - FIRST_LISTENER_TOKEN)
+            }
             Token(token) => {
                 let id = if token % 2 == 0 { LinkId::Client(token / 2) } else { LinkId::Leader(token / 2) };
                 let readiness = match event.is_readable() {
@@ -240,12 +229,14 @@ impl RelayThread {
     }
 
     fn open_or_close_port(&mut self) {
-        if self.listeners.is_some() {
+        if let Some(listeners) = &self.listeners {
             // Closing a listener resets the connections in its backlog.
+            for listener in 0..listeners.count() {
+                self.acceptor.on_event(listener);
+            }
             self.accept();
             self.listeners = None;
         } else if let Err(error) = self.listen() {
-            self.backlog = Backlog::Failed;
             self.relay.warn(&format!("Failed to open the service port: {error}"));
         }
         self.status.is_port_closed.store(self.listeners.is_none(), Relaxed);
@@ -262,29 +253,13 @@ impl RelayThread {
     }
 
     fn accept(&mut self) {
-        self.backlog = Backlog::Empty;
-        for listener in 0..self.listeners.as_ref().map_or(0, Listeners::count) {
-            match self.accept_from(listener) {
-                Ok(Backlog::Empty) => {}
-                Ok(backlog) => self.backlog = backlog,
-                Err(error) => {
-                    self.backlog = Backlog::Failed;
-                    self.relay.warn(&format!("Accepting a connection on the service port: {error}"));
-                }
+        let now = self.relay.network().now();
+        let accept = |i| self.listeners.as_ref().ok_or(ErrorKind::WouldBlock)?.accept(i);
+        while let Some((stream, conn)) = self.acceptor.accept(now, |_| ACCEPTS_MAX, accept) {
+            match secure(stream, &conn, self.tls.as_ref()) {
+                Ok(stream) => self.relay.accept(stream, conn),
+                Err(error) => self.relay.warn(&format!("Accepting service port connection: {error}")),
             }
         }
-    }
-
-    fn accept_from(&mut self, listener: usize) -> io::Result<Backlog> {
-        for _ in 0..ACCEPTS_MAX {
-            let accepted = self.listeners.as_ref().map_or(Ok(None), |all| all.accept(listener))?;
-            let Some((mut stream, conn)) = accepted else { return Ok(Backlog::Empty) };
-            if conn.is_tls {
-                let context = self.tls.as_ref().ok_or_else(|| io::Error::other(TLS_IS_OFF))?;
-                stream = stream.into_tls(context, None)?;
-            }
-            self.relay.accept(stream, conn);
-        }
-        Ok(Backlog::More)
     }
 }

@@ -352,8 +352,7 @@ impl Sessions<'_> {
             client.query_buf.feed(&pending.input);
         }
         if matches!(result, Ok(Some(FirstRequest::New))) {
-            // The client may have sent these requests and disconnected. They run before the EOF is read.
-            client.query_buf.set_read_paused(true);
+            // The client may have sent these requests and disconnected. They must still run.
             client.delay_requests();
         }
         self.clients.check_in(client);

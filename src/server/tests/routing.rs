@@ -22,10 +22,11 @@ use aikv_cluster::raft_group::safety_rules::SafetyRules;
 use aikv_cluster::topology::{JoiningNode, NodeAddress, SlotState, Topology, TopologyChange};
 use aikv_cluster::version::PROTOCOL_VERSION;
 use aikv_config::Config;
-use aikv_db::client_id::{ClientId, ClientIndex};
+use aikv_db::client_id::ClientId;
 use aikv_db::command::KeyHashHint;
 use aikv_db::command::script_flags::parse_script_shebang;
 use aikv_db::command::table::Command;
+use aikv_db::handle::HandleIssuer;
 use aikv_db::keyspace::{HashedKey, TtlUpdate};
 use aikv_db::resp::OwnedArgs;
 use aikv_sys::background::Background;
@@ -92,7 +93,7 @@ fn route_script_line(server: &mut Server, line: &str) -> Result<(), RouteError<'
 }
 
 fn client() -> Client {
-    Client::new(ClientId::new(1), ClientIndex::new(0), ConnInfo::default(), MonoMs::default())
+    Client::new(ClientId::new(1), HandleIssuer::default().issue(), ConnInfo::default(), MonoMs::default())
 }
 
 /// Routes the EXEC of a transaction with the given commands.

@@ -85,11 +85,6 @@ impl Client {
                 && (reason.survives_half_close() || matches!(reason, BlockReason::Waiting(_))))
     }
 
-    /// Returns true if the requests that were received still run after the connection was reset, as in Redis.
-    pub fn runs_after_reset(&self) -> bool {
-        self.role == ClientRole::Normal && self.close.is_none()
-    }
-
     /// Called when a batch ends early because of its output. Redis would have run the remaining requests.
     pub fn delay_requests(&mut self) {
         if self.backpressure == Backpressure::Off && self.role == ClientRole::Normal {
@@ -171,6 +166,7 @@ impl Clients {
     pub fn end_backpressure(&mut self, index: ClientIndex) {
         let Some(mut client) = self.check_out(index) else { return };
         if client.has_delayed_requests() {
+            client.woken |= client.is_paused();
             self.set_backpressure(&mut client, Backpressure::Ended);
         }
         self.check_in(client);

@@ -500,9 +500,9 @@ fn entry_for<'a>(
 mod tests {
     use super::*;
     use crate::client::ConnInfo;
-    use aikv_db::client_id::ClientIndex;
     use aikv_db::command::BlockOn;
     use aikv_db::command::table::{Command, placeholder_command};
+    use aikv_db::handle::HandleIssuer;
     use aikv_db::keyspace::LazyFreeHandle;
     use aikv_db::keyspace::change_log::event;
     use aikv_db::keyspace::lru_lfu::{AccessClock, AccessPolicy};
@@ -527,7 +527,12 @@ mod tests {
     }
 
     fn client(id: u64) -> Client {
-        Client::new(ClientId::new(id), ClientIndex::new(id as usize), ConnInfo::default(), MonoMs::default())
+        Client::new(
+            ClientId::new(id),
+            HandleIssuer::default().issue(),
+            ConnInfo::default(),
+            MonoMs::default(),
+        )
     }
 
     fn for_keys(command: &'static Command, keys: Vec<Vec<u8>>, kind: Option<ValueType>) -> BlockReason {

@@ -228,13 +228,15 @@ impl LineWriter<'_> {
 mod tests {
     use super::*;
     use crate::client::ConnInfo;
-    use aikv_db::client_id::{ClientId, ClientIndex};
+    use aikv_db::client_id::ClientId;
+    use aikv_db::handle::HandleIssuer;
 
     #[test]
     fn client_list_line_matches_redis_field_order() {
         let conn =
             ConnInfo { addr: "1.2.3.4:5".into(), laddr: "6.7.8.9:10".into(), fd: 8, ..ConnInfo::default() };
-        let mut client = Client::new(ClientId::new(3), ClientIndex::new(0), conn, MonoMs::from_ms(1_000));
+        let mut client =
+            Client::new(ClientId::new(3), HandleIssuer::default().issue(), conn, MonoMs::from_ms(1_000));
         client.info.name = b"worker".to_vec();
         client.reply.raw(&[b'x'; FIXED_BUFFER_BYTES + 10]);
         let mut line = Vec::new();

@@ -310,7 +310,7 @@ impl Clients {
         self.peaks.rotate(self.limits.now);
         let count = (self.len() / 10).max(5);
         for index in self.next_indexes(self.cron_cursor, count) {
-            self.cron_cursor = index.get() + 1;
+            self.cron_cursor = index.position() + 1;
             let Some(mut client) = self.check_out(index) else { continue };
             let idle_ms = self.limits.now.ms_since(client.info.last_active_at);
             let idle_max_ms = u64::from(self.limits.idle_timeout_s) * 1000;

@@ -51,7 +51,7 @@ use std::sync::Arc;
 pub struct Client {
     /// The value of CLIENT ID.
     pub id: ClientId,
-    /// Index in [`Clients`]. Reused after the client is removed.
+    /// Index in [`Clients`].
     pub index: ClientIndex,
     /// Selected database.
     pub db: usize,
@@ -228,15 +228,6 @@ impl BlockReason {
         let args_bytes =
             blocked.args.memory_bytes() + blocked.on.args.as_ref().map_or(0, |args| args.memory_bytes());
         size_of::<BlockReason>() + args_bytes + blocked.on.keys.iter().map(key).sum::<usize>()
-    }
-
-    /// Returns true if the wait depends on other clients or servers, and so may never end. Returns false if
-    /// the client waits for work that this server is doing.
-    pub fn is_indefinite(&self) -> bool {
-        match self {
-            BlockReason::Waiting(ticket) => !ticket.cause().properties().runs_after_close,
-            other => matches!(other, BlockReason::Keys(_) | BlockReason::Acks(_)),
-        }
     }
 
     /// Returns true if the command would not block in Redis, so that a client may close its sending side and

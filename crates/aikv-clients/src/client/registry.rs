@@ -1,44 +1,35 @@
 //! The client registry. To modify a client, the caller first *checks it out*, which moves the client out of
 //! the registry, and afterward *checks it in* again. Checking in is the one place that schedules the
 //! resulting I/O, by adding the client to up to three lists: clients with output to write, clients with
-//! requests to resume, and clients to close. The event loop drains these lists, and skips any entry that
-//! has become stale.
+//! requests to resume, and clients to close. The event loop drains these lists.
 
 use super::limits::{BufferPeaks, ClientLimitStats, ClientLimits, ClientMemory};
 use super::push::{EncodedPush, PendingPush};
 use super::{Client, ClientRole, CloseMode, ConnInfo, HeldReply};
 use crate::acl::User;
 use aikv_collections::prefetch;
-use aikv_db::client_id::{ClientId, ClientIndex};
+use aikv_db::client_id::{ClientId, ClientIndex, ClientTable, OfClient};
+use aikv_db::handle::HandleIssuer;
 use aikv_db::propagation::ReplOffset;
 use aikv_sys::clock::MonoMs;
-use slab::Slab;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
-
-/// One entry of the client slab.
-struct SlabEntry {
-    /// `None` while the client is checked out.
-    client: Option<Box<Client>>,
-    /// Whether the client is in `PendingIo::write`.
-    write_pending: bool,
-}
 
 /// Client indexes that need attention from the network layer.
 #[derive(Default)]
 struct PendingIo {
-    /// Clients with output to write.
-    write: Vec<ClientIndex>,
     /// Unblocked clients whose buffered requests can run.
     resume: Vec<ClientIndex>,
     /// Clients to close.
     close: Vec<ClientIndex>,
 }
 
-/// All connected clients, addressed by slab index or by ID.
+/// All connected clients, addressed by index or by ID.
 #[derive(Default)]
 pub struct Clients {
-    slab: Slab<SlabEntry>,
+    /// A client is `None` while it is checked out. The queue has the clients with output to write.
+    table: ClientTable<Option<Box<Client>>>,
+    issuer: HandleIssuer<OfClient>,
     by_id: HashMap<ClientId, ClientIndex>,
     /// The ID of the most recently added client.
     last_id: ClientId,
@@ -51,6 +42,8 @@ pub struct Clients {
     push_overflows: Vec<ClientIndex>,
     /// Clients with held output.
     held: BTreeSet<ClientIndex>,
+    /// The candidates for [`Clients::take_lingering`].
+    lingering: BTreeSet<ClientIndex>,
     monitors: BTreeSet<ClientIndex>,
     /// The ACL user of each client whose read access is restricted to certain keys. Before a client-side
     /// caching invalidation is sent, its keys are checked against the user in this map. The map is separate
@@ -64,7 +57,7 @@ pub struct Clients {
     pub peaks: BufferPeaks,
     /// The memory that the clients use.
     pub memory: ClientMemory,
-    /// Index at which the next `cron` call continues.
+    /// Position at which the next `cron` call continues.
     pub(super) cron_cursor: usize,
     /// Number of clients that back pressure has paused.
     pub(super) paused: usize,
@@ -81,12 +74,9 @@ impl Clients {
     /// Adds a client and returns its index.
     pub fn add(&mut self, conn: ConnInfo, now: MonoMs) -> ClientIndex {
         self.last_id = ClientId::new(self.last_id.get() + 1);
-        let entry = self.slab.vacant_entry();
-        let id = self.last_id;
-        let index = ClientIndex::new(entry.key());
+        let (id, index) = (self.last_id, self.issuer.issue());
         self.by_id.insert(id, index);
-        let client = Some(Box::new(Client::new(id, index, conn, now)));
-        entry.insert(SlabEntry { client, write_pending: false });
+        self.table.insert(index, Some(Box::new(Client::new(id, index, conn, now))));
         index
     }
 
@@ -113,22 +103,24 @@ impl Clients {
 
     /// Returns the number of clients, including those that are checked out.
     pub fn len(&self) -> usize {
-        self.slab.len()
+        self.table.len()
     }
 
     /// Returns true if there are no clients.
     pub fn is_empty(&self) -> bool {
-        self.slab.is_empty()
+        self.table.is_empty()
     }
 
     /// Returns the client at an index, or `None` if there is none or it is checked out.
+    #[inline]
     pub fn get(&self, index: ClientIndex) -> Option<&Client> {
-        self.slab.get(index.get())?.client.as_deref()
+        self.table.get(index)?.as_deref()
     }
 
     /// Mutable version of [`Clients::get`]. Does not schedule any I/O.
+    #[inline]
     pub fn get_mut(&mut self, index: ClientIndex) -> Option<&mut Client> {
-        self.slab.get_mut(index.get())?.client.as_deref_mut()
+        self.table.get_mut(index)?.as_deref_mut()
     }
 
     /// Returns the index of the client with this ID.
@@ -138,24 +130,22 @@ impl Clients {
 
     /// Iterates over all clients that are not checked out.
     pub fn iter(&self) -> impl Iterator<Item = &Client> {
-        self.slab.iter().filter_map(|(_, entry)| entry.client.as_deref())
+        self.table.values().filter_map(Option::as_deref)
     }
 
     /// Mutable version of [`Clients::iter`]. Unlike checking a client in, this does not schedule any I/O.
     pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = &mut Client> {
-        self.slab.iter_mut().filter_map(|(_, entry)| entry.client.as_deref_mut())
+        self.table.values_mut().filter_map(Option::as_deref_mut)
     }
 
     /// Returns a copy of all indexes in use, so that the caller can modify clients while iterating.
     pub fn indexes(&self) -> Vec<ClientIndex> {
-        self.slab.iter().map(|(index, _)| ClientIndex::new(index)).collect()
+        self.table.handles_from(0).collect()
     }
 
-    /// Returns up to `max` indexes in use, starting at `from` and wrapping around.
+    /// Returns up to `max` indexes in use, starting at position `from` and wrapping around.
     pub(super) fn next_indexes(&self, from: usize, max: usize) -> Vec<ClientIndex> {
-        let end = self.slab.capacity();
-        let wrapped = (from..end).chain(0..from.min(end));
-        wrapped.filter(|index| self.slab.contains(*index)).take(max).map(ClientIndex::new).collect()
+        self.table.handles_from(from).take(max).collect()
     }
 
     /// Prefetches the `Client` fields that are accessed when a push message is delivered.
@@ -186,7 +176,7 @@ impl Clients {
     /// Moves a client out of the registry. The caller must check it in again or remove it.
     #[inline]
     pub fn check_out(&mut self, index: ClientIndex) -> Option<Box<Client>> {
-        self.slab.get_mut(index.get())?.client.take()
+        self.table.get_mut(index)?.take()
     }
 
     /// Checks out a client by ID.
@@ -198,16 +188,16 @@ impl Clients {
     #[inline]
     pub fn check_in(&mut self, mut client: Box<Client>) {
         self.schedule_io(&mut client);
-        let entry = &mut self.slab[client.index.get()];
-        assert!(entry.client.is_none(), "a client is checked in only once");
-        entry.client = Some(client);
+        let entry = &mut self.table[client.index];
+        assert!(entry.is_none(), "a client is checked in only once");
+        *entry = Some(client);
     }
 
     /// Adds the client to the pending lists and enforces its output limit.
     #[inline]
     fn schedule_io(&mut self, client: &mut Client) {
         if !client.reply.is_empty() {
-            self.mark_write_pending(client.index);
+            self.schedule_write(client.index);
             self.check_output(client);
         }
         if client.woken {
@@ -220,13 +210,6 @@ impl Clients {
         self.mark_memory_dirty(client.index);
     }
 
-    #[inline]
-    fn mark_write_pending(&mut self, index: ClientIndex) {
-        if !std::mem::replace(&mut self.slab[index.get()].write_pending, true) {
-            self.pending_io.write.push(index);
-        }
-    }
-
     /// Adds the client to the list of clients to close. A client that must get its reply first is added once
     /// its output is empty.
     #[cold]
@@ -234,13 +217,31 @@ impl Clients {
         if client.close == Some(CloseMode::Now) || client.reply.is_empty() {
             client.close_now();
             self.pending_io.close.push(client.index);
+        } else if client.has_held_output() {
+            self.lingering.insert(client.index);
+        }
+    }
+
+    /// Returns a client that is marked for closing, but whose reply is still held until a write becomes
+    /// durable. The caller must close it.
+    pub fn take_lingering(&mut self) -> Option<ClientIndex> {
+        let is_lingering =
+            |client: &Client| client.close == Some(CloseMode::AfterReply) && client.has_held_output();
+        loop {
+            let index = self.lingering.pop_first()?;
+            if self.get(index).is_some_and(is_lingering) {
+                return Some(index);
+            }
         }
     }
 
     /// Removes a client that is checked out.
     pub fn remove(&mut self, client: Box<Client>) {
-        let entry = self.slab.remove(client.index.get());
-        assert!(entry.client.is_none(), "the client is checked out");
+        let entry = self.table.remove(client.index);
+        assert!(matches!(entry, Some(None)), "the client is checked out");
+        self.issuer.retire(client.index);
+        drop(self.take_pending_pushes(client.index));
+        self.lingering.remove(&client.index);
         self.by_id.remove(&client.id);
         self.paused -= usize::from(client.is_paused());
         self.key_restrictions.remove(&client.id);
@@ -273,47 +274,28 @@ impl Clients {
     // ---- Interface for the network layer ----
 
     /// Returns true if any client has output to write or requests to resume.
-    pub fn has_work(&self) -> bool {
-        !self.pending_io.write.is_empty() || !self.pending_io.resume.is_empty()
-    }
-
-    /// Takes the list of clients with output to write. The empty vector `spare` becomes the new list, so that
-    /// the allocation of `spare` is reused.
-    pub fn take_pending_writes(&mut self, spare: Vec<ClientIndex>) -> Vec<ClientIndex> {
-        std::mem::replace(&mut self.pending_io.write, spare)
-    }
-
-    /// Clears a client's pending-write mark and returns the client. Returns `None` for a checked-out client,
-    /// whose write is scheduled again when it is checked in.
     #[inline]
-    pub fn client_for_write(&mut self, index: ClientIndex) -> Option<&mut Client> {
-        let entry = self.slab.get_mut(index.get())?;
-        entry.write_pending = false;
-        entry.client.as_deref_mut()
+    pub fn has_work(&self) -> bool {
+        self.table.has_queued() || !self.pending_io.resume.is_empty()
+    }
+
+    /// Takes the list of clients with output to write, in the allocation of `spare`. The write of a
+    /// checked-out client is scheduled again when it is checked in.
+    #[inline]
+    pub fn take_pending_writes(&mut self, spare: Vec<ClientIndex>) -> Vec<ClientIndex> {
+        self.table.take_queue(spare)
     }
 
     /// Schedules another write for a client, if it still exists.
+    #[inline]
     pub fn schedule_write(&mut self, index: ClientIndex) {
-        if self.slab.contains(index.get()) {
-            self.mark_write_pending(index);
-        }
+        self.table.enqueue(index);
     }
 
     /// Returns true if the client's output will be written in this iteration, as opposed to waiting for a
     /// writable socket.
     pub fn is_write_pending(&self, index: ClientIndex) -> bool {
-        self.slab.get(index.get()).is_some_and(|entry| entry.write_pending)
-    }
-
-    /// Returns how to close a client that has sent EOF. It may have half-closed the connection and still
-    /// expect a reply that is held, or that this iteration has not sent yet. A follower that half-closes
-    /// expects all replies.
-    pub fn close_mode_at_eof(&self, index: ClientIndex) -> CloseMode {
-        let expects_reply = |client: &Client| {
-            let has_reply = client.has_held_output() || self.is_write_pending(index);
-            client.blocked.is_none() && (has_reply || client.conn.is_service)
-        };
-        if self.get(index).is_some_and(expects_reply) { CloseMode::AfterReply } else { CloseMode::Now }
+        self.table.is_queued(index)
     }
 
     /// Takes the list of unblocked clients whose requests can run.
@@ -329,9 +311,10 @@ impl Clients {
     // ---- Pushes ----
 
     /// Writes a push to a client and returns the output offset at which it starts, or `None` if nothing was
-    /// written. For a checked-out client, the push is queued until its current command has replied.
+    /// written. For a checked-out client, the push is queued until its current command has replied. For a
+    /// client that is gone, it is dropped.
     pub fn push(&mut self, index: ClientIndex, push: &mut EncodedPush<'_>) -> Option<u64> {
-        let Some(mut client) = self.check_out(index) else {
+        let Some(mut client) = self.table.get_mut(index)?.take() else {
             let pending = push.encode_pending(index);
             // Invalidations count toward the normal limit, messages toward the pub/sub limit.
             let output = &self.limits.output;
@@ -404,14 +387,14 @@ impl Clients {
     pub fn release_held_replies(&mut self, durable: ReplOffset) {
         let mut held = std::mem::take(&mut self.held);
         held.retain(|index| {
-            let Some(entry) = self.slab.get_mut(index.get()) else { return false };
+            let Some(entry) = self.table.get_mut(*index) else { return false };
             // A checked-out client stays in the set.
-            let Some(client) = &mut entry.client else { return true };
+            let Some(client) = entry else { return true };
             let held_before = client.held.len();
             client.sendable_bytes(durable);
             let (released, still_held) = (client.held.len() < held_before, !client.held.is_empty());
             if released {
-                self.mark_write_pending(*index);
+                self.schedule_write(*index);
             }
             still_held
         });
@@ -485,6 +468,7 @@ mod tests {
     use crate::client::BlockedClients;
     use crate::client::limits::BufferSizes;
     use crate::client::multi::MultiQueue;
+    use crate::client::push::Push;
     use crate::tracking::Tracking;
     use aikv_db::command::KeyHashHint;
     use aikv_db::command::table::placeholder_command;
@@ -494,7 +478,7 @@ mod tests {
         clients
             .take_pending_writes(Vec::new())
             .into_iter()
-            .filter(|index| clients.client_for_write(*index).is_some())
+            .filter(|index| clients.get(*index).is_some())
             .collect()
     }
 
@@ -542,6 +526,45 @@ mod tests {
             clients.release_held_replies(ReplOffset(round));
             assert_eq!((pending_writes(&mut clients), unacknowledged(&clients)), (vec![index], vec![]));
         }
+    }
+
+    #[test]
+    fn stale_index_finds_neither_the_next_client_nor_a_checked_out_one() {
+        let mut clients = Clients::default();
+        let mut push = EncodedPush::new(Push::Moved { channel: b"c", remaining: 0 });
+        let stale = clients.add(ConnInfo::default(), MonoMs::default());
+        clients.schedule_write(stale);
+        let client = clients.check_out(stale).unwrap();
+        clients.push(stale, &mut push);
+        assert!(clients.has_pending_pushes());
+        clients.remove(client);
+        let index = clients.add(ConnInfo::default(), MonoMs::default());
+        assert_eq!(index.position(), stale.position());
+        assert!(clients.get(stale).is_none() && clients.check_out(stale).is_none());
+        assert_eq!((clients.push(stale, &mut push), clients.has_pending_pushes()), (None, false));
+        for scheduled in [index, stale, index] {
+            clients.schedule_write(scheduled);
+        }
+        assert_eq!(clients.take_pending_writes(Vec::new()), [index]);
+    }
+
+    #[test]
+    fn only_a_closing_client_with_held_output_lingers() {
+        let (mut clients, closing) = (Clients::default(), Some(CloseMode::AfterReply));
+        let [_open, _released, lingering] = [(None, 2), (closing, 1), (closing, 2)].map(|(close, offset)| {
+            let index = clients.add(ConnInfo::default(), MonoMs::default());
+            let mut client = clients.check_out(index).unwrap();
+            client.reply.ok();
+            client.close = close;
+            clients.hold(
+                &mut client,
+                HeldReply { output_offset: 0, repl_offset: ReplOffset(offset), wrote: true },
+            );
+            clients.check_in(client);
+            index
+        });
+        clients.release_held_replies(ReplOffset(1));
+        assert_eq!([clients.take_lingering(), clients.take_lingering()], [Some(lingering), None]);
     }
 
     #[test]

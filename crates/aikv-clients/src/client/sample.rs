@@ -15,10 +15,9 @@ const LARGE_CLIENT_BYTES: usize = 1024 * 1024;
 /// The progress of [`Clients::sample_notable`] through the registry.
 #[derive(Default)]
 pub(super) struct ClientSample {
-    /// Index at which the next call continues.
+    /// Position at which the next call continues.
     cursor: usize,
-    /// The clients that the last call returned. An index may have been reused since then, in which case the
-    /// next call simply examines the new client.
+    /// The clients that the last call returned.
     listed: Vec<ClientIndex>,
 }
 
@@ -49,7 +48,7 @@ impl Clients {
     /// registry. A full pass over 10,000 clients therefore takes ten calls.
     pub fn sample_notable(&mut self, now: MonoMs) -> Vec<&Client> {
         let mut indexes = self.next_indexes(self.sample.cursor, EXAMINED_MAX);
-        self.sample.cursor = indexes.last().map_or(0, |index| index.get() + 1);
+        self.sample.cursor = indexes.last().map_or(0, |index| index.position() + 1);
         indexes.append(&mut self.sample.listed);
         let clients = indexes.into_iter().filter_map(|index| self.get(index));
         let mut ranks: Vec<Rank> = clients.map(|client| Rank::of(client, now)).collect();

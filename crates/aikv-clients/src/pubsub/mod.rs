@@ -305,8 +305,14 @@ mod tests {
     const KINDS: [SubscriptionKind; 3] =
         [SubscriptionKind::Channel, SubscriptionKind::Pattern, SubscriptionKind::Shard];
 
+    fn new_indexes<const N: usize>() -> [ClientIndex; N] {
+        let mut issuer = aikv_db::handle::HandleIssuer::default();
+        [(); N].map(|()| issuer.issue())
+    }
+
     #[test]
     fn random_subscriptions_match_model() {
+        let indexes = new_indexes::<5>();
         for seed in 0..20 {
             let mut rng = Rng::from_seed(seed);
             let mut registry = Pubsub::default();
@@ -314,7 +320,7 @@ mod tests {
             let mut clients: Vec<Subscriptions> = (0..5).map(|_| Subscriptions::default()).collect();
             let mut model: BTreeSet<(usize, ClientIndex, Vec<u8>)> = BTreeSet::new();
             for _ in 0..2000 {
-                let index = ClientIndex::new(rng.below(5) as usize);
+                let index = indexes[rng.below(5) as usize];
                 let kind = KINDS[rng.below(3) as usize];
                 let name = format!("n{}", rng.below(8)).into_bytes();
                 let entry = (kind as usize, index, name.clone());
@@ -322,7 +328,7 @@ mod tests {
                     1 => {
                         if let Some((new, indexes)) = registry.defrag_name(kind, &name, &mut defragger) {
                             for index in &indexes {
-                                clients[index.get()].replace_name(kind, &new);
+                                clients[index.position()].replace_name(kind, &new);
                             }
                             assert_eq!(
                                 Arc::strong_count(&new),
@@ -330,18 +336,19 @@ mod tests {
                                 "the old name is unreferenced"
                             );
                         }
-                        clients[index.get()].defrag(&mut defragger);
+                        clients[index.position()].defrag(&mut defragger);
                     }
                     0 => {
-                        registry.unsubscribe_all(&mut clients[index.get()], index);
+                        registry.unsubscribe_all(&mut clients[index.position()], index);
                         model.retain(|(_, s, _)| *s != index);
                     }
                     2..=9 => {
-                        let removed = registry.unsubscribe(&mut clients[index.get()], index, kind, &name);
+                        let removed =
+                            registry.unsubscribe(&mut clients[index.position()], index, kind, &name);
                         assert_eq!(removed, model.remove(&entry), "seed {seed}");
                     }
                     _ => {
-                        let added = registry.subscribe(&mut clients[index.get()], index, kind, &name);
+                        let added = registry.subscribe(&mut clients[index.position()], index, kind, &name);
                         assert_eq!(added, model.insert(entry), "seed {seed}");
                     }
                 }
@@ -349,7 +356,7 @@ mod tests {
                 assert_eq!(registry.subscriber_count(kind, &name), expected, "seed {seed}");
                 let client_count =
                     model.iter().filter(|(k, s, _)| *k == kind as usize && *s == index).count();
-                assert_eq!(clients[index.get()].len(kind), client_count, "seed {seed}");
+                assert_eq!(clients[index.position()].len(kind), client_count, "seed {seed}");
                 let names: BTreeSet<&Vec<u8>> =
                     model.iter().filter(|(k, ..)| *k == kind as usize).map(|(.., n)| n).collect();
                 assert_eq!(registry.len(kind), names.len(), "seed {seed}");
@@ -359,11 +366,12 @@ mod tests {
 
     #[test]
     fn large_subscriber_set_switches_to_tree() {
+        let indexes = new_indexes::<2000>();
         let (mut subscribers, mut model) = (Subscribers::default(), BTreeSet::new());
         let mut rng = Rng::from_seed(3);
         for growing in [true, false, true, false] {
             for _ in 0..6000 {
-                let index = ClientIndex::new(rng.below(2000) as usize);
+                let index = indexes[rng.below(2000) as usize];
                 if growing == (rng.below(5) > 0) {
                     assert_eq!(subscribers.insert(index), model.insert(index));
                 } else {
@@ -380,15 +388,11 @@ mod tests {
 
     #[test]
     fn patterns_match_channels() {
+        let [index] = new_indexes();
         let mut registry = Pubsub::default();
         let mut subscriptions = Subscriptions::default();
         for pattern in ["news.*", "news.??", "other"] {
-            registry.subscribe(
-                &mut subscriptions,
-                ClientIndex::new(3),
-                SubscriptionKind::Pattern,
-                pattern.as_bytes(),
-            );
+            registry.subscribe(&mut subscriptions, index, SubscriptionKind::Pattern, pattern.as_bytes());
         }
         let mut matching: Vec<&[u8]> = registry.matching(b"news.it").map(|(name, _)| &**name).collect();
         matching.sort_unstable();
@@ -396,7 +400,7 @@ mod tests {
         assert_eq!(subscriptions.reply_count(SubscriptionKind::Channel), 3);
         assert_eq!(subscriptions.reply_count(SubscriptionKind::Shard), 0);
         assert!(!registry.has_no_event_subscribers());
-        registry.unsubscribe_all(&mut subscriptions, ClientIndex::new(3));
+        registry.unsubscribe_all(&mut subscriptions, index);
         assert!(
             registry.has_no_event_subscribers() && subscriptions.is_empty() && registry.client_count() == 0
         );
