@@ -31,7 +31,7 @@
 # Long runs, which docs/development.md describes:
 #   make stress           Run competing loads on AiKv and on Redis, and fail if AiKv is much worse
 #                         [MINUTES=10] [SEED=N] [PAIRS=none|'TAG...'] [MODE=single] [BINARY=FILE]
-#   make sim              Simulate Raft groups and clusters [SEED=N|random] [SEEDS=10000]
+#   make sim              Simulate Raft groups, clusters and the event loop [SEED=N|random] [SEEDS=10000]
 #   make test-partitions  Run real clusters under network partitions [AIKV_SECONDS=90]. Needs root
 #   make fuzz             Run the fuzzers, and kill servers under load [SEED=N|random]
 #   make fuzz-guided      Run the coverage-guided fuzzers [FUZZ_SECONDS=300]. Needs cargo-fuzz

@@ -12,9 +12,11 @@
 //! - `service_port`: the part of that iteration that serves relayed clients.
 //! - `client`: the workers.
 //! - `scenario`: the scenarios, the operator and the final checks.
+//! - `event_loop`: a separate simulation, of one server's real event loop on the same model of TCP.
 #![allow(clippy::unwrap_used)] // test helpers may unwrap
 
 mod client;
+mod event_loop;
 mod node;
 mod scenario;
 mod service_port;
