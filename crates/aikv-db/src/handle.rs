@@ -23,7 +23,7 @@ impl<K> Handle<K> {
         self.0 >> GENERATION_BITS
     }
 
-    /// Returns the number that stands for the handle in a poll. See [`HandleTable::find_token`].
+    /// Returns the number that identifies the handle in a poll. See [`HandleTable::find_token`].
     #[inline]
     pub fn token(self) -> usize {
         self.0

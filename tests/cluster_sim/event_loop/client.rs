@@ -135,7 +135,7 @@ enum Ending {
     Quit,
     ProtocolError,
     HalfClose,
-    /// Half-closes during a BLPOP that nobody serves.
+    /// Half-closes during a BLPOP that is never served.
     Abandon,
     /// Closes once the requests have reached the server's socket, without reading the replies.
     Close,

@@ -33,7 +33,7 @@ const IDLE_SLEEP_MS: u64 = 1000;
 const STALLED_TICKS_MAX: u64 = 3000;
 const FAST_BUFFER_BYTES: usize = 128 * 1024;
 
-/// Returns contexts for TLS 1.2, for TLS 1.3, and for both. Ed25519 gives each message a fixed length.
+/// Returns contexts for TLS 1.2, for TLS 1.3, and for both. With Ed25519, each message has a fixed length.
 fn tls_contexts() -> [TlsContext; 3] {
     let (dir, key) =
         (tempfile::tempdir().unwrap(), rcgen::KeyPair::generate_for(&rcgen::PKCS_ED25519).unwrap());
