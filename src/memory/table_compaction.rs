@@ -42,7 +42,7 @@ impl TableCompaction {
     /// Moves some segments if a compaction is due or in progress. Do not call this while a fork child shares
     /// the pages.
     pub(crate) fn maybe_compact(&mut self, keyspace: &mut Keyspace) {
-        let keys = (0..keyspace.databases()).map(|db| keyspace.db(db).len()).sum();
+        let keys = keyspace.total_keys();
         if std::mem::replace(&mut self.last_keys, keys).abs_diff(keys) > MAX_STABLE_CHANGE {
             return;
         }

@@ -336,6 +336,10 @@ impl Db {
         Some((self.listing.as_deref_mut()?, &mut self.tables))
     }
 
+    pub(super) fn has_listing(&self) -> bool {
+        self.listing.is_some()
+    }
+
     pub(super) fn take_listing(&mut self) -> Option<Box<Listing>> {
         self.listing.take()
     }

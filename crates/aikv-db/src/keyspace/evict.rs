@@ -98,11 +98,16 @@ impl Keyspace {
         self.pool.exempt_dbs.binary_search(&db).is_ok()
     }
 
+    /// Returns the databases that have keys and are not exempt, from the number `first` onward.
+    fn evictable_dbs(&self, first: usize) -> impl Iterator<Item = usize> {
+        self.dbs.used_from(first).filter(|db| !self.is_exempt(*db))
+    }
+
     /// Returns true if the policy could evict some keys, but all of them are in exempt databases.
     pub fn has_only_exempt_keys(&self) -> bool {
         let Some(scope) = self.pool.scope.filter(|_| !self.pool.exempt_dbs.is_empty()) else { return false };
         let candidates = |db: &Db| if scope == EvictionScope::AllKeys { db.len() } else { db.volatile() };
-        let mut numbers = (0..self.dbs.len()).filter(|number| candidates(&self.dbs[*number]) > 0).peekable();
+        let mut numbers = self.dbs.used_from(0).filter(|number| candidates(&self.dbs[*number]) > 0).peekable();
         numbers.peek().is_some() && numbers.all(|number| self.is_exempt(number))
     }
 
@@ -161,10 +166,9 @@ impl Keyspace {
         samples: usize,
     ) -> Option<(usize, u64)> {
         if scope == EvictionScope::Volatile {
-            for db in 0..self.dbs.len() {
-                if !self.is_exempt(db) {
-                    self.dbs[db].refill_if_volatile_rare(self.now_ms);
-                }
+            let is_bounded = |db: &usize| !self.dbs[*db].expire_window().is_unbounded();
+            for db in Vec::from_iter(self.evictable_dbs(0).filter(is_bounded)) {
+                self.dbs[db].refill_if_volatile_rare(self.now_ms);
             }
         }
         match order {
@@ -202,8 +206,7 @@ impl Keyspace {
     ) -> Option<(usize, u64)> {
         for _ in 0..2 {
             // Ties are decided by insertion order, so start with a random database.
-            let has_candidates = |db: &usize| !self.dbs[*db].is_empty() && !self.is_exempt(*db);
-            let mut dbs: Vec<usize> = (0..self.dbs.len()).filter(has_candidates).collect();
+            let mut dbs: Vec<usize> = self.evictable_dbs(0).collect();
             let first = self.rng.below(dbs.len().max(1) as u64) as usize;
             dbs.rotate_left(first);
             for db in dbs {
@@ -233,17 +236,23 @@ impl Keyspace {
     }
 
     fn random_victim(&mut self, scope: EvictionScope) -> Option<(usize, u64)> {
-        let databases = self.dbs.len();
-        (0..databases).find_map(|_| {
-            self.pool.next_db = (self.pool.next_db + 1) % databases;
-            let db = self.pool.next_db;
+        let mut first_tried = None;
+        loop {
+            let later = self.evictable_dbs(self.pool.next_db + 1).next();
+            let db = later.or_else(|| self.evictable_dbs(0).next())?;
+            if first_tried == Some(db) {
+                return None;
+            }
+            first_tried.get_or_insert(db);
+            self.pool.next_db = db;
             let hash = match scope {
-                _ if self.is_exempt(db) => None,
                 EvictionScope::AllKeys => self.random_victim_of_all(db),
                 EvictionScope::Volatile => self.random_volatile_victim(db),
             };
-            Some((db, hash?))
-        })
+            if let Some(hash) = hash {
+                return Some((db, hash));
+            }
+        }
     }
 
     fn random_victim_of_all(&mut self, db: usize) -> Option<u64> {

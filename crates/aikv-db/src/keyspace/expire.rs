@@ -5,6 +5,7 @@
 use super::field_expire::{FIELD_EXPIRE_BUDGET, INVISIBLE_RECHECK_MS, earliest_expiry, has_any_ttl};
 use super::{Db, ExpirePolicy, Keyspace};
 use aikv_collections::timing_wheel::WheelProgress;
+use std::collections::BTreeSet;
 
 /// Maximum number of keys that one cycle deletes or reschedules per database. An idle server runs one cycle
 /// per iteration, and a busy server more.
@@ -20,9 +21,23 @@ fn sweep_threshold(database: &Db) -> usize {
     2 * (database.volatile() + database.with_volatile_fields()) + MAX_STALE_ITEMS
 }
 
+fn earlier(a_ms: Option<i64>, b_ms: Option<i64>) -> Option<i64> {
+    a_ms.into_iter().chain(b_ms).min()
+}
+
 impl Db {
     fn needs_sweep(&self) -> bool {
         self.wheel.as_ref().is_some_and(|wheel| wheel.len() > sweep_threshold(self))
+    }
+
+    /// Returns the earliest Unix time in ms at which a key or field may be due.
+    pub(super) fn next_deletion_ms(&self) -> Option<i64> {
+        self.wheel.as_ref()?.next_due_ms()
+    }
+
+    /// Returns when the wheel must be swept or refilled, which is needed under every [`ExpirePolicy`].
+    pub(super) fn next_upkeep_ms(&self, now_ms: i64) -> Option<i64> {
+        if self.needs_sweep() { Some(now_ms) } else { self.next_refill_ms(now_ms) }
     }
 }
 
@@ -31,54 +46,67 @@ impl Keyspace {
     /// due, an expire window must advance, or a wheel needs an immediate sweep. Returns `None` if there is no
     /// work.
     pub fn next_expiry_ms(&self) -> Option<i64> {
-        let removes = self.expire_policy == ExpirePolicy::Active;
-        let next = |database: &Db| {
-            let due_ms = database.wheel.as_ref()?.next_due_ms()?;
-            if database.needs_sweep() { Some(due_ms.min(self.now_ms)) } else { removes.then_some(due_ms) }
+        let mut next_ms = None;
+        self.dbs.visit_next_upkeep(self.now_ms, |db| {
+            next_ms = earlier(next_ms, self.dbs[db].next_upkeep_ms(self.now_ms));
+        });
+        if self.expire_policy == ExpirePolicy::Active {
+            self.dbs.visit_next_deletions(i64::MIN, |db| {
+                next_ms = earlier(next_ms, self.dbs[db].next_deletion_ms());
+            });
+        }
+        next_ms
+    }
+
+    /// Like [`Keyspace::next_expiry_ms`], for one database.
+    pub(super) fn next_expiry_in(&self, db: usize) -> Option<i64> {
+        let deletes = self.expire_policy == ExpirePolicy::Active;
+        earlier(self.dbs[db].next_deletion_ms().filter(|_| deletes), self.dbs[db].next_upkeep_ms(self.now_ms))
+    }
+
+    fn due_databases(&self) -> BTreeSet<usize> {
+        let mut due = BTreeSet::new();
+        let mut add_if_due = |db| {
+            if self.next_expiry_in(db).is_some_and(|at_ms| at_ms <= self.now_ms) {
+                due.insert(db);
+            }
         };
-        let timed = self
-            .dbs
-            .iter()
-            .filter(|database| database.wheel.is_some() || !database.expire_window().is_unbounded());
-        timed.flat_map(|database| [next(database), database.next_refill_ms(self.now_ms)]).flatten().min()
+        self.dbs.visit_next_upkeep(self.now_ms, &mut add_if_due);
+        if self.expire_policy == ExpirePolicy::Active {
+            self.dbs.visit_next_deletions(self.now_ms, &mut add_if_due);
+        }
+        due
     }
 
     /// Runs one budgeted cycle of wheel maintenance and, under `ExpirePolicy::Active`, deletes expired keys
     /// and fields. Returns true if the budget ran out before the work was done. The budget for fields is
     /// renewed while `has_time`, because a hash that exceeds it is not due again in this millisecond.
     pub fn active_expire_cycle(&mut self, has_time: &dyn Fn() -> bool) -> bool {
-        for database in self.dbs.iter_mut() {
-            database.maybe_refill_wheel(self.now_ms);
-        }
-        if self.expire_policy != ExpirePolicy::Active {
-            return self.sweep_wheels();
-        }
+        let deletes = self.expire_policy == ExpirePolicy::Active;
         let mut more = false;
-        for db in 0..self.dbs.len() {
-            if self.dbs[db].wheel.is_some() {
-                more |= self.active_expire_db(db, has_time);
-            }
+        for db in self.due_databases() {
+            self.dbs[db].maybe_refill_wheel(self.now_ms);
+            more |= if deletes { self.active_expire_db(db, has_time) } else { self.sweep_wheel(db) };
         }
-        self.stats.expire_cap_reached += u64::from(more);
+        self.stats.expire_cap_reached += u64::from(more && deletes);
         more
     }
 
     /// Discards stale wheel items while active expiry is off. An item becomes stale when, for example, a
     /// command deletes its key or removes the TTL. Returns true if work remains.
-    fn sweep_wheels(&mut self) -> bool {
-        let mut more = false;
-        for database in self.dbs.iter_mut().filter(|database| database.needs_sweep()) {
-            let Some(mut wheel) = database.wheel.take() else { continue };
-            let mut resolve = |hash| {
-                earliest_expiry(&*database.get_by_hash(hash, has_any_ttl)?)
-                    .filter(|at| database.expire_window().covers(*at))
-            };
-            more |= wheel.compact(SWEEP_BUDGET, &mut resolve) == WheelProgress::More;
-            if !wheel.is_empty() {
-                database.wheel = Some(wheel);
-            }
+    fn sweep_wheel(&mut self, db: usize) -> bool {
+        let database = &mut self.dbs[db];
+        let needs_sweep = database.needs_sweep();
+        let Some(mut wheel) = database.wheel.take_if(|_| needs_sweep) else { return false };
+        let mut resolve = |hash| {
+            earliest_expiry(&*database.get_by_hash(hash, has_any_ttl)?)
+                .filter(|at| database.expire_window().covers(*at))
+        };
+        let progress = wheel.compact(SWEEP_BUDGET, &mut resolve);
+        if !wheel.is_empty() {
+            database.wheel = Some(wheel);
         }
-        more
+        progress == WheelProgress::More
     }
 
     fn active_expire_db(&mut self, db: usize, has_time: &dyn Fn() -> bool) -> bool {

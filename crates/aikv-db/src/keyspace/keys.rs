@@ -127,7 +127,7 @@ impl Keyspace {
 
     /// Returns true if any database has a key.
     pub fn has_keys(&self) -> bool {
-        self.dbs.iter().any(|db| !db.is_empty())
+        self.total_keys() > 0
     }
 
     /// Returns the number of keys outside invisible slots.
@@ -155,8 +155,8 @@ impl Keyspace {
     /// An old database that a snapshot or a listing still needs is not returned, and is freed later.
     pub fn flush(&mut self, db: Option<usize>) -> Vec<Db> {
         let range = db.map_or(0..self.dbs.len(), |db| db..db + 1);
-        let flushed: Vec<Db> =
-            self.dbs[range].iter_mut().filter(|db| !db.is_empty()).map(Db::take_all).collect();
+        let used: Vec<usize> = self.dbs.used_from(range.start).take_while(|db| range.contains(db)).collect();
+        let flushed: Vec<Db> = used.into_iter().map(|db| self.dbs[db].take_all()).collect();
         self.changes.record_db_change(KeyspaceChange::Flush(db));
         if !self.has_keys() {
             self.cold.on_data_replaced(None);
@@ -179,7 +179,7 @@ impl Keyspace {
         self.clear_eviction_pool();
         self.cold.on_data_replaced(Some(&mut other.cold));
         self.changes.record_db_change(KeyspaceChange::Flush(None));
-        other.dbs.drain(..).filter_map(|db| self.release_db(db)).collect()
+        other.dbs.into_vec().into_iter().filter_map(|db| self.release_db(db)).collect()
     }
 
     /// Returns the expire time of a key as Unix time in ms, even if it has passed.
@@ -208,7 +208,9 @@ impl Keyspace {
     pub fn use_slot_tables(&mut self) {
         assert!(self.dbs.iter().all(Db::is_empty), "keyspace must be empty to switch to per-slot tables");
         self.finish_listing();
-        self.dbs.fill_with(Db::by_slot);
+        for db in 0..self.dbs.len() {
+            self.dbs[db] = Db::by_slot();
+        }
     }
 
     /// Changes the number of databases. The keyspace must be empty.
@@ -218,6 +220,6 @@ impl Keyspace {
             "keyspace must be empty to change the number of databases"
         );
         self.finish_listing();
-        self.dbs.resize_with(databases, Db::default);
+        self.dbs.resize(databases);
     }
 }

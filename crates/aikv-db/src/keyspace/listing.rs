@@ -4,6 +4,7 @@
 //! first change to a key that the scan has not reached: the barrier lists the key in its old state, and makes
 //! the scan skip it. No writer waits. The listing is stored in its database, so that SWAPDB moves it along.
 
+use super::databases::Databases;
 use super::keys::is_key_in_slots;
 use super::slot_tables::{DbTables, Frontier};
 use super::snapshot::DetachedDb;
@@ -213,6 +214,11 @@ fn advance(db: &mut Db, must_pause: &mut dyn FnMut() -> bool) -> Option<ListingR
     }
 }
 
+/// Returns the database that has the listing. SWAPDB can change its number.
+fn listed_db(dbs: &mut Databases) -> Option<&mut Db> {
+    dbs.get_mut(dbs.iter().position(Db::has_listing)?)
+}
+
 impl Keyspace {
     /// Starts a listing, which writes to `reply`. The previous one must have ended.
     pub(crate) fn start_listing(&mut self, db: usize, query: KeyQuery, reply: Reply, budget: Budget) {
@@ -240,7 +246,7 @@ impl Keyspace {
     /// Continues the listing until `must_pause` returns true. Ends the listing once there is a result.
     pub(crate) fn advance_listing(&mut self, must_pause: &mut dyn FnMut() -> bool) -> Option<ListingResult> {
         let result = match &mut self.listing {
-            ListingState::InKeyspace => self.dbs.iter_mut().find_map(|db| advance(db, must_pause))?,
+            ListingState::InKeyspace => advance(listed_db(&mut self.dbs)?, must_pause)?,
             ListingState::Detached(db, _) => advance(db, must_pause)?,
             ListingState::Finished(result) => std::mem::replace(&mut **result, Ok(Reply::default())),
         };
@@ -252,21 +258,21 @@ impl Keyspace {
     pub fn end_listing(&mut self) {
         if let ListingState::Detached(db, memory) = std::mem::take(&mut self.listing) {
             self.free_thread.drop_measured(db, memory.bytes());
-        } else if let Some(listing) = self.dbs.iter_mut().find_map(Db::take_listing) {
+        } else if let Some(listing) = listed_db(&mut self.dbs).and_then(Db::take_listing) {
             self.free_thread.drop_later(listing, 0);
         }
     }
 
     /// Completes the listing at once, before its database is dropped.
     pub(super) fn finish_listing(&mut self) {
-        for db in self.dbs.iter_mut() {
+        if let Some(db) = listed_db(&mut self.dbs) {
             self.listing.finish_in(db);
         }
     }
 
     /// Keeps a database that has left the keyspace until its listing ends. Returns any other database.
     pub(super) fn keep_for_listing(&mut self, mut db: Db) -> Option<Db> {
-        if db.listing_and_tables().is_none() {
+        if !db.has_listing() {
             return Some(db);
         }
         let DetachedDb { db, bytes } = DetachedDb::new(db, self.rng.clone());

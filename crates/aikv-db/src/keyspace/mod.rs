@@ -3,6 +3,7 @@
 
 pub mod change_log;
 pub mod cold;
+mod databases;
 pub mod dataset;
 mod db;
 pub mod defrag;
@@ -31,11 +32,12 @@ use aikv_config::ClusterVersion;
 use aikv_config::Config;
 use aikv_sys::util::rng::Rng;
 use change_log::{ChangeKind, ChangeLog, KeyspaceEvent, Subscribers, event};
+use databases::Databases;
 pub use db::Db;
 pub use lazy_free::LazyFreeHandle;
 use listing::ListingState;
 use lru_lfu::{AccessClock, AccessPolicy};
-use reads::{Databases, ReadSet};
+use reads::ReadSet;
 use snapshot::{Barrier, Snapshots};
 
 /// A key with its precomputed hash.
@@ -280,7 +282,7 @@ impl Keyspace {
         &self,
         keys: impl Iterator<Item = (usize, u64)> + Clone,
     ) -> [Option<DictRef<'_, Entry>>; PREFETCH_BATCH_SIZE] {
-        let dbs = &self.dbs[..];
+        let dbs = &*self.dbs;
         Db::prefetch(keys.map(move |(db, hash)| (&dbs[db], hash)))
     }
 
@@ -686,7 +688,7 @@ impl Keyspace {
     /// Leaks all databases just before the process exits. The kernel reclaims the memory faster than freeing
     /// each key would.
     pub fn leak_on_exit(&mut self) {
-        std::mem::forget(std::mem::take(&mut self.dbs));
+        std::mem::forget(std::mem::replace(&mut self.dbs, Databases::new(1)));
     }
 
     /// Checks the key counts. Runs after execution units in tests and debug builds.
@@ -698,7 +700,7 @@ impl Keyspace {
 
     /// Returns the number of keys in all databases.
     pub fn total_keys(&self) -> usize {
-        (0..self.databases()).map(|db| self.db(db).len()).sum()
+        self.dbs.total_keys()
     }
 
     /// Returns true if writes are being propagated.

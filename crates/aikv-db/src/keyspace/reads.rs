@@ -1,8 +1,7 @@
 //! Records what a command reads, so that its reply can wait for exactly the writes that it may reveal.
 
-use super::{Db, HashedKey};
+use super::HashedKey;
 use std::cell::{Cell, RefCell};
-use std::ops::{Deref, DerefMut};
 
 /// A command with more lookups than this counts as a read of all keys.
 const MAX_RECORDED_KEYS: usize = 1024;
@@ -60,7 +59,7 @@ impl ReadSet {
     }
 
     #[inline(always)]
-    fn record(&self, db: usize, key: HashedKey<'_>) {
+    pub(super) fn record(&self, db: usize, key: HashedKey<'_>) {
         if self.is_complete() {
             self.push(KeyDigest::from_hash(db, key.hash));
         }
@@ -71,54 +70,5 @@ impl ReadSet {
         let mut keys = self.keys.borrow_mut();
         keys.push(key);
         self.is_complete.set(keys.len() < MAX_RECORDED_KEYS);
-    }
-}
-
-/// The databases of a keyspace. An access that does not name its key goes through `Deref`, which records a
-/// read of all keys, so that no access can go unrecorded.
-#[derive(Default)]
-pub(super) struct Databases {
-    dbs: Vec<Db>,
-    pub(super) reads: ReadSet,
-}
-
-impl Databases {
-    pub(super) fn new(count: usize) -> Databases {
-        Databases { dbs: (0..count).map(|_| Db::default()).collect(), reads: ReadSet::default() }
-    }
-
-    pub(super) fn len(&self) -> usize {
-        self.dbs.len()
-    }
-
-    /// Returns a database in which the caller accesses only `key`.
-    #[inline(always)]
-    pub(super) fn for_key(&self, db: usize, key: HashedKey<'_>) -> &Db {
-        self.reads.record(db, key);
-        &self.dbs[db]
-    }
-
-    #[inline(always)]
-    pub(super) fn for_key_mut(&mut self, db: usize, key: HashedKey<'_>) -> &mut Db {
-        self.reads.record(db, key);
-        &mut self.dbs[db]
-    }
-}
-
-impl Deref for Databases {
-    type Target = Vec<Db>;
-
-    #[inline(always)]
-    fn deref(&self) -> &Vec<Db> {
-        self.reads.record_all();
-        &self.dbs
-    }
-}
-
-impl DerefMut for Databases {
-    #[inline(always)]
-    fn deref_mut(&mut self) -> &mut Vec<Db> {
-        self.reads.record_all();
-        &mut self.dbs
     }
 }

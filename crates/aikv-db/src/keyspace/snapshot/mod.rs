@@ -177,9 +177,10 @@ impl Keyspace {
         let queue = Arc::new(SnapshotQueue::new(options, self.add_reader(), self.now_ms));
         *self.snapshots.readers.queue() = Arc::downgrade(&queue);
         self.snapshot_stats().peak_bytes.store(0, Relaxed);
-        let used_dbs = self.dbs.iter().filter(|db| !db.is_empty()).count();
-        let batch_bytes = (OPEN_BATCHES_BYTES / used_dbs.max(1)).clamp(MIN_BATCH_BYTES, MAX_BATCH_BYTES);
-        for (number, db) in self.dbs.iter_mut().enumerate().filter(|(_, db)| !db.is_empty()) {
+        let used_dbs: Vec<usize> = self.dbs.used_from(0).collect();
+        let batch_bytes = (OPEN_BATCHES_BYTES / used_dbs.len().max(1)).clamp(MIN_BATCH_BYTES, MAX_BATCH_BYTES);
+        for number in used_dbs {
+            let db = &mut self.dbs[number];
             // Epoch numbers wrap around. If some entries still have the number that the new snapshot would
             // use, finish the previous scan first. That blocks the event loop, but happens only after three
             // snapshots in a row were canceled before their scan could finish.
@@ -270,8 +271,8 @@ impl Keyspace {
     fn end_snapshot(&mut self) {
         let Some(snapshot) = self.snapshots.current.take() else { return };
         snapshot.queue.close();
-        for db in self.dbs.iter_mut() {
-            db.snapshot.stop_capturing();
+        for db in 0..self.dbs.len() {
+            self.dbs[db].snapshot.stop_capturing();
         }
         if !aikv_sys::fork::in_child() {
             let old_strings = self.snapshots.readers.string_views().detach_all();
