@@ -84,6 +84,7 @@ impl Server {
             self.replication.has_local_writes = true;
         }
         let ms = self.memory.eviction.finish_round(&self.keyspace, &self.time.clock);
+        self.time.refresh();
         self.record_latency("eviction-cycle", ms);
         if enough { MemoryStatus::Available } else { MemoryStatus::Exhausted }
     }

@@ -197,6 +197,7 @@ impl Server {
             return;
         }
         let admitted = self.admit_again(client, command, blocked.args.as_args());
+        self.time.refresh();
         let call_start = self.begin_command(client);
         let still_blocked = match &admitted {
             Err(Rejection::Error(error)) => {

@@ -27,6 +27,9 @@ impl Server {
     /// Runs a command's handler, then updates statistics, tracking and propagation, like `call` in Redis. The
     /// reply is appended to the client's output buffer; an error replaces any partial reply. Must be called
     /// inside an execution unit.
+    ///
+    /// The command's duration starts at the cached time, which saves a clock read. Any long step between two
+    /// commands must therefore refresh that time.
     #[inline]
     pub(crate) fn call(
         &mut self,

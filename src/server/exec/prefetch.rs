@@ -35,7 +35,7 @@ impl Server {
     /// `batch` has no such element yet, resolves more requests first.
     #[inline(always)]
     pub(crate) fn next_resolved(
-        &self,
+        &mut self,
         db: usize,
         input: &mut QueryBuffer,
         batch: &mut Vec<ResolvedCommand>,
@@ -49,7 +49,7 @@ impl Server {
 
     /// Resolves the commands of the next requests, appends them to `batch`, and prefetches their first keys.
     #[inline(never)]
-    fn resolve_batch(&self, db: usize, input: &QueryBuffer, batch: &mut Vec<ResolvedCommand>) {
+    fn resolve_batch(&mut self, db: usize, input: &QueryBuffer, batch: &mut Vec<ResolvedCommand>) {
         let ready = &input.parsed_requests()[..input.parsed_requests().len().min(PREFETCH_BATCH_SIZE)];
         let (batch_start, may_be_cold) = (batch.len(), may_wait_for_values(&self.keyspace));
         let (mut hashes, mut keys, mut with_members) = ([0; PREFETCH_BATCH_SIZE], 0, false);
@@ -79,6 +79,8 @@ impl Server {
                 prefetch_members(input, &batch[batch_start..], &entries);
             }
         }
+        // Reading, parsing and prefetching are not part of the first command's duration.
+        self.time.refresh();
     }
 }
 

@@ -177,8 +177,12 @@ impl Server {
         {
             return self.postpone(client, cause);
         }
-        if client.multi.is_some() && !command.has_flag(Flags::IMMEDIATE_IN_MULTI) {
-            return self.queue_command(client, command, args, resolved.hash_hint);
+        if client.multi.is_some() {
+            if !command.has_flag(Flags::IMMEDIATE_IN_MULTI) {
+                return self.queue_command(client, command, args, resolved.hash_hint);
+            }
+            // Queuing is not part of the duration of EXEC, or of its first command.
+            self.time.refresh();
         }
         let call_start = self.begin_command(client);
         let result = self.call_for_client(client, command, args, resolved.hash_hint);

@@ -94,6 +94,7 @@ impl Server {
     fn take_changes(&mut self) -> Vec<KeyspaceChange> {
         if !self.search.is_empty() {
             self.search.sync(&mut self.keyspace);
+            self.time.refresh();
         }
         self.keyspace.changes.take()
     }

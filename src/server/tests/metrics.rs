@@ -61,6 +61,17 @@ fn big_keys_have_the_length_of_their_type() {
 }
 
 #[test]
+fn time_before_a_batch_is_not_charged_to_its_first_command() {
+    let mut server = TestServer::new(config_with(&[]));
+    let client = server.connect();
+    server.begin_iteration();
+    server.feed(client, b"SELECT 0\r\nSLOWLOG LEN\r\n");
+    server.advance_ms(50);
+    server.process_input(client);
+    assert_eq!(server.output(client), "+OK\r\n:0\r\n");
+}
+
+#[test]
 fn indexing_failure_is_shown_while_its_key_exists() {
     let mut server = TestServer::new(config_with(&[]));
     let client = server.connect();
