@@ -162,10 +162,11 @@ const TASKS: Job = Job {
     next_due: |s| Due::now_if(!s.tasks.is_empty(), Due::Never),
     during_script: DuringScript::Waits,
 };
+/// A read in progress sees the data as of its start, and so none of the writes of a busy script.
 const LARGE_READS: Job = Job {
     run: Run::Proportional(Server::advance_large_reads),
     next_due: Server::large_reads_due,
-    during_script: DuringScript::Waits,
+    during_script: DuringScript::Runs,
 };
 const FAN_OUT: Job = Job {
     run: Run::Proportional(Server::advance_fan_out),

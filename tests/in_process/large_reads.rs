@@ -282,6 +282,22 @@ fn forgotten_waiter_fails_an_assertion() {
 }
 
 #[test]
+fn read_that_began_before_a_busy_script_is_answered_without_its_writes() {
+    let mut fixture = Fixture::new(0);
+    fixture.inline("RPUSH list old");
+    let [values, keys, postponed] = ["LRANGE list 0 -1", "KEYS *", "KEYS *"].map(|read| fixture.start(read));
+    // The fake clock stands still during a slice, so the script must end each slice with a command.
+    let script = "redis.call('lset', 'list', 0, 'new') redis.call('rename', 'list', 'renamed') \
+        for i = 1, 200 do redis.call('debug', 'sleep', 6) end";
+    let caller = fixture.start(&format!("EVAL \"{script}\" 0"));
+    assert_eq!(fixture.finish(values), "*1\r\n$3\r\nold\r\n");
+    assert_eq!(fixture.finish(keys), "*1\r\n$4\r\nlist\r\n");
+    assert!(fixture.server.request(keys, "PING").starts_with("-BUSY"));
+    assert_eq!(fixture.finish(postponed), "*1\r\n$7\r\nrenamed\r\n");
+    assert_eq!(fixture.server.output(caller), "$-1\r\n");
+}
+
+#[test]
 fn listings_run_one_at_a_time_in_order() {
     let mut test = with_lists();
     let [first, second] = ["KEYS a*\r\nKEYS c*", "KEYS b*"].map(|requests| test.start(requests));

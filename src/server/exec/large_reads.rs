@@ -269,7 +269,7 @@ impl Server {
                 return;
             }
             Err(ReadFailure::Error(error)) => error,
-            Err(ReadFailure::TooLarge) => self.limits().drop_reply(client, read.max_reply_bytes),
+            Err(ReadFailure::TooLarge) => self.limits().drop_deferred_reply(client, read.max_reply_bytes),
         };
         self.stats.commands.record_failure(read.command.id);
         self.reply_error(client, &error);

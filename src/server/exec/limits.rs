@@ -370,10 +370,16 @@ impl Limits<'_> {
     /// that limit was `client-output-buffer-limit`.
     #[cold]
     pub(crate) fn drop_reply(&mut self, client: &mut Client, max_bytes: usize) -> CmdError {
+        if client.output_max(&self.clients.limits.output) >= max_bytes {
+            self.report_partial_unit();
+        }
+        self.drop_deferred_reply(client, max_bytes)
+    }
+
+    /// Like [`Limits::drop_reply`], for a reply that is not part of the current execution unit.
+    pub(super) fn drop_deferred_reply(&mut self, client: &mut Client, max_bytes: usize) -> CmdError {
         if client.output_max(&self.clients.limits.output) < max_bytes {
             close_for_output(self.clients, client);
-        } else {
-            self.report_partial_unit();
         }
         Exceeded::Memory.into()
     }
