@@ -5,7 +5,7 @@
 use super::ID_LENGTH;
 use aikv_sys::file::{SequentialFile, WritebackMode};
 use std::io::{self, Write};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 /// The way in which the end of an RDB transfer is detected.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -17,13 +17,39 @@ pub enum RdbFraming {
     EofMark(Vec<u8>),
 }
 
+/// The temporary file of a transfer. The file is deleted on drop, unless it was installed.
+pub struct TempRdb {
+    path: PathBuf,
+    is_installed: bool,
+}
+
+impl TempRdb {
+    /// Calls `rename` to move the file to its final place.
+    ///
+    /// # Errors
+    /// Returns the error of `rename`.
+    pub fn install(mut self, rename: impl FnOnce(&Path) -> io::Result<()>) -> io::Result<()> {
+        rename(&self.path)?;
+        self.is_installed = true;
+        Ok(())
+    }
+}
+
+impl Drop for TempRdb {
+    fn drop(&mut self) {
+        if !self.is_installed {
+            aikv_sys::file::remove_if_exists(&self.path);
+        }
+    }
+}
+
 /// An RDB transfer from the primary in progress.
 #[derive(Default)]
 pub struct RdbReceiver {
     /// `None` until the header has arrived.
     pub framing: Option<RdbFraming>,
     /// The temporary file; `None` for a diskless load.
-    file: Option<(SequentialFile, PathBuf)>,
+    file: Option<(SequentialFile, TempRdb)>,
     /// The most recent bytes, withheld from the file because they may be the EOF mark.
     tail: Vec<u8>,
     /// Number of bytes received.
@@ -84,7 +110,7 @@ impl RdbReceiver {
     /// # Errors
     /// Fails if the file cannot be created.
     pub fn write_to(&mut self, path: PathBuf) -> io::Result<()> {
-        self.file = Some((SequentialFile::create(&path, WritebackMode::Incremental)?, path));
+        self.file = Some((SequentialFile::create(&path, WritebackMode::Incremental)?, TempRdb { path, is_installed: false }));
         Ok(())
     }
 
@@ -124,27 +150,15 @@ impl RdbReceiver {
         }
     }
 
-    /// Fsyncs the completed file and returns its path.
+    /// Fsyncs and returns the completed file.
     ///
     /// # Errors
     /// Fails if the fsync fails. The file is then deleted.
-    pub fn finish(mut self) -> io::Result<PathBuf> {
-        let (file, path) = self.file.take().expect("the payload was written to a file");
+    pub fn finish(self) -> io::Result<TempRdb> {
+        let (file, temp) = self.file.expect("the payload was written to a file");
         // The file is loaded next, so leave it in the page cache.
-        if let Err(error) = file.sync() {
-            drop(aikv_sys::file::remove(&path));
-            return Err(error);
-        }
-        Ok(path)
-    }
-}
-
-impl Drop for RdbReceiver {
-    /// Deletes an incomplete file.
-    fn drop(&mut self) {
-        if let Some((_, path)) = self.file.take() {
-            drop(aikv_sys::file::remove(&path));
-        }
+        file.sync()?;
+        Ok(temp)
     }
 }
 
@@ -164,8 +178,8 @@ mod tests {
         let mut at = 0;
         for bytes in bytes.chunks(chunk_size) {
             if let ReceiveProgress::Complete(consumed) = receiver.write_chunk(bytes).unwrap() {
-                let path = receiver.finish().unwrap();
-                return (std::fs::read(path).unwrap(), at + consumed);
+                let temp = receiver.finish().unwrap();
+                return (std::fs::read(&temp.path).unwrap(), at + consumed);
             }
             at += bytes.len();
         }
@@ -183,6 +197,19 @@ mod tests {
             let marked = [&data[..], mark.as_bytes()].concat();
             let header = format!("$EOF:{mark}");
             assert_eq!(receive(header.as_bytes(), &marked, chunk_size), (data.clone(), 1040), "{chunk_size}");
+        }
+    }
+
+    #[test]
+    fn complete_file_is_deleted_unless_it_was_installed() {
+        let _guard = exclusive();
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("complete");
+        for result in [Err(io::Error::other("no rename")), Ok(())] {
+            let mut receiver = RdbReceiver::default();
+            receiver.write_to(path.clone()).unwrap();
+            let installed = receiver.finish().unwrap().install(|_| result);
+            assert_eq!(path.exists(), installed.is_ok());
         }
     }
 

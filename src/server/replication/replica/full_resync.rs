@@ -16,8 +16,7 @@ use aikv_persistence::manager::Persistence;
 use aikv_persistence::manager::rdb::load::{DuplicateKeyPolicy, RdbLoad, StepLimit};
 use aikv_persistence::rdb::RdbLoadStatus;
 use aikv_persistence::replication::primary_link::PrimaryLink;
-use aikv_persistence::replication::rdb_receiver::{HeaderLine, RdbFraming, ReceiveProgress};
-use aikv_sys::file;
+use aikv_persistence::replication::rdb_receiver::{HeaderLine, RdbFraming, RdbReceiver, ReceiveProgress};
 use aikv_sys::log;
 use aikv_sys::process;
 use aikv_sys::signals::{self, SignalMode};
@@ -145,17 +144,7 @@ impl Server {
         let Some(receiver) = link.start_loading() else {
             return LinkStep::Stop;
         };
-        let path = PathBuf::from(&self.config.dbfilename);
-        let opened = receiver.finish().and_then(|temporary| {
-            self.keep_data_before_full_resync().inspect_err(|_| drop(file::remove(&temporary)))?;
-            // Kill a running `BGSAVE` first, so that it cannot overwrite the new file with the old dataset.
-            self.with_persistence(Persistence::stop_for_full_resync);
-            self.with_persistence(|persistence, ctx| persistence.install_rdb(ctx, &temporary))
-                .inspect_err(|_| drop(file::remove(&temporary)))
-                .and_then(|()| self.with_persistence(|_, ctx| RdbLoad::open(&path, ctx)))
-                .inspect_err(|_| self.persistence.rdb.cancel_reload())
-        });
-        match opened {
+        match self.install_received_rdb(receiver) {
             Ok(rdb_load) => {
                 self.empty_for_full_resync();
                 log::info!("MASTER <-> REPLICA sync: Loading DB in memory");
@@ -169,6 +158,26 @@ impl Server {
             Err(error) => self.fail_before_load(client, &error),
         }
         LinkStep::Stop
+    }
+
+    /// Makes the received file this server's RDB file, and opens it. Leaves the dataset unchanged.
+    ///
+    /// # Errors
+    /// After an error, the temporary file is gone, but the AOF may be stopped.
+    fn install_received_rdb(&mut self, receiver: RdbReceiver) -> io::Result<RdbLoad> {
+        let temp = receiver.finish()?;
+        self.keep_data_before_full_resync()?;
+        // Kill a running `BGSAVE` first, so that it cannot overwrite the new file with the old dataset.
+        self.with_persistence(Persistence::stop_for_full_resync);
+        let opened = self.with_persistence(|persistence, ctx| {
+            temp.install(|path| persistence.install_rdb(ctx, path))?;
+            RdbLoad::open(Path::new(&ctx.config.dbfilename), ctx)
+        });
+        if opened.is_err() {
+            // `stop_for_full_resync` has announced a flush, which will not happen.
+            self.persistence.rdb.cancel_reload();
+        }
+        opened
     }
 
     /// Moves the data files aside if the dataset may contain writes that no other server has. This can happen
