@@ -4,6 +4,7 @@
 use super::info::parse_slot;
 use super::{DISABLED, cluster_state, sharded_state, topology_error};
 use crate::cluster::reset::ResetRequest;
+use crate::cluster::state::ClusterState;
 use crate::server::ServerCtx;
 use aikv_clients::client::BlockReason;
 use aikv_cluster::ids::{NodeId, ProposalId, ShardId, SlotRange};
@@ -175,57 +176,75 @@ fn count_without_timeout(ctx: &ServerCtx<'_>) -> Result<usize, CmdError> {
     Ok(if index + 2 == count { index } else { count })
 }
 
+fn parse_slot_state(ctx: &ServerCtx<'_>) -> Result<SlotState, CmdError> {
+    let action = ctx.args.get(3);
+    match count_without_timeout(ctx)? {
+        4 if is_keyword(action, "stable") => Ok(SlotState::Stable),
+        5 if is_keyword(action, "migrating") => Ok(SlotState::Migrating(node_id_arg(ctx, 4))),
+        5 if is_keyword(action, "importing") => Ok(SlotState::Importing(node_id_arg(ctx, 4))),
+        5 if is_keyword(action, "node") => Ok(SlotState::Owner(node_id_arg(ctx, 4))),
+        _ => Err(CmdError::new("ERR Invalid CLUSTER SETSLOT action or number of arguments. Try CLUSTER HELP")),
+    }
+}
+
+/// The meaning of `SETSLOT NODE` for the shard that receives it.
+enum Assignment {
+    /// This shard owns the slot, and keeps it.
+    Keep,
+    /// This shard owns the slot, and another shard gets it.
+    GiveAway,
+    /// Another shard owns the slot, and keeps it.
+    Confirm,
+    /// The slot is not this shard's, and gets a new owner.
+    Reassign,
+}
+
+impl Assignment {
+    /// Returns `None` for another action of SETSLOT, and for an unknown node.
+    fn of(cluster: &ClusterState, slot: u16, state: &SlotState) -> Option<Assignment> {
+        let SlotState::Owner(node_id) = state else { return None };
+        let new_owner = cluster.topology().nodes.get(node_id)?.shard_id;
+        let owner = cluster.topology().owner_of(slot);
+        let (is_mine, is_unchanged) = (owner == cluster.shard_id(), owner == Some(new_owner));
+        Some(match (is_mine, is_unchanged) {
+            (true, true) => Assignment::Keep,
+            (true, false) => Assignment::GiveAway,
+            (false, true) => Assignment::Confirm,
+            (false, false) => Assignment::Reassign,
+        })
+    }
+}
+
+/// CLUSTER SETSLOT. The rules that depend on this node's keys are here. `Topology::set_slot` checks the
+/// proposal when it is applied, and also rejects an unknown node.
 pub(super) fn set_slot(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    let name = cluster_state(ctx)?.my_id().clone();
-    let (slot, arg) = (parse_slot(ctx.args.get(2))?, ctx.args.get(3));
-    let state = match (count_without_timeout(ctx)?, arg) {
-        (4, arg) if is_keyword(arg, "stable") => SlotState::Stable,
-        (5, arg) if is_keyword(arg, "migrating") => SlotState::Migrating(node_id_arg(ctx, 4)),
-        (5, arg) if is_keyword(arg, "importing") => SlotState::Importing(node_id_arg(ctx, 4)),
-        (5, arg) if is_keyword(arg, "node") => SlotState::Owner(node_id_arg(ctx, 4)),
-        _ => {
-            let text = "ERR Invalid CLUSTER SETSLOT action or number of arguments. Try CLUSTER HELP";
-            return Err(CmdError::new(text));
-        }
-    };
-    if let SlotState::Owner(other) | SlotState::Migrating(other) | SlotState::Importing(other) = &state {
-        let topology = cluster_state(ctx)?.topology();
-        if topology.nodes.contains_key(other) && !topology.is_primary(other) {
-            return Err(CmdError::new("ERR Target node is not a master"));
-        }
+    let cluster = cluster_state(ctx)?;
+    let (node_id, topology) = (cluster.my_id().clone(), cluster.topology());
+    let slot = parse_slot(ctx.args.get(2))?;
+    let state = parse_slot_state(ctx)?;
+    if let SlotState::Owner(other) | SlotState::Migrating(other) | SlotState::Importing(other) = &state
+        && topology.nodes.contains_key(other)
+        && !topology.is_primary(other)
+    {
+        return Err(CmdError::new("ERR Target node is not a master"));
     }
-    if let SlotState::Owner(new) = &state {
-        let topology = cluster_state(ctx)?.topology();
-        let shard_id = cluster_state(ctx)?.shard_id();
-        let owner = topology.owner_of(slot);
-        let other_shard =
-            topology.nodes.get(new).map(|node| node.shard_id).filter(|id| Some(*id) != shard_id);
-        if other_shard.is_some()
-            && other_shard == owner
-            && !ctx.server.unit.deny_blocking
-            && cluster_state(ctx)?.has_current_topology()
-        {
-            // The topology already has this change, so reply without a proposal. Resharding tools send the
-            // same command to every primary.
+    let has_keys = || ctx.server.keyspace.db(0).slot_len(slot) > 0;
+    match Assignment::of(cluster, slot, &state) {
+        Some(Assignment::GiveAway) if has_keys() => Err(CmdError::text(format!(
+            "ERR Can't assign hashslot {slot} to a different node while I still hold keys for this hash slot."
+        ))),
+        // As in Redis, this ends the migration of a slot that has no keys here.
+        Some(Assignment::Keep) if topology.migrating.contains_key(&slot) && !has_keys() => {
+            propose(ctx, TopologyChange::SetSlot { slot, node_id, state: SlotState::Stable })
+        }
+        // Resharding tools send the same command to every primary, which needs no further proposal. In a
+        // transaction, the topology does not show the changes of the earlier commands yet.
+        Some(Assignment::Confirm) if !ctx.server.unit.deny_blocking && cluster.has_current_topology() => {
             ctx.client.reply.ok();
-            return Ok(Outcome::Done);
+            Ok(Outcome::Done)
         }
-        let keeps_slot = owner == shard_id && topology.nodes.contains_key(new) && other_shard.is_none();
-        if keeps_slot
-            && topology.migrating.contains_key(&slot)
-            && ctx.server.keyspace.db(0).slot_len(slot) == 0
-        {
-            // As in Redis, this ends the migration of a slot that has no keys here.
-            return propose(ctx, TopologyChange::SetSlot { slot, node_id: name, state: SlotState::Stable });
-        }
-        if other_shard.is_some() && owner == shard_id && ctx.server.keyspace.db(0).slot_len(slot) > 0 {
-            return Err(CmdError::text(format!(
-                "ERR Can't assign hashslot {slot} to a different node while I still hold keys for this hash \
-                 slot."
-            )));
-        }
+        _ => propose(ctx, TopologyChange::SetSlot { slot, node_id, state }),
     }
-    propose(ctx, TopologyChange::SetSlot { slot, node_id: name, state })
 }
 
 // ---- nodes ----
