@@ -4,6 +4,10 @@
 //! started. If one of the results has changed, the caller must start the search again. Otherwise the results
 //! are still the best of the unchanged elements. Ranking the results together with the changed elements then
 //! produces the up-to-date results.
+//!
+//! An insertion is not such a change, because it gives no existing ID another meaning. A scan reaches the new
+//! element if it has not passed the last ID yet. Otherwise the element, which is newer than the request, may
+//! be missing from the results.
 
 use super::filter::{Evaluator, Filter};
 use super::{Element, VectorSet, score};
@@ -68,6 +72,15 @@ impl Query {
     fn start(&self, set: &VectorSet, strategy: Strategy) -> Search {
         Search::new(&set.index, &self.vector, SearchOptions { limit: self.count, radius: None, strategy })
     }
+
+    /// Returns the best matches among the distinct `ids`, in one step. Skips the IDs that are no longer used.
+    fn rank(&self, set: &VectorSet, budget: &Budget, ids: Vec<NodeId>) -> Vec<Neighbor> {
+        let mut search = self.start(set, Strategy::Among(ids));
+        let mut unlimited_work = usize::MAX;
+        let is_done = search.step(&set.index, &mut Matches::new(set, self, budget), &mut unlimited_work);
+        debug_assert!(is_done, "only a lack of work interrupts a search");
+        search.into_neighbors()
+    }
 }
 
 /// The result of one step of a [`SetSearch`].
@@ -118,28 +131,30 @@ impl SetSearch {
         {
             return SearchStep::Pending(self);
         }
-        self.0.finish(set, budget).map_or(SearchStep::Outdated, SearchStep::Done)
+        self.0.finish(set, budget)
     }
 }
 
 impl State {
-    /// Brings the results up to date. Returns `None` if that is impossible.
-    fn finish(self, set: &VectorSet, budget: &Budget) -> Option<Vec<Neighbor>> {
-        let (query, mut neighbors) = (self.query, self.search.into_neighbors());
-        let changed = set.changes.since(self.changes_at_start)?;
-        if !changed.is_empty() {
-            let found = neighbors.iter().map(|neighbor| neighbor.id);
-            if found.clone().any(|id| changed.contains(&id)) {
-                return None;
-            }
-            let mut search = query.start(set, Strategy::Among(found.chain(changed).collect()));
-            let mut unlimited_work = usize::MAX;
-            search.step(&set.index, &mut Matches::new(set, &query, budget), &mut unlimited_work);
-            neighbors = search.into_neighbors();
+    /// Brings the results of the completed search up to date.
+    fn finish(self, set: &VectorSet, budget: &Budget) -> SearchStep {
+        let Some(changed) = set.changes.since(self.changes_at_start) else { return SearchStep::Outdated };
+        let mut neighbors = self.search.into_neighbors();
+        if neighbors.iter().any(|neighbor| changed.contains(&neighbor.id)) {
+            // That result may have displaced an element that belongs in the results now.
+            return SearchStep::Outdated;
         }
-        neighbors
-            .retain(|neighbor| query.epsilon.is_none_or(|epsilon| score(neighbor.distance) >= 1.0 - epsilon));
-        Some(neighbors)
+        // A removal records both the ID that it reuses and the ID that it frees.
+        debug_assert!(neighbors.iter().all(|neighbor| neighbor.id.index() < set.len()));
+        if !changed.is_empty() {
+            // The unchanged elements have lost against these results, so only a changed one can beat them.
+            let candidates = neighbors.iter().map(|neighbor| neighbor.id).chain(changed).collect();
+            neighbors = self.query.rank(set, budget, candidates);
+        }
+        if let Some(epsilon) = self.query.epsilon {
+            neighbors.retain(|neighbor| score(neighbor.distance) >= 1.0 - epsilon);
+        }
+        SearchStep::Done(neighbors)
     }
 }
 
