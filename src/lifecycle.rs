@@ -7,6 +7,15 @@ use aikv_db::keyspace::ExpirePolicy;
 use aikv_sys::clock::MonoMs;
 use aikv_sys::signals::Signal;
 
+/// The party for which [`Lifecycle::expire_policy`] decides.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Accessor {
+    /// A client that has sent CLIENT IMPORT-SOURCE ON.
+    ImportSource,
+    /// Any other client, or the server itself.
+    Ordinary,
+}
+
 /// The source of the dataset that is being loaded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LoadSource {
@@ -245,18 +254,20 @@ impl Lifecycle {
         self.is_exiting
     }
 
-    /// Returns how expired keys must be treated in the current state. `active` is false if active expiry is
-    /// disabled.
-    pub(crate) fn expire_policy(&self, active: bool) -> ExpirePolicy {
+    /// Returns how expired keys must be treated in the current state.
+    pub(crate) fn expire_policy(&self, config: &Config, accessor: Accessor) -> ExpirePolicy {
         match self.loading {
             Some(LoadSource::Aof | LoadSource::FullResync) => ExpirePolicy::Ignore,
             Some(LoadSource::Rdb) if self.is_replica => ExpirePolicy::Ignore,
             // Ignore expiry, because the key still existed when the primary ran the command.
             _ if self.is_applying => ExpirePolicy::Ignore,
+            // The source of an import decides when its keys expire, as a primary does.
+            _ if config.import_mode && accessor == Accessor::ImportSource => ExpirePolicy::Ignore,
+            _ if config.import_mode => ExpirePolicy::Hide,
             // Deleting a key is a write, which neither a replica nor a paused server may make.
             _ if self.is_replica || self.pauses.iter().any(Option::is_some) => ExpirePolicy::Hide,
             Some(LoadSource::Rdb) => ExpirePolicy::LazyOnly,
-            None if !active => ExpirePolicy::LazyOnly,
+            None if !config.debug.active_expire => ExpirePolicy::LazyOnly,
             None => ExpirePolicy::Active,
         }
     }
@@ -266,33 +277,46 @@ impl Lifecycle {
 mod tests {
     use super::*;
 
+    fn policy(lifecycle: &Lifecycle) -> ExpirePolicy {
+        lifecycle.expire_policy(&Config::default(), Accessor::Ordinary)
+    }
+
+    #[test]
+    fn options_change_expire_policy_except_during_aof_load() {
+        let (mut lifecycle, mut config) = (Lifecycle::default(), Config::default());
+        config.debug.active_expire = false;
+        assert_eq!(lifecycle.expire_policy(&config, Accessor::ImportSource), ExpirePolicy::LazyOnly);
+        config.import_mode = true;
+        assert_eq!(lifecycle.expire_policy(&config, Accessor::ImportSource), ExpirePolicy::Ignore);
+        assert_eq!(lifecycle.expire_policy(&config, Accessor::Ordinary), ExpirePolicy::Hide);
+        lifecycle.start_loading(LoadSource::Aof);
+        assert_eq!(lifecycle.expire_policy(&config, Accessor::Ordinary), ExpirePolicy::Ignore);
+    }
+
     #[test]
     fn pause_does_not_change_expire_policy_during_aof_load() {
         let mut lifecycle = Lifecycle::default();
-        assert_eq!(
-            (lifecycle.expire_policy(true), lifecycle.expire_policy(false)),
-            (ExpirePolicy::Active, ExpirePolicy::LazyOnly)
-        );
+        assert_eq!(policy(&lifecycle), ExpirePolicy::Active);
         lifecycle.start_loading(LoadSource::Aof);
         lifecycle.pause(PauseReason::Client, Pause { all: false, until: MonoMs::from_ms(5) });
-        assert_eq!(lifecycle.expire_policy(true), ExpirePolicy::Ignore);
+        assert_eq!(policy(&lifecycle), ExpirePolicy::Ignore);
         lifecycle.unpause(PauseReason::Client);
-        assert_eq!(lifecycle.expire_policy(true), ExpirePolicy::Ignore);
+        assert_eq!(policy(&lifecycle), ExpirePolicy::Ignore);
         lifecycle.pause(PauseReason::Client, Pause { all: false, until: MonoMs::from_ms(5) });
         lifecycle.finish_loading();
-        assert_eq!(lifecycle.expire_policy(true), ExpirePolicy::Hide);
+        assert_eq!(policy(&lifecycle), ExpirePolicy::Hide);
     }
 
     #[test]
     fn replica_never_deletes_expired_keys() {
         let mut lifecycle = Lifecycle::default();
         lifecycle.set_replica(true);
-        assert_eq!(lifecycle.expire_policy(true), ExpirePolicy::Hide);
+        assert_eq!(policy(&lifecycle), ExpirePolicy::Hide);
         lifecycle.set_applying(true);
-        assert_eq!(lifecycle.expire_policy(true), ExpirePolicy::Ignore);
+        assert_eq!(policy(&lifecycle), ExpirePolicy::Ignore);
         lifecycle.set_applying(false);
         lifecycle.start_loading(LoadSource::Rdb);
-        assert_eq!(lifecycle.expire_policy(true), ExpirePolicy::Ignore);
+        assert_eq!(policy(&lifecycle), ExpirePolicy::Ignore);
     }
 
     #[test]

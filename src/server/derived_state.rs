@@ -3,6 +3,7 @@
 //! values directly. After changing any of their inputs, call `Server::refresh_derived_state`.
 
 use super::Server;
+use crate::lifecycle::Accessor;
 use crate::memory::guard::{Duty, Pressure};
 use crate::server::exec::call_stats::slow_threshold_ns;
 use aikv_clients::client::AdmissionFlags;
@@ -10,7 +11,6 @@ use aikv_clients::client::backpressure::BackpressureLimits;
 use aikv_clients::client::limits::{ClientLimits, client_memory_max};
 use aikv_config::Appendfsync;
 use aikv_db::budget::request_limits;
-use aikv_db::keyspace::ExpirePolicy;
 use aikv_db::keyspace::change_log::{EventClass, Subscribers};
 use std::sync::atomic::Ordering;
 
@@ -87,14 +87,7 @@ impl Server {
     /// Recomputes only the expire policy. Unlike a full refresh, this is cheap enough to run on every call of
     /// `set_applying`.
     fn refresh_expire_policy(&mut self) {
-        self.keyspace.expire_policy = self.compute_expire_policy();
-    }
-
-    fn compute_expire_policy(&self) -> ExpirePolicy {
-        match self.lifecycle.expire_policy(self.config.debug.active_expire) {
-            ExpirePolicy::Active | ExpirePolicy::LazyOnly if self.config.import_mode => ExpirePolicy::Hide,
-            policy => policy,
-        }
+        self.keyspace.expire_policy = self.lifecycle.expire_policy(&self.config, Accessor::Ordinary);
     }
 
     /// Returns true if this server does not evict keys, either because `import-mode` is on or because it is a
@@ -166,7 +159,8 @@ impl Server {
         assert_eq!(self.keyspace.cluster_version, self.cluster.version(), "stale cluster version");
         // In import mode, an admission check sets the policy for each command.
         if !self.config.import_mode {
-            assert_eq!(self.keyspace.expire_policy, self.compute_expire_policy(), "stale expire policy");
+            let policy = self.lifecycle.expire_policy(&self.config, Accessor::Ordinary);
+            assert_eq!(self.keyspace.expire_policy, policy, "stale expire policy");
         }
         let limits = ClientLimits { now: self.clients.limits.now, ..self.compute_client_limits() };
         assert_eq!(self.clients.limits, limits, "stale client limits");

@@ -15,7 +15,7 @@ use aikv_config::Config;
 use aikv_db::command::error::{self, CmdError};
 use aikv_db::command::spec::Flags;
 use aikv_db::command::table::Command;
-use aikv_db::keyspace::ExpirePolicy;
+use crate::lifecycle::Accessor;
 use aikv_db::resp::{Args, Proto};
 use aikv_persistence::manager::Persistence;
 
@@ -286,8 +286,8 @@ fn apply_import_mode(
     _: &Args<'_>,
 ) -> Result<(), Rejection> {
     if !server.is_already_admitted() {
-        server.keyspace.expire_policy =
-            if client.flags.is_import_source { ExpirePolicy::Ignore } else { ExpirePolicy::Hide };
+        let accessor = if client.flags.is_import_source { Accessor::ImportSource } else { Accessor::Ordinary };
+        server.keyspace.expire_policy = server.lifecycle.expire_policy(&server.config, accessor);
     }
     Ok(())
 }
