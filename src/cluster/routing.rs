@@ -18,7 +18,7 @@ use aikv_config::{Config, EndpointType};
 use aikv_db::command::key_specs::{KeyRef, effective_access, find_keys, single_key_index};
 use aikv_db::command::spec::access::{NOT_KEY, RO};
 use aikv_db::command::spec::{Flags, Scope, Spec};
-use aikv_db::command::table::{Command, Handler};
+use aikv_db::command::table::Command;
 use aikv_db::keyspace::{HashedKey, Keyspace};
 use aikv_db::resp::Args;
 use aikv_db::value::timeseries;
@@ -247,12 +247,8 @@ impl Router<'_> {
     fn route_in_single_mode(&mut self, request: RoutedRequest<'_>) -> Result<(), Rejection> {
         let RoutedRequest { client, command, .. } = request;
         // The service port imitates a standalone server, so reject cluster commands. Client libraries use
-        // this error to detect standalone mode. They do not send CLUSTER KEYSLOT or CLUSTER RAFT for that.
-        if client.conn.is_service
-            && !matches!(command.handler, Handler::Data(_))
-            && command.spec.group == "cluster"
-            && command.spec.scope == Some(Scope::Node)
-        {
+        // this error to detect standalone mode.
+        if client.conn.is_service && command.spec.reveals_cluster_mode {
             return Err(Rejection::Error(DISABLED));
         }
         if command.spec.scope == Some(Scope::Node) {

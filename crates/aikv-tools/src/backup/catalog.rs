@@ -253,7 +253,7 @@ fn newest_name(store: &dyn Store) -> ToolResult<String> {
             "{location} has backups of several sources. Name one from aikv --list-backups, such as {path}"
         ));
     }
-    let latest_time = Timestamp::now() + MAX_CLOCK_SKEW;
+    let latest_time = super::now() + MAX_CLOCK_SKEW;
     let is_past = |name: &&String| BackupName::parse(name).is_some_and(|name| name.started <= latest_time);
     if !is_past(&newest)
         && let [.., previous, _] = &names[..]

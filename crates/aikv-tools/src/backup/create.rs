@@ -107,7 +107,7 @@ impl Job {
     pub(super) fn run(&self, sink: &dyn Sink) -> ToolResult<Created> {
         let mut retries = 0;
         loop {
-            let started = Timestamp::now();
+            let started = super::now();
             let name = BackupName::generate(started, &self.source);
             let failure = match self.attempt(sink, &name, started) {
                 Ok(manifest) => {

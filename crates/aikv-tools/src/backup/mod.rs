@@ -23,6 +23,7 @@ use super::timeline::Timeline;
 use super::{ToolResult, backup_source, report};
 use aikv::write_ignoring_errors;
 use aikv_config::Config;
+use aikv_sys::clock::Clock;
 use aikv_sys::util::memsize::human_bytes;
 use aikv_sys::util::text::io_error_text;
 use clap::{Arg, Command, value_parser};
@@ -96,13 +97,17 @@ pub(crate) fn run(args: Vec<OsString>) -> ToolResult<()> {
     Ok(())
 }
 
+fn now() -> Timestamp {
+    Timestamp::from_microsecond(Clock::real().wall_us()).expect("the clock is before the year 10000")
+}
+
 /// Creates a backup, records it on the server, and applies the retention. Returns the summary line.
 fn back_up_to_store(job: &Job, location: &str, keep: Option<usize>, timeout_s: u32) -> ToolResult<String> {
     let store = store::open(location)?;
     let lock =
         store.lock(&manifest::source_tag(job.source())).map_err(|error| store.error("use", "", &error))?;
     let margin = ABANDONED_AFTER + SignedDuration::from_secs(timeout_s.into());
-    let abandoned_before = if lock.is_some() { Timestamp::MAX } else { Timestamp::now() - margin };
+    let abandoned_before = if lock.is_some() { Timestamp::MAX } else { now() - margin };
     catalog::delete_abandoned(&*store, job.source(), abandoned_before)?;
     let backup = job.run(&*store)?;
     let summary = backup.manifest.summary(&store.describe(&backup.name));

@@ -35,7 +35,7 @@ const CLIENT: Flags = Flags::FAST.with(Flags::LOADING).with(Flags::STALE);
 const NONDETERMINISTIC: &[&str] = &["nondeterministic_output"];
 
 /// Defaults shared by all specs in this file.
-const CLUSTER: Spec = Spec { scope: Some(Scope::Node), group: "cluster", since: "3.0.0", ..SPEC };
+const CLUSTER: Spec = Spec { scope: Some(Scope::Node), reveals_cluster_mode: true, group: "cluster", since: "3.0.0", ..SPEC };
 
 const O_SLOTS: &str = "O(N) where N is the number of slots specified.";
 const O_NODES: &str = "O(N) where N is the number of nodes.";
@@ -306,6 +306,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
         Spec {
             name: "cluster|keyslot",
             scope: None,
+            reveals_cluster_mode: false,
             arity: 3,
             flags: TOPOLOGY_READ,
             usage: "key",
@@ -410,6 +411,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
         Spec {
             name: "cluster|raft",
             scope: Some(Scope::Leader),
+            reveals_cluster_mode: false,
             arity: 2,
             flags: TOPOLOGY_READ,
             since: "7.4.0",
