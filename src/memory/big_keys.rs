@@ -1,13 +1,16 @@
 //! Finds the largest keys without a client-side scan. A slow background scan visits a few hundred keys at a
 //! time and keeps the largest. A pass over a million keys takes a few minutes. To find a new big key sooner,
 //! the server also checks the keys of slow commands, and of the commands that it samples for the dashboard.
+//! The same scan feeds the totals of `breakdown`.
 
+use super::breakdown::{CompletePass, PassTotals};
 use aikv_config::Config;
 use aikv_db::keyspace::{HashedKey, Keyspace};
 use aikv_db::value::Entry;
 use aikv_db::value::cold::{StoredEntry, StoredRef};
 use aikv_db::value::{self, ValueType};
-use aikv_sys::clock::Clock;
+use aikv_metrics::dashboard::KeyUsage;
+use aikv_sys::clock::{Clock, MonoMs};
 use aikv_sys::util::sort::DynSort;
 use std::ops::Deref;
 
@@ -49,6 +52,8 @@ pub struct BigKeys {
     cursor: u64,
     /// The largest keys from this pass and the previous one, largest first.
     largest: Vec<BigKey>,
+    totals: PassTotals,
+    last_pass: Option<CompletePass>,
     next_pass_ms: u64,
     is_due: bool,
 }
@@ -71,9 +76,13 @@ impl BigKeys {
         loop {
             let db = self.db;
             self.cursor = keyspace.scan(db, self.cursor, KEYS_PER_STEP, &mut |entry| {
-                self.check_entry(db, &entry, entry.memory_bytes());
+                let bytes = entry.memory_bytes();
+                let persistent_bytes = if entry.expiry().is_none() { bytes } else { 0 };
+                self.totals.add_key(db, entry.key(), KeyUsage { keys: 1, bytes, persistent_bytes });
+                self.check_entry(db, &entry, bytes);
             });
             if self.cursor == 0 {
+                self.totals.finish_database(db);
                 self.db += 1;
                 if self.db >= keyspace.databases() {
                     return self.finish_pass(keyspace, clock.mono_ns() / 1_000_000);
@@ -117,6 +126,11 @@ impl BigKeys {
         self.db = 0;
         self.next_pass_ms = now_ms + PASS_INTERVAL_MS;
         self.largest = remeasure(&self.largest, keyspace);
+        self.last_pass = Some(std::mem::take(&mut self.totals).finish(MonoMs::from_ms(now_ms)));
+    }
+
+    pub(crate) fn last_pass(&self) -> Option<&CompletePass> {
+        self.last_pass.as_ref()
     }
 
     /// Returns the largest keys with their current sizes, largest first.

@@ -99,7 +99,8 @@ impl Server {
             topology: Arc::clone(cluster.topology()),
             health: cluster.raft_status.health(),
         });
-        DashboardSnapshot { clients, cluster, appendfsync: self.config.appendfsync.name() }
+        let memory = self.memory.big_keys.last_pass().map(|pass| pass.report(now, access));
+        DashboardSnapshot { clients, cluster, memory, appendfsync: self.config.appendfsync.name() }
     }
 }
 

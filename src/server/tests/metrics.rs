@@ -4,7 +4,8 @@ use crate::testing::{TestServer, config_with};
 use aikv_config::Config;
 use aikv_db::stats::latency::LatencySample;
 use aikv_metrics::routes::Router;
-use aikv_metrics::{EXPORTED_OPTIONS, exported_fields};
+use aikv_metrics::dashboard::UsageRow;
+use aikv_metrics::{EXPORTED_OPTIONS, MetricsSnapshot, exported_fields};
 use std::collections::HashSet;
 
 #[test]
@@ -60,6 +61,51 @@ fn big_keys_have_the_length_of_their_type() {
     assert_eq!(["len=300,", "len="].map(|part| info.matches(part).count()), [3, 4], "{info}");
 }
 
+fn http_get(snapshot: MetricsSnapshot, path: &str) -> String {
+    let (mut router, now_ns) = (Router::default(), snapshot.mono_ns);
+    router.update(snapshot);
+    let request = format!("GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n");
+    let response = router.respond(request.as_bytes(), true, now_ns);
+    String::from_utf8(response.expect("the request is complete")).expect("the response is text")
+}
+
+#[test]
+fn memory_breakdown_shows_the_last_complete_pass() {
+    let mut server = TestServer::new(config_with(&[]));
+    let client = server.connect();
+    server.request(client, "MSET u:1:a v u:2:a v\r\nSET s:a v EX 99\r\nSELECT 3\r\nSET u:1:a v");
+    server.scan_big_keys(0);
+    assert!(server.metrics_snapshot(true).dashboard.memory.is_none());
+    server.scan_big_keys(u64::MAX);
+    server.advance_ms(7000);
+    server.request(client, "FLUSHALL");
+    server.scan_big_keys(0);
+    let memory = server.metrics_snapshot(true).dashboard.memory.unwrap();
+    assert_eq!(memory.age_s, 7);
+    assert!(memory.databases.rows.iter().map(|row| (row.group.db, row.usage.keys)).eq([(0, 3), (3, 1)]));
+    let describe = |UsageRow { group, usage }| {
+        let percent = 100 * usage.persistent_bytes / usage.bytes;
+        format!("db{} {} {} {percent}%", group.db, group.prefix.escape_ascii(), usage.keys)
+    };
+    let rows: HashSet<String> = memory.prefixes.unwrap().rows.into_iter().map(describe).collect();
+    assert_eq!(rows, ["db0 u:*: 2 100%", "db0 s: 1 0%", "db3 u:*: 1 100%"].map(String::from).into());
+    server.scan_big_keys(u64::MAX);
+    assert!(server.metrics_snapshot(true).dashboard.memory.unwrap().databases.rows.is_empty());
+}
+
+#[test]
+fn prefixes_are_escaped_and_hidden_like_key_names_and_are_in_no_metric() {
+    let mut server = TestServer::new(config_with(&[]));
+    let client = server.connect();
+    server.request(client, r#"SET "payroll\xff:ann" v"#);
+    server.scan_big_keys(u64::MAX);
+    assert!(http_get(server.metrics_snapshot(true), "/data").contains(r#""payroll\\xff:""#));
+    assert!(!http_get(server.metrics_snapshot(true), "/metrics").contains("payroll"));
+    server.request(client, "CONFIG SET requirepass secret");
+    let data = http_get(server.metrics_snapshot(true), "/data");
+    assert!(data.contains("persistent_bytes") && !data.contains("payroll"), "{data}");
+}
+
 #[test]
 fn time_before_a_batch_is_not_charged_to_its_first_command() {
     let mut server = TestServer::new(config_with(&[]));
@@ -101,10 +147,7 @@ fn render_all_metrics() -> String {
     }
     snapshot.raft = Some(Default::default());
     snapshot.latency_spikes = vec![("command", LatencySample { unix_seconds: 1, ms: 1 })];
-    let (mut router, now_ns) = (Router::default(), snapshot.mono_ns);
-    router.update(snapshot);
-    let response = router.respond(b"GET /metrics HTTP/1.1\r\nHost: localhost\r\n\r\n", true, now_ns);
-    String::from_utf8(response.expect("the request is complete")).expect("the response is text")
+    http_get(snapshot, "/metrics")
 }
 
 #[test]

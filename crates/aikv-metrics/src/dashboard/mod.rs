@@ -2,10 +2,12 @@
 
 mod clients;
 mod cluster;
+mod memory;
 mod status;
 
 pub use clients::ClientRow;
 pub use cluster::ClusterSnapshot;
+pub use memory::{KeyGroup, KeyUsage, MemoryBreakdown, UsageRow, UsageTable};
 
 use super::MetricsSnapshot;
 use super::history::{MetricsHistory, Row};
@@ -36,6 +38,8 @@ pub struct DashboardSnapshot {
     pub clients: Option<Vec<ClientRow>>,
     /// `None` on a standalone server.
     pub cluster: Option<ClusterSnapshot>,
+    /// `None` until the background scan has completed a pass.
+    pub memory: Option<MemoryBreakdown>,
     /// The value of that option.
     pub appendfsync: &'static str,
 }
@@ -53,6 +57,7 @@ struct DashboardData<'a> {
     unhealthy_reason: Option<String>,
     cluster: Option<ClusterView<'a>>,
     clients: Option<&'a [ClientRow]>,
+    memory: Option<&'a MemoryBreakdown>,
     appendfsync: &'static str,
     slowlog: Vec<SlowCommand<'a>>,
     hostname: String,
@@ -112,6 +117,7 @@ pub(super) fn render_data(
         unhealthy_reason: status::failure(snapshot, cluster.as_ref(), history, now_ns),
         cluster,
         clients: snapshot.dashboard.clients.as_deref(),
+        memory: snapshot.dashboard.memory.as_ref(),
         appendfsync: snapshot.dashboard.appendfsync,
         slowlog: snapshot.slowlog.iter().map(SlowCommand::new).collect(),
         info: &snapshot.info,

@@ -141,6 +141,21 @@ function resourceRows() {
   ];
 }
 
+/** Returns the rows of a table of `data.memory`. A bar is the row's share of the memory of all keys. */
+function usageRows(table, label) {
+  if (!table) return [];
+  const parts = table.rows.map(row => ({ ...row.usage, cell: label(row.group) }));
+  if (table.other.keys) parts.push({ ...table.other, cell: { text: "other", css: "is-remainder" } });
+  const total = parts.reduce((sum, part) => sum + part.bytes, 0);
+  return parts.map(part => [{ ...part.cell, share: 100 * part.bytes / total }, count(part.keys),
+    bytes(part.bytes), { text: percent(100 * part.persistent_bytes / part.bytes),
+      title: bytes(part.persistent_bytes) + " in keys without a TTL" }]);
+}
+const prefixLabel = ({ db, prefix }) =>
+  ({ text: keyLabel({ db: String(db), key: prefix || "no prefix" }), css: !prefix && "is-remainder" });
+const scanAge = data => data.memory ? `scan ended ${uptime(data.memory.age_s)} ago` : "";
+const USAGE_COLUMNS = [["Keys", "number"], ["Memory", "number"], ["No TTL", "number"]];
+
 /** Readable names for the replies of TYPE. */
 const TYPE_NAMES = { "zset": "sorted set", "ReJSON-RL": "JSON", "TSDB-TYPE": "time series",
   "vectorset": "vector set", "MBbloom--": "Bloom filter", "MBbloomCF": "cuckoo filter", "TopK-TYPE": "top-k",
@@ -178,6 +193,13 @@ const TABLES = [
     hiddenText: "key names", columns: [["Key", "key"], ["Accesses", "number"]],
     rows: () => numbered("hotkey")
       .map(k => [{ text: keyLabel(k), share: +k.percent }, percent(+k.percent)]) },
+  { id: "databases", title: "Memory by database", note: scanAge,
+    columns: [["Database", "key"], ...USAGE_COLUMNS],
+    rows: data => usageRows(data.memory?.databases, ({ db }) => ({ text: "db" + db })) },
+  { id: "prefixes", title: "Memory by key prefix", note: scanAge, hiddenText: "key prefixes",
+    empty: data => data.memory ? "The last scan found no keys." : "The first scan has not ended yet.",
+    columns: [["Prefix (* is an ID)", "key"], ...USAGE_COLUMNS],
+    rows: data => usageRows(data.memory?.prefixes, prefixLabel) },
   { id: "big-keys", title: "Big keys", note: "background scan", empty: "No key over 1 KiB found so far.",
     hiddenText: "key names",
     columns: [["Key", "key"], ["Type", "word wide"], ["Length", "number"], ["Memory", "number"]],
@@ -212,7 +234,7 @@ for (const table of TABLES) {
   table.card.hidden = true;
   const head = addElement("div", table.card, undefined, "head");
   addElement("h2", head, table.title);
-  addElement("small", head, table.note || "");
+  table.noteElement = addElement("small", head);
   table.body = addElement("div", table.card);
 }
 
@@ -241,16 +263,17 @@ function addTable(parent, columns, cellRows) {
 
 function drawTables(data) {
   updateCounters(data);
+  const textOf = text => typeof text === "function" ? text(data) : text;
   for (const table of TABLES) {
     const found = table.rows(data);
     table.card.hidden = !found.length && !table.empty;
+    table.noteElement.textContent = textOf(table.note);
     table.body.replaceChildren();
     if (found.length) addTable(table.body, table.columns, found);
     if (!data.show_keys && table.hiddenText) {
       addElement("p", table.body, `Set metrics-password to show ${table.hiddenText}.`, "note");
     } else if (!found.length) {
-      const text = typeof table.empty === "function" ? table.empty(data) : table.empty;
-      addElement("p", table.body, text, "note");
+      addElement("p", table.body, textOf(table.empty), "note");
     }
   }
 }
