@@ -27,7 +27,8 @@ fn is_id(part: &[u8]) -> bool {
         return true;
     }
     // Unlike a name in camel case or in capitals, Base64 has many letters of each case.
-    let has_random_case = || 4 * count(u8::is_ascii_uppercase).min(count(u8::is_ascii_lowercase)) > part.len();
+    let has_random_case =
+        || 4 * count(u8::is_ascii_uppercase).min(count(u8::is_ascii_lowercase)) > part.len();
     part.len() >= MIN_TOKEN_BYTES && (part.iter().all(u8::is_ascii_hexdigit) || has_random_case())
 }
 
@@ -141,7 +142,11 @@ impl PassTotals {
 
     pub(super) fn finish(self, now: MonoMs) -> CompletePass {
         debug_assert_eq!(self.current_database.keys, 0, "the last database is finished");
-        CompletePass { ended_at: now, databases: self.databases.into_table(), prefixes: self.prefixes.into_table() }
+        CompletePass {
+            ended_at: now,
+            databases: self.databases.into_table(),
+            prefixes: self.prefixes.into_table(),
+        }
     }
 }
 

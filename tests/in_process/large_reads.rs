@@ -4,7 +4,7 @@
 
 use aikv::testing::TestServer;
 use aikv_clients::client::CloseMode;
-use aikv_config::Config;
+use aikv_config::{Config, YesNoLocal};
 use aikv_db::client_id::ClientIndex;
 use aikv_db::keyspace::snapshot::{SnapshotOptions, SnapshotWriter};
 use aikv_sys::util::rng::{Rng, test_seed, test_size};
@@ -284,6 +284,8 @@ fn forgotten_waiter_fails_an_assertion() {
 #[test]
 fn read_that_began_before_a_busy_script_is_answered_without_its_writes() {
     let mut fixture = Fixture::new(0);
+    fixture.server.config.enable_debug_command = YesNoLocal::Yes;
+    fixture.server.config.debug.allow_denied_in_scripts = true;
     fixture.inline("RPUSH list old");
     let [values, keys, postponed] = ["LRANGE list 0 -1", "KEYS *", "KEYS *"].map(|read| fixture.start(read));
     // The fake clock stands still during a slice, so the script must end each slice with a command.

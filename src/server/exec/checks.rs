@@ -4,6 +4,7 @@
 
 use super::auth;
 use crate::cluster::fan_out::check_cluster_scope;
+use crate::lifecycle::Accessor;
 use crate::rejection::{Rejection, queued_commands};
 use crate::server::Server;
 use crate::server::memory::MemoryStatus;
@@ -15,7 +16,6 @@ use aikv_config::Config;
 use aikv_db::command::error::{self, CmdError};
 use aikv_db::command::spec::Flags;
 use aikv_db::command::table::Command;
-use crate::lifecycle::Accessor;
 use aikv_db::resp::{Args, Proto};
 use aikv_persistence::manager::Persistence;
 
@@ -286,7 +286,8 @@ fn apply_import_mode(
     _: &Args<'_>,
 ) -> Result<(), Rejection> {
     if !server.is_already_admitted() {
-        let accessor = if client.flags.is_import_source { Accessor::ImportSource } else { Accessor::Ordinary };
+        let accessor =
+            if client.flags.is_import_source { Accessor::ImportSource } else { Accessor::Ordinary };
         server.keyspace.expire_policy = server.lifecycle.expire_policy(&server.config, accessor);
     }
     Ok(())

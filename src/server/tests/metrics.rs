@@ -3,8 +3,8 @@
 use crate::testing::{TestServer, config_with};
 use aikv_config::Config;
 use aikv_db::stats::latency::LatencySample;
-use aikv_metrics::routes::Router;
 use aikv_metrics::dashboard::UsageRow;
+use aikv_metrics::routes::Router;
 use aikv_metrics::{EXPORTED_OPTIONS, MetricsSnapshot, exported_fields};
 use std::collections::HashSet;
 

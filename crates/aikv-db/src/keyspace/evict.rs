@@ -107,7 +107,8 @@ impl Keyspace {
     pub fn has_only_exempt_keys(&self) -> bool {
         let Some(scope) = self.pool.scope.filter(|_| !self.pool.exempt_dbs.is_empty()) else { return false };
         let candidates = |db: &Db| if scope == EvictionScope::AllKeys { db.len() } else { db.volatile() };
-        let mut numbers = self.dbs.used_from(0).filter(|number| candidates(&self.dbs[*number]) > 0).peekable();
+        let mut numbers =
+            self.dbs.used_from(0).filter(|number| candidates(&self.dbs[*number]) > 0).peekable();
         numbers.peek().is_some() && numbers.all(|number| self.is_exempt(number))
     }
 

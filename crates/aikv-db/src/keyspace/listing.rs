@@ -271,7 +271,7 @@ impl Keyspace {
     }
 
     /// Keeps a database that has left the keyspace until its listing ends. Returns any other database.
-    pub(super) fn keep_for_listing(&mut self, mut db: Db) -> Option<Db> {
+    pub(super) fn keep_for_listing(&mut self, db: Db) -> Option<Db> {
         if !db.has_listing() {
             return Some(db);
         }

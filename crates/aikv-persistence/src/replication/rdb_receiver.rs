@@ -110,7 +110,10 @@ impl RdbReceiver {
     /// # Errors
     /// Fails if the file cannot be created.
     pub fn write_to(&mut self, path: PathBuf) -> io::Result<()> {
-        self.file = Some((SequentialFile::create(&path, WritebackMode::Incremental)?, TempRdb { path, is_installed: false }));
+        self.file = Some((
+            SequentialFile::create(&path, WritebackMode::Incremental)?,
+            TempRdb { path, is_installed: false },
+        ));
         Ok(())
     }
 

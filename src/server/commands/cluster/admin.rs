@@ -183,7 +183,9 @@ fn parse_slot_state(ctx: &ServerCtx<'_>) -> Result<SlotState, CmdError> {
         5 if is_keyword(action, "migrating") => Ok(SlotState::Migrating(node_id_arg(ctx, 4))),
         5 if is_keyword(action, "importing") => Ok(SlotState::Importing(node_id_arg(ctx, 4))),
         5 if is_keyword(action, "node") => Ok(SlotState::Owner(node_id_arg(ctx, 4))),
-        _ => Err(CmdError::new("ERR Invalid CLUSTER SETSLOT action or number of arguments. Try CLUSTER HELP")),
+        _ => {
+            Err(CmdError::new("ERR Invalid CLUSTER SETSLOT action or number of arguments. Try CLUSTER HELP"))
+        }
     }
 }
 

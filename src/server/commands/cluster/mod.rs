@@ -35,7 +35,8 @@ const CLIENT: Flags = Flags::FAST.with(Flags::LOADING).with(Flags::STALE);
 const NONDETERMINISTIC: &[&str] = &["nondeterministic_output"];
 
 /// Defaults shared by all specs in this file.
-const CLUSTER: Spec = Spec { scope: Some(Scope::Node), reveals_cluster_mode: true, group: "cluster", since: "3.0.0", ..SPEC };
+const CLUSTER: Spec =
+    Spec { scope: Some(Scope::Node), reveals_cluster_mode: true, group: "cluster", since: "3.0.0", ..SPEC };
 
 const O_SLOTS: &str = "O(N) where N is the number of slots specified.";
 const O_NODES: &str = "O(N) where N is the number of nodes.";

@@ -144,7 +144,7 @@ impl Server {
         let Some(receiver) = link.start_loading() else {
             return LinkStep::Stop;
         };
-        match self.install_received_rdb(receiver) {
+        match self.install_received_rdb(*receiver) {
             Ok(rdb_load) => {
                 self.empty_for_full_resync();
                 log::info!("MASTER <-> REPLICA sync: Loading DB in memory");

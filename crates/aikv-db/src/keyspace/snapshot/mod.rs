@@ -178,7 +178,8 @@ impl Keyspace {
         *self.snapshots.readers.queue() = Arc::downgrade(&queue);
         self.snapshot_stats().peak_bytes.store(0, Relaxed);
         let used_dbs: Vec<usize> = self.dbs.used_from(0).collect();
-        let batch_bytes = (OPEN_BATCHES_BYTES / used_dbs.len().max(1)).clamp(MIN_BATCH_BYTES, MAX_BATCH_BYTES);
+        let batch_bytes =
+            (OPEN_BATCHES_BYTES / used_dbs.len().max(1)).clamp(MIN_BATCH_BYTES, MAX_BATCH_BYTES);
         for number in used_dbs {
             let db = &mut self.dbs[number];
             // Epoch numbers wrap around. If some entries still have the number that the new snapshot would
