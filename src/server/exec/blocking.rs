@@ -197,6 +197,7 @@ impl Server {
             return;
         }
         let admitted = self.admit_again(client, command, blocked.args.as_args());
+        self.time.refresh();
         let call_start = self.begin_command(client);
         // A woken command replies at once, because it cannot be postponed as a large read can.
         let outer = std::mem::replace(&mut self.unit.deny_blocking, true);
