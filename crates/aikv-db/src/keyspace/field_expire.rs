@@ -110,7 +110,8 @@ impl Keyspace {
         reason: DeleteReason,
     ) -> ModifiedHash<R> {
         // The removal subtracts the counts of the changed hash, so they must be updated first.
-        self.dbs[db].update_field_expiry(key.hash, change.old_expiry, change.new_expiry, self.now_ms);
+        let database = self.dbs.for_key_mut(db, key);
+        database.update_field_expiry(key.hash, change.old_expiry, change.new_expiry, self.now_ms);
         if change.is_empty {
             self.remove(db, key, reason);
         }
@@ -241,6 +242,15 @@ mod tests {
         let limits = HashLimits { max_listpack_entries: [4, 0][db], max_listpack_value: 64 };
         let change = |entry: &mut Entry| hash::set(entry, &limits, field, b"v", ttl);
         ks.modify_hash(db, HashedKey::new(name), IfMissing::Create, change).unwrap();
+    }
+
+    #[test]
+    fn unchanged_hash_counts_as_read_of_its_key_only() {
+        let mut ks = keyspace();
+        set(&mut ks, 0, b"h", b"f", FieldTtl::Clear);
+        ks.reads().begin();
+        ks.modify_hash(0, HashedKey::new(b"h"), IfMissing::Skip, |_| ()).unwrap();
+        assert!(ks.reads().is_complete());
     }
 
     /// Fields and their expire times by database and key. String keys are omitted.
