@@ -264,8 +264,9 @@ impl Functions {
         }
         // Delete all replaced libraries before adding the new ones. A function may have moved to another
         // library, and deleting its old library later would remove its new entry from `names`.
+        let mut has_replaced = false;
         for name in new.keys() {
-            self.delete(name);
+            has_replaced |= self.remove(name);
         }
         for (name, library) in new {
             for (index, function) in library.functions.iter().enumerate() {
@@ -273,7 +274,22 @@ impl Functions {
             }
             self.libraries.insert(name, library);
         }
+        if has_replaced {
+            self.assign_freed_names();
+        }
         Ok(())
+    }
+
+    /// Makes each function callable whose name another library no longer uses, as a restart would.
+    fn assign_freed_names(&mut self) {
+        if !self.has_name_conflict() {
+            return;
+        }
+        for (name, library) in &self.libraries {
+            for (index, function) in library.functions.iter().enumerate() {
+                self.names.entry(function.name.to_ascii_lowercase()).or_insert((name.clone(), index));
+            }
+        }
     }
 
     fn drop_all(&mut self, libraries: Libraries) {
@@ -285,6 +301,12 @@ impl Functions {
 
     /// Removes a library. Returns false if no library has this name.
     pub(crate) fn delete(&mut self, name: &[u8]) -> bool {
+        let has_existed = self.remove(name);
+        self.assign_freed_names();
+        has_existed
+    }
+
+    fn remove(&mut self, name: &[u8]) -> bool {
         let Some(library) = self.libraries.remove(name) else { return false };
         self.names.retain(|_, (owner, _)| owner != name);
         for function in library.functions {
@@ -465,6 +487,18 @@ mod tests {
         }
         assert!(functions.delete(b"d") && functions.find(b"f").is_some());
         assert_eq!(names(&functions), ["a: f", "b: ", "c: "]);
+    }
+
+    #[test]
+    fn name_conflict_ends_when_the_other_library_is_deleted_or_replaced() {
+        let mut functions = Functions::new(0, 1);
+        for name in ["a", "b", "c"] {
+            functions.as_accepted(|it| load(it, name, F, RestorePolicy::Append)).unwrap();
+        }
+        assert!(functions.delete(b"a") && functions.find(b"f").is_some());
+        assert!(functions.has_name_conflict());
+        load(&mut functions, "b", G, RestorePolicy::Replace).unwrap();
+        assert!(functions.find(b"f").is_some() && !functions.has_name_conflict());
     }
 
     #[test]
