@@ -1,7 +1,7 @@
 //! Finds the largest keys without a client-side scan. A slow background scan visits a few hundred keys at a
 //! time and keeps the largest. A pass over a million keys takes a few minutes. To find a new big key sooner,
 //! the server also checks the keys of slow commands, and of the commands that it samples for the dashboard.
-//! The same scan feeds the totals of `breakdown`.
+//! This scan also feeds the totals of `breakdown`.
 
 use super::breakdown::{CompletePass, PassTotals};
 use aikv_config::Config;

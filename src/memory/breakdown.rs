@@ -32,7 +32,7 @@ fn is_id(part: &[u8]) -> bool {
     part.len() >= MIN_TOKEN_BYTES && (part.iter().all(u8::is_ascii_hexdigit) || has_random_case())
 }
 
-/// Replaces `prefix` with the leading parts of `key`, where `*` stands for an ID.
+/// Replaces `prefix` with the leading parts of `key`, where each ID becomes `*`.
 fn write_prefix(prefix: &mut Vec<u8>, key: &[u8]) {
     prefix.clear();
     let mut key = &key[..key.len().min(MAX_EXAMINED_BYTES)];

@@ -305,13 +305,13 @@ fn forgotten_waiter_fails_an_assertion() {
 }
 
 #[test]
-fn read_that_began_before_a_busy_script_is_answered_without_its_writes() {
+fn read_that_began_before_a_busy_script_replies_without_its_writes() {
     let mut fixture = Fixture::new(0);
     fixture.server.config.enable_debug_command = YesNoLocal::Yes;
     fixture.server.config.debug.allow_denied_in_scripts = true;
     fixture.inline("RPUSH list old");
     let [values, keys, postponed] = ["LRANGE list 0 -1", "KEYS *", "KEYS *"].map(|read| fixture.start(read));
-    // The fake clock stands still during a slice, so the script must end each slice with a command.
+    // The fake clock advances only in DEBUG SLEEP, which thus ends each slice.
     let script = "redis.call('lset', 'list', 0, 'new') redis.call('rename', 'list', 'renamed') \
         for i = 1, 200 do redis.call('debug', 'sleep', 6) end";
     let caller = fixture.start(&format!("EVAL \"{script}\" 0"));

@@ -51,13 +51,13 @@ pub(super) struct Databases {
     closed_keys: usize,
     /// By [`Db::next_deletion_ms`].
     deletions: Schedule,
-    /// By [`earliest_upkeep_ms`].
-    upkeep: Schedule,
+    /// By [`earliest_maintenance_ms`].
+    maintenance: Schedule,
 }
 
-/// Returns a time that is not after [`Db::next_upkeep_ms`], whatever the clock shows.
-fn earliest_upkeep_ms(db: &Db) -> Option<i64> {
-    db.next_upkeep_ms(i64::MIN)
+/// Returns a time that is not after [`Db::next_maintenance_ms`], whatever the clock shows.
+fn earliest_maintenance_ms(db: &Db) -> Option<i64> {
+    db.next_maintenance_ms(i64::MIN)
 }
 
 impl Databases {
@@ -70,7 +70,7 @@ impl Databases {
             used: BTreeSet::from([0]),
             closed_keys: 0,
             deletions: Schedule::default(),
-            upkeep: Schedule::default(),
+            maintenance: Schedule::default(),
         }
     }
 
@@ -108,7 +108,7 @@ impl Databases {
     fn switch_to(&mut self, db: usize) {
         let (old, new) = (&self.dbs[self.open], &self.dbs[db]);
         self.deletions.close(self.open, old.next_deletion_ms());
-        self.upkeep.close(self.open, earliest_upkeep_ms(old));
+        self.maintenance.close(self.open, earliest_maintenance_ms(old));
         self.closed_keys += old.len();
         if old.is_empty() {
             self.used.remove(&self.open);
@@ -116,7 +116,7 @@ impl Databases {
 
         self.open = db;
         self.deletions.open_ms = new.next_deletion_ms();
-        self.upkeep.open_ms = earliest_upkeep_ms(new);
+        self.maintenance.open_ms = earliest_maintenance_ms(new);
         self.closed_keys -= new.len();
         if new.is_empty() {
             self.used.insert(db);
@@ -159,10 +159,10 @@ impl Databases {
         self.deletions.visit_earliest(self.open, until_ms, &mut visit);
     }
 
-    /// Like [`Databases::visit_next_deletions`], for [`Db::next_upkeep_ms`].
-    pub(super) fn visit_next_upkeep(&self, until_ms: i64, mut visit: impl FnMut(usize)) {
+    /// Like [`Databases::visit_next_deletions`], for [`Db::next_maintenance_ms`].
+    pub(super) fn visit_next_maintenance(&self, until_ms: i64, mut visit: impl FnMut(usize)) {
         visit(self.open);
-        self.upkeep.visit_earliest(self.open, until_ms, &mut visit);
+        self.maintenance.visit_earliest(self.open, until_ms, &mut visit);
     }
 }
 
@@ -238,7 +238,7 @@ mod tests {
         }
         let mut visited = Vec::new();
         ks.dbs.visit_next_deletions(now_ms + 1, |db| visited.push(db));
-        ks.dbs.visit_next_upkeep(now_ms + 1, |db| visited.push(db));
+        ks.dbs.visit_next_maintenance(now_ms + 1, |db| visited.push(db));
         assert_eq!(visited, [99, 7, 0, 99]);
     }
 }

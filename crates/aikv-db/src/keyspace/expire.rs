@@ -36,7 +36,7 @@ impl Db {
     }
 
     /// Returns when the wheel must be swept or refilled, which is needed under every [`ExpirePolicy`].
-    pub(super) fn next_upkeep_ms(&self, now_ms: i64) -> Option<i64> {
+    pub(super) fn next_maintenance_ms(&self, now_ms: i64) -> Option<i64> {
         if self.needs_sweep() { Some(now_ms) } else { self.next_refill_ms(now_ms) }
     }
 }
@@ -47,8 +47,8 @@ impl Keyspace {
     /// work.
     pub fn next_expiry_ms(&self) -> Option<i64> {
         let mut next_ms = None;
-        self.dbs.visit_next_upkeep(self.now_ms, |db| {
-            next_ms = earlier(next_ms, self.dbs[db].next_upkeep_ms(self.now_ms));
+        self.dbs.visit_next_maintenance(self.now_ms, |db| {
+            next_ms = earlier(next_ms, self.dbs[db].next_maintenance_ms(self.now_ms));
         });
         if self.expire_policy == ExpirePolicy::Active {
             self.dbs.visit_next_deletions(i64::MIN, |db| {
@@ -61,7 +61,10 @@ impl Keyspace {
     /// Like [`Keyspace::next_expiry_ms`], for one database.
     pub(super) fn next_expiry_in(&self, db: usize) -> Option<i64> {
         let deletes = self.expire_policy == ExpirePolicy::Active;
-        earlier(self.dbs[db].next_deletion_ms().filter(|_| deletes), self.dbs[db].next_upkeep_ms(self.now_ms))
+        earlier(
+            self.dbs[db].next_deletion_ms().filter(|_| deletes),
+            self.dbs[db].next_maintenance_ms(self.now_ms),
+        )
     }
 
     fn due_databases(&self) -> BTreeSet<usize> {
@@ -71,7 +74,7 @@ impl Keyspace {
                 due.insert(db);
             }
         };
-        self.dbs.visit_next_upkeep(self.now_ms, &mut add_if_due);
+        self.dbs.visit_next_maintenance(self.now_ms, &mut add_if_due);
         if self.expire_policy == ExpirePolicy::Active {
             self.dbs.visit_next_deletions(self.now_ms, &mut add_if_due);
         }

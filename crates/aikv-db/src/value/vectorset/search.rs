@@ -5,7 +5,7 @@
 //! are still the best of the unchanged elements. Ranking the results together with the changed elements then
 //! produces the up-to-date results.
 //!
-//! An insertion is not such a change, because it gives no existing ID another meaning. A scan reaches the new
+//! An insertion is not such a change, because every existing ID keeps its element. A scan reaches the new
 //! element if it has not passed the last ID yet. Otherwise the element, which is newer than the request, may
 //! be missing from the results.
 
@@ -78,7 +78,7 @@ impl Query {
         let mut search = self.start(set, Strategy::Among(ids));
         let mut unlimited_work = usize::MAX;
         let is_done = search.step(&set.index, &mut Matches::new(set, self, budget), &mut unlimited_work);
-        debug_assert!(is_done, "only a lack of work interrupts a search");
+        debug_assert!(is_done, "only the limit of work interrupts a search");
         search.into_neighbors()
     }
 }
