@@ -15,13 +15,13 @@ test "startup fails if the data directory cannot be created" {
 }
 
 test "configuration errors include the file, line, option and reason" {
-    set path $work/config.toml
+    set path $work/invalid.toml
     set file [open $path w]
     puts $file "\[server\]\nport = 70000"
     close $file
     lassign [run $aikv --config $path] status output
     assert_equal 1 $status
-    assert_match "*Invalid configuration: *config.toml:2: port*1*65535*" $output
+    assert_match "*Invalid configuration: *invalid.toml:2: port*1*65535*" $output
     set file [open $path w]
     puts $file "\[storage\]\nengine = \"rocks\""
     close $file
