@@ -131,7 +131,7 @@ impl Run {
         self.generator.remember_payloads(&payloads);
     }
 
-    /// Runs one command. Checks that it changes nothing if it fails, and invalidates the keys that it changes.
+    /// Runs one command. Checks that it changes nothing if it fails, and invalidates each changed key.
     /// Records its first success.
     fn run_checked(&mut self, spec: &'static Spec, tracker: &mut Tracker) {
         let request = self.generator.request(spec, Timeouts::Short);
