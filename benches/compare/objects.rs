@@ -131,9 +131,11 @@ const SADD: &str = "'SADD', key, element";
 const ZADD: &str = "'ZADD', key, j, element";
 const HSET: &str = "'HSET', key, field, element";
 const HSETEX: &str = "'HSETEX', key, 'EX', 9999 + j, 'FIELDS', 1, field, element";
+const XADD: &str = "'XADD', key, j .. '-1', 'f', element";
 
 /// From a sweep of the basic types, with 1 to 1,000 elements of 8 to 400 bytes.
 const WORST_CASES: &[Collection] = &[
+    Collection { name: "stream", add: XADD, len: 50, bytes: 64 },
     // The key shares the allocation of the listpack, and pushes it into the next size class.
     Collection { name: "list", add: RPUSH, len: 50, bytes: 8 },
     Collection { name: "set", add: SADD, len: 50, bytes: 8 },
@@ -141,7 +143,7 @@ const WORST_CASES: &[Collection] = &[
     // The smallest real tables.
     Collection { name: "set", add: SADD, len: 4, bytes: 400 },
     Collection { name: "sorted set", add: ZADD, len: 4, bytes: 400 },
-    Collection { name: "hash with field TTLs", add: HSETEX, len: 17, bytes: 80 },
+    Collection { name: "hash with field TTLs", add: HSETEX, len: 16, bytes: 80 },
     // As real tables, these would be the worst by far.
     Collection { name: "set", add: SADD, len: 1, bytes: 80 },
     Collection { name: "hash with field TTLs", add: HSETEX, len: 1, bytes: 80 },
