@@ -40,17 +40,14 @@ fn pipeline_continues_for_as_long_as_other_clients_have_taken() {
     let server = start("");
     let (mut slow, mut pipeline) = (server.connect(), server.connect());
     slow.line("PING");
-    // The turns are measured in real time, so a preempted server can need more of them.
-    wait_until("a pipeline that needs few iterations", || {
-        let before = number(&mut pipeline, "eventloop_cycles");
-        server.signal(libc::SIGSTOP);
-        slow.send_raw(b"EVAL \"for i=1,30000 do redis.call('get','k') end\" 0\r\n");
-        pipeline.send_raw(format!("{}INFO stats\r\n", "INCR n\r\n".repeat(1500)).as_bytes());
-        server.signal(libc::SIGCONT);
-        let info = (0..=1500).map(|_| pipeline.read().unwrap()).last().unwrap().text().to_owned();
-        let cycles = info.lines().find_map(|line| line.strip_prefix("eventloop_cycles:")).unwrap();
-        cycles.parse::<usize>().unwrap() - before < 12
-    });
+    let before = number(&mut pipeline, "eventloop_cycles");
+    server.signal(libc::SIGSTOP);
+    slow.send_raw(b"EVAL \"for i=1,30000 do redis.call('get','k') end\" 0\r\n");
+    pipeline.send_raw(format!("{}INFO stats\r\n", "INCR n\r\n".repeat(1500)).as_bytes());
+    server.signal(libc::SIGCONT);
+    let info = (0..=1500).map(|_| pipeline.read().unwrap()).last().unwrap().text().to_owned();
+    let cycles = info.lines().find_map(|line| line.strip_prefix("eventloop_cycles:")).unwrap();
+    assert!(cycles.parse::<usize>().unwrap() - before < 12, "{cycles} after {before}");
 }
 
 /// Starts a replica whose load lasts until the test sets `key-load-delay` to 0.
