@@ -91,11 +91,7 @@ CLUSTER_PORT ?= $(if $(filter Darwin,$(shell uname)),7100,7000)
 cluster: all
 	scripts/local-cluster ./aikv data/local-cluster $(CLUSTER_PORT)
 
-# `cargo bench` builds its own server with the `test-util` feature, which changes the symbol hashes, so a
-# profile of that binary would not match a release build. AIKV_PROGRAM therefore selects the binary of
-# `cargo build --release`. A separate directory keeps benchmarks and tests from overwriting that binary.
-OPTIMIZED := --profile release --target-dir $(TARGET)/optimized
-COMPARE := $(CARGO) bench $(OPTIMIZED) --bench compare --
+COMPARE = $(DEV_CARGO) bench --target-dir $(TARGET)/bench -p aikv-testkit --bench compare --
 
 # Build scripts are instrumented too. Their counts are deleted before the training run.
 LLVM_TOOLS = $$(rustc --print target-libdir)/../bin
@@ -238,6 +234,8 @@ sanitize:
 	$(SANITIZE) -- --ignored use_after_free 2>&1 | grep 'ERROR: AddressSanitizer: heap-use-after-free'
 
 SEEDS ?= 10000
+# A separate directory keeps the tests from overwriting the binary of `make`.
+OPTIMIZED := --profile release --target-dir $(TARGET)/optimized
 
 # The first two commands run the simulators of one Raft group and of declarative bootstrap.
 sim:

@@ -460,6 +460,22 @@ pub fn run_with_options(
     })
 }
 
+/// Repeats the unpipelined GET and SET benchmarks as in a container that forbids io_uring.
+pub fn without_io_uring(baselines: &[ServerKind]) -> Vec<BenchResult> {
+    const ROUNDS: usize = 5;
+    let benchmarks = ["GET pipeline 1", "SET pipeline 1"].map(named);
+    let start = |kind| {
+        let options: &[&str] = if kind == ServerKind::Aikv { &["--io-uring", "no"] } else { &[] };
+        LoadedServer::start(BenchServer::start(kind, options), benchmarks[0])
+    };
+    let mut servers: Vec<_> = all_servers(baselines).map(start).collect();
+    let measure = |benchmark: &Benchmark| {
+        let name = format!("{}, without io_uring", benchmark.name);
+        measure_alternating(&name, ROUNDS, &mut servers, |server| server.drive(benchmark))
+    };
+    benchmarks.map(measure).into()
+}
+
 /// Drives the servers in alternating turns. The value for each server is the interquartile mean of its turns.
 pub fn measure_alternating<T>(
     name: &str,

@@ -95,7 +95,13 @@ struct Run {
     failures: Vec<String>,
 }
 
+fn repository() -> &'static Path {
+    Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../.."))
+}
+
 fn main() {
+    // Cargo starts a benchmark in the directory of its package, but the arguments come from the Makefile.
+    std::env::set_current_dir(repository()).expect("enter the repository");
     let options = parse_options();
     server::pin_client();
     if options.train {

@@ -41,6 +41,7 @@ pub const PROBES: &[Probe] = &[
     probe("stalls during large reads", &STALLS, stalls_during_large_reads),
     probe("expiry lag", &STALLS, expiry_lag),
     probe("idle connections", &STALLS, idle_connections),
+    probe("GET and SET without io_uring", &REQUESTS, crate::load::without_io_uring),
     probe("PUBLISH to 100 subscribers", &REQUESTS, crate::publish::fan_out),
     probe("BullMQ", &REQUESTS, crate::queue::jobs),
     probe("AOF: GET and SET with fsync everysec", &SHIPPED, crate::aof::requests_under_everysec),

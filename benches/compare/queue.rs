@@ -24,9 +24,7 @@ impl QueueServer {
     fn start(kind: ServerKind, dir: &Path) -> QueueServer {
         let server = start(kind, &[]);
         let mut command = Command::new("node");
-        command
-            .arg(concat!(env!("CARGO_MANIFEST_DIR"), "/benches/compare/queue.js"))
-            .arg(server.port.to_string());
+        command.arg(crate::repository().join("benches/compare/queue.js")).arg(server.port.to_string());
         command.env("NODE_PATH", dir.join("node_modules")).stdin(Stdio::piped()).stdout(Stdio::piped());
         QueueServer { application: command.spawn().expect("start node"), server }
     }

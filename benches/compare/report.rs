@@ -1,11 +1,11 @@
 //! Reads and writes `benches/results.md`, which has one table for each configuration. A run replaces only the
 //! rows that it has measured, so each row names its run.
 
+use crate::repository;
 use crate::server::ServerKind;
 use crate::table::{BenchResult, Row, Status, format_table, parse_table};
 use aikv_testkit::plot;
 use std::collections::BTreeMap;
-use std::path::Path;
 
 /// A table, and the configuration in which its rows are measured.
 pub struct Section {
@@ -122,10 +122,6 @@ pub struct Report {
     /// The description of each run, by the letter in the `run` column.
     runs: BTreeMap<char, String>,
     tables: Vec<Table>,
-}
-
-fn repository() -> &'static Path {
-    Path::new(env!("CARGO_MANIFEST_DIR"))
 }
 
 impl Report {

@@ -74,9 +74,8 @@ impl ServerKind {
     /// Returns the command line that starts the server.
     fn command_line(&self) -> Vec<String> {
         match self {
-            // `AIKV_PROGRAM` selects another AiKv binary.
             ServerKind::Aikv => {
-                vec![std::env::var("AIKV_PROGRAM").unwrap_or(env!("CARGO_BIN_EXE_aikv").to_owned())]
+                vec![std::env::var("AIKV_PROGRAM").expect("`make bench` sets AIKV_PROGRAM")]
             }
             ServerKind::Baseline(baseline) => baseline.command_line.clone(),
             ServerKind::RedisJson | ServerKind::RedisSearch => {
