@@ -1,7 +1,9 @@
 //! Tests of Lua debugger sessions against a real server: which writes persist, whether other clients are
 //! served, how sessions end, and that the output matches redis-server.
 
-use aikv_testkit::{Client, Reply, ServerProcess, TEST_TIMEOUT, reference, signal, wait_until};
+use aikv_testkit::{
+    Client, Reply, ServerProcess, TEST_TIMEOUT, reference, retry_interrupted, signal, wait_until,
+};
 use std::io::{Read, Write};
 use std::path::Path;
 use std::time::Duration;
@@ -68,7 +70,7 @@ fn large_script_sent_in_chunks_can_be_debugged() {
     stream.write_all(b"*1\r\n$1\r\nc\r\n").expect("the server reads");
     let (mut received, mut buffer) = (Vec::new(), [0; 4096]);
     while !String::from_utf8_lossy(&received).contains("<endsession>") {
-        let read = stream.read(&mut buffer).expect("the session stays open");
+        let read = retry_interrupted(|| stream.read(&mut buffer)).expect("the session stays open");
         assert!(read > 0, "{}", String::from_utf8_lossy(&received));
         received.extend_from_slice(&buffer[..read]);
     }

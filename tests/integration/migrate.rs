@@ -2,7 +2,7 @@
 //! targets that reject keys, time out or disconnect. Exactly the keys that the target acknowledges must be
 //! deleted from the source and recorded as deleted in its AOF.
 
-use aikv_testkit::{Client, Reply, ServerProcess, TEST_TIMEOUT, reference};
+use aikv_testkit::{Client, Reply, ServerProcess, TEST_TIMEOUT, reference, retry_interrupted};
 use std::io::{Read, Write};
 use std::net::TcpListener;
 use std::path::Path;
@@ -339,7 +339,7 @@ fn scripted_target(connections: Vec<Vec<&'static str>>, after: Duration) -> u16 
             stream.set_read_timeout(Some(TEST_TIMEOUT)).expect("a limit");
             let mut seen = vec![0; 4096];
             for reply in replies {
-                if stream.read(&mut seen).unwrap_or(0) == 0 {
+                if retry_interrupted(|| stream.read(&mut seen)).unwrap_or(0) == 0 {
                     break;
                 }
                 stream.write_all(reply.as_bytes()).expect("it is read");

@@ -1,7 +1,7 @@
 //! Tests of `snapshot-method` against real servers: copy-on-write, the memory limit, a stalled
 //! writer, and slow or foreign replicas. `fuzz_persistence::oracle` checks the contents of snapshots.
 
-use aikv_testkit::{Client, Reply, ServerProcess, reference, wait_until};
+use aikv_testkit::{Client, Reply, ServerProcess, reference, retry_interrupted, wait_until};
 use std::fs;
 use std::io::Read;
 use std::net::Shutdown;
@@ -395,7 +395,7 @@ fn postponed_write_runs_after_its_client_has_closed_the_connection() {
         resetter.send_raw(b"PING\r\nHSET hash other 1\r\n");
         wait_until("the writes to be postponed", || number(&mut client, "waiting_requests") == 2);
         // Closing a socket that has unread input resets the connection.
-        resetter.stream().peek(&mut [0]).unwrap();
+        retry_interrupted(|| resetter.stream().peek(&mut [0])).unwrap();
         drop(resetter);
         writer.stream().shutdown(Shutdown::Write).unwrap();
         // The round trips let the server see the end of the input before the pause ends.

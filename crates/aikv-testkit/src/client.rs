@@ -6,6 +6,20 @@ use std::io::{self, BufRead, BufReader, ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
+/// Repeats a read that fails with `EINTR`. On a socket with a timeout, a signal can cause that even if it has
+/// no handler.
+///
+/// # Errors
+/// Returns any other error of `read`.
+pub fn retry_interrupted<T>(mut read: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+    loop {
+        match read() {
+            Err(error) if error.kind() == ErrorKind::Interrupted => {}
+            result => return result,
+        }
+    }
+}
+
 /// A client connection over any byte stream.
 pub struct Client<S = TcpStream> {
     reader: BufReader<S>,
@@ -246,7 +260,8 @@ impl<S: Read + Write> Client<S> {
 
     fn skip(&mut self, mut len: usize) -> io::Result<()> {
         while len > 0 {
-            let available = self.reader.fill_buf()?.len().min(len);
+            self.wait_for_input()?;
+            let available = self.reader.buffer().len().min(len);
             if available == 0 {
                 return Err(ErrorKind::UnexpectedEof.into());
             }
@@ -261,7 +276,7 @@ impl<S: Read + Write> Client<S> {
     /// # Errors
     /// Fails if the connection is reset or times out.
     pub fn wait_for_input(&mut self) -> io::Result<()> {
-        self.reader.fill_buf().map(|_| ())
+        retry_interrupted(|| self.reader.fill_buf().map(|_| ()))
     }
 }
 

@@ -2,7 +2,8 @@
 //! stays the same when the server restarts on another port. The proxy's threads run until the test process
 //! exits.
 
-use std::io::{ErrorKind, Read, Write};
+use crate::retry_interrupted;
+use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -96,13 +97,7 @@ impl ProxyState {
 
     fn forward(&self, mut from: TcpStream, mut to: TcpStream, from_server: bool) {
         let mut chunk = [0; 16 * 1024];
-        loop {
-            let len = match from.read(&mut chunk) {
-                Ok(0) => break,
-                Ok(len) => len,
-                Err(error) if error.kind() == ErrorKind::Interrupted => continue,
-                Err(_) => break,
-            };
+        while let Ok(len @ 1..) = retry_interrupted(|| from.read(&mut chunk)) {
             let left = if from_server { self.consume_budget(len as u64) } else { UNLIMITED };
             let passed = len.min(usize::try_from(left).unwrap_or(usize::MAX));
             if to.write_all(&chunk[..passed]).is_err() {

@@ -18,7 +18,7 @@ pub mod port;
 mod process;
 pub mod resp;
 
-pub use client::Client;
+pub use client::{Client, retry_interrupted};
 pub use process::{LOG_FILE, Readiness, ServerProcess, read_log, repeatable_setup};
 pub use resp::{Reply, encode_request};
 

@@ -10,7 +10,9 @@ use aikv::testing::server::command_table;
 use aikv_db::command::spec::Flags;
 use aikv_db::command::table::{Command, Handler};
 use aikv_sys::util::rng::test_size;
-use aikv_testkit::{Client, Readiness, Reply, ServerProcess, TEST_TIMEOUT, encode_request};
+use aikv_testkit::{
+    Client, Readiness, Reply, ServerProcess, TEST_TIMEOUT, encode_request, retry_interrupted,
+};
 use inputs::{DATASETS, DISRUPTIVE, Dataset, NEVER_ACCEPTED, PRELUDE, is_listed};
 use requests::{Request, inflate};
 use std::collections::BTreeSet;
@@ -108,7 +110,7 @@ impl Target {
         while reply.is_none() && !is_last {
             let polled = Instant::now();
             is_last = started.elapsed() > self.scale.abandon_after;
-            match stream.read(&mut start_of_reply) {
+            match retry_interrupted(|| stream.read(&mut start_of_reply)) {
                 Ok(len) => reply = Some(start_of_reply[..len].escape_ascii().to_string()),
                 Err(error) => assert_eq!(error.kind(), ErrorKind::WouldBlock, "{description}"),
             }
