@@ -1,5 +1,6 @@
 //! The training workload for profile-guided optimization (`make portable`). Runs every request benchmark on a
-//! standalone server, GET and SET on a cluster node, a few probes, and short sessions with and without TLS.
+//! standalone server, GET and SET on a cluster node, a few probes, scans, and short sessions with and without
+//! TLS.
 
 use crate::client::{connect, open_stream};
 use crate::load::LoadedServer;
@@ -50,7 +51,20 @@ pub fn train() {
         (probe.run)(&[]);
     }
     crate::production::cluster::writes(&[]);
+    scan_keys();
     run_sessions();
+}
+
+fn scan_keys() {
+    const SCRIPT: &[u8] = b"
+        for i = 1, 50000 do redis.call('SET', 'key:' .. i, i) end
+        for i = 1, 50000 do
+            redis.call('SCAN', i)
+            redis.call('SCAN', i, 'MATCH', 'key:1*', 'COUNT', 50)
+        end
+        return 1";
+    let server = BenchServer::start(ServerKind::Aikv, &[]);
+    assert_eq!(connect(server.port).call(&[b"EVAL", SCRIPT, b"0"]), aikv_testkit::Reply::Int(1));
 }
 
 fn run_sessions() {
