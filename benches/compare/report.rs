@@ -109,6 +109,9 @@ memory. A limit applies only to the same kind of build, CPU and baselines. The s
 limit, and `MISSED` for any other goal that is not met.
 ";
 
+/// Starts each line that describes a run.
+const RUN_PREFIX: &str = "- Run ";
+
 /// The rows of one section.
 struct Table {
     section: &'static Section,
@@ -140,7 +143,7 @@ impl Report {
             *rows = parse_table(body.unwrap_or_default());
         }
         let parse_run = |line: &str| {
-            let (letter, description) = line.strip_prefix(plot::RUN_PREFIX)?.split_once(": ")?;
+            let (letter, description) = line.strip_prefix(RUN_PREFIX)?.split_once(": ")?;
             Some((letter.parse().ok()?, description.to_owned()))
         };
         report.runs = text.lines().filter_map(parse_run).collect();
@@ -202,7 +205,7 @@ impl Report {
     /// Writes the results, and updates the page and the charts that quote them.
     pub fn write(&self) {
         let runs = self.runs.iter().filter(|(letter, _)| self.rows().any(|row| row.run() == **letter));
-        let runs: Vec<_> = runs.map(|(letter, run)| format!("{}{letter}: {run}", plot::RUN_PREFIX)).collect();
+        let runs: Vec<_> = runs.map(|(letter, run)| format!("{RUN_PREFIX}{letter}: {run}")).collect();
         let text = format!("{INTRODUCTION}\n{}\n\n{}\n", runs.join("\n"), self.format_sections().trim_end());
         std::fs::write(repository().join(plot::RESULTS), text).expect("write the results");
         for (path, content) in plot::render_documents(repository()) {

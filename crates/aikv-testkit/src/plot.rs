@@ -6,8 +6,6 @@ use std::path::Path;
 
 /// The file with all results, relative to the repository.
 pub const RESULTS: &str = "benches/results.md";
-/// Starts each line that describes a run, in the results and on the page.
-pub const RUN_PREFIX: &str = "- Run ";
 const PAGE: &str = "docs/reference/performance.md";
 /// The results on Redis' benchmark specification, with each suite's ratio in the second column.
 const SUITES: &str = "benches/specification.md";
@@ -103,12 +101,9 @@ pub fn render_documents(repository: &Path) -> Vec<(String, String)> {
     charts.into_iter().chain(others).collect()
 }
 
-/// Updates the list of runs, or a table whose first column is `Benchmark`. The page selects the rows and the
-/// columns by name. All other paragraphs are handwritten.
+/// Updates a table whose first column is `Benchmark`. The page selects the rows and the columns by name. All
+/// other paragraphs are handwritten.
 fn refresh_paragraph(text: &str, results: &str) -> String {
-    if text.starts_with(RUN_PREFIX) {
-        return results.lines().filter(|line| line.starts_with(RUN_PREFIX)).collect::<Vec<_>>().join("\n");
-    }
     if !text.starts_with("| Benchmark |") {
         return text.to_owned();
     }
