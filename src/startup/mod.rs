@@ -8,7 +8,7 @@ use crate::server::Server;
 use crate::server::commands::config::reserved_files;
 use crate::server::crash_report::apply_crash_log;
 use crate::server::exec::cold::check_tier_dir;
-use aikv_config::{Choice, CommandLine, Config, ConfigError, ConfigWarning, Supervised};
+use aikv_config::{Choice, CommandLine, Config, ConfigError, ConfigWarning, Supervised, ValueCompression};
 use aikv_sys::background::Background;
 use aikv_sys::clock::Clock;
 use aikv_sys::log;
@@ -55,7 +55,7 @@ pub fn serve(line: &CommandLine, cwd: &Path) -> Result<u8, StartupError> {
     if config.should_daemonize() {
         process::daemonize().map_err(|e| format!("daemonize: {e}"))?;
     }
-    log_startup_banner(&config, &warnings);
+    log_startup_banner(&config, line, &warnings);
     let on_console = config.log_options().console;
     let config_file = line.config.clone().map(|path| cwd.join(path)).or_else(|| config.config_file.clone());
     let result = run_server(config, config_file, line);
@@ -131,9 +131,14 @@ fn address_line(listeners: &[String], server: &Server) -> String {
     line
 }
 
-fn log_startup_banner(config: &Config, warnings: &[ConfigWarning]) {
+fn log_startup_banner(config: &Config, line: &CommandLine, warnings: &[ConfigWarning]) {
+    let source = match &config.config_file {
+        Some(path) => format!("with {}", path.display()),
+        None if line.stdin => "with the configuration on standard input".to_owned(),
+        None => "without a configuration file".to_owned(),
+    };
     log::info!(
-        "AiKv is starting: version={AIKV_VERSION}, compatible with Redis {}, bits=64, PID: {}",
+        "AiKv is starting {source}: version={AIKV_VERSION}, compatible with Redis {}, bits=64, PID: {}",
         config.announced_version(),
         process::pid()
     );
@@ -144,6 +149,7 @@ fn log_startup_banner(config: &Config, warnings: &[ConfigWarning]) {
         log::info!("The password of the default user comes from {source}");
     }
     let tier = match config.tier_max_size {
+        0 if config.value_compression == ValueCompression::No => return,
         0 => "off".to_owned(),
         bytes => format!("up to {} in {}", human_bytes(bytes), config.tier_path().display()),
     };

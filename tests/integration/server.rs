@@ -155,9 +155,12 @@ fn launchers_of_tests_accept_the_server_under_the_name_of_redis() {
     let args = ["--bind", "127.0.0.1", "--port", &port.to_string()];
     let server = ServerProcess::spawn(Command::new(&link).args(args), dir.path(), port);
     wait_until("the addresses", || server.log().ends_with(&format!("Listening on 127.0.0.1:{port}\n")));
-    for text in ["config.toml: skipped", "* Ready to accept connections"] {
+    for text in
+        ["starting without a configuration file", "config.toml: ignored", "* Ready to accept connections"]
+    {
         assert!(server.log().contains(text), "{}", server.log());
     }
+    assert!(!server.log().contains("Cold values"));
 }
 
 #[test]

@@ -159,12 +159,10 @@ impl Loader {
         self.warnings.push(ConfigWarning { file, line, option: option.to_owned(), text: text.into() });
     }
 
-    /// A launcher of tests starts `redis-server` in the directory of an application, whose file is not ours.
+    /// Redis reads no implicit file, and is often started in the directory of an application that has one.
     fn read_default_file(&mut self, line: &CommandLine, cwd: &Path) -> Result<(), ConfigError> {
-        if line.has_redis_name
-            && std::fs::read_to_string(cwd.join(DEFAULT_FILE)).is_ok_and(|text| toml_file::is_foreign(&text))
-        {
-            let text = "skipped, because it seems to belong to another program. To load it, use --config";
+        if line.has_redis_name {
+            let text = "ignored under the name of Redis or Valkey. To load it, add --config config.toml";
             self.warn(&Location::default(), DEFAULT_FILE, text);
             return Ok(());
         }
@@ -453,17 +451,17 @@ mod tests {
     }
 
     #[test]
-    fn own_file_with_a_mistake_is_not_foreign() {
-        assert!(toml_file::is_foreign("[server]\nport = 80\n[database]\nhost = 'a'\nurl = 'b'"));
-        assert!(toml_file::is_foreign("title = 'blog'"));
-        for own in [
-            "",
-            "[server",
-            "[securty]\nrequirepass = 'a'",
-            "[security]\nrequirpass = 'a'",
-            "title = 'a'\n[security]\nrequirepass = 'a'",
-        ] {
-            assert!(!toml_file::is_foreign(own), "{own}");
+    fn default_config_file_is_ignored_under_the_names_of_redis() {
+        let (directory, _) = start(&[("config.toml", "[server]\nport = 1234\n")], &[]);
+        let load = |args: &[&str]| {
+            let line = CommandLine::parse(args.iter().map(OsString::from)).unwrap();
+            Config::load_with(&line, directory.path(), &Variables::default(), &mut &b""[..]).unwrap()
+        };
+        for name in ["redis-server", "/usr/bin/valkey-server"] {
+            let (config, warnings) = load(&[name]);
+            assert_eq!((config.port, config.config_file), (6379, None));
+            assert!(warnings[0].to_string().starts_with("config.toml: ignored"));
+            assert_eq!(load(&[name, "--config", "config.toml"]).0.port, 1234);
         }
     }
 

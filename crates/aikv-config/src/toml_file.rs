@@ -81,30 +81,6 @@ pub(super) fn is_key_of(key: &str, option: &OptionSpec) -> bool {
 pub(super) const USERS: &str = "users";
 pub(super) const RENAME: &str = "rename_command";
 
-/// Returns true if `text` is evidently the file of another program: it has an unknown key outside our
-/// sections, and none of our options outside the two sections that many programs have. One typing error in
-/// our own file must not start a server without its password or its data.
-pub(super) fn is_foreign(text: &str) -> bool {
-    let Ok(table) = DeTable::parse(text) else { return false };
-    let is_option = |key: &str| {
-        is_key(key, USERS) || is_key(key, RENAME) || OPTIONS.iter().any(|option| is_key_of(key, option))
-    };
-    let mut has_foreign_key = false;
-    for (name, value) in table.get_ref() {
-        let keys: Vec<&str> = match value.get_ref() {
-            DeValue::Table(keys) => keys.keys().map(|key| &**key.get_ref()).collect(),
-            _ => vec![name.get_ref()],
-        };
-        match Section::ALL.iter().find(|(_, known, _)| known == name.get_ref()) {
-            None => has_foreign_key |= !keys.into_iter().all(is_option),
-            Some((Section::Server | Section::Logging, ..)) => {}
-            Some(_) if keys.iter().copied().any(is_option) => return false,
-            Some(_) => {}
-        }
-    }
-    has_foreign_key
-}
-
 /// Parses `text`, the contents of the file at `path`, into `loader`.
 pub(super) fn read(loader: &mut Loader, text: &str, path: &Path) -> Result<(), ConfigError> {
     let file = SourceFile { path, text };
