@@ -21,7 +21,7 @@ You can set an option in five ways:
 An option's [scope](../guides/high-availability.md#administration) decides what `CONFIG SET` does on the \
 service port.
 
-If no file is given, AiKv reads `./config.toml` if it exists.
+If no file is given, AiKv reads `./config.toml` if it exists, except under the name of Redis or Valkey.
 
 Keys in `config.toml` can be written with `_` or `-`, and options that take several values can be arrays.
 The `[security]` section also accepts `users = [\"name rules\", ...]` (ACL users) and
@@ -48,7 +48,8 @@ Values are written as in redis.conf, without quotes around the whole value.
   value that you set with `CONFIG SET`, but the variable overrides that value again at the next start.
 - `AIKV_REQUIREPASS` also replaces the passwords that any file declares for the default user. In single mode,
   it replaces those that were set on the service port before the node started.
-- An empty variable for a secret is ignored with a warning. An empty or unreadable secret file is an error.
+- An empty variable for a secret or a size is ignored with a warning.
+- An empty or unreadable secret file is an error.
 - Variables that name no option are ignored, and so are the `tcp://...` values that Kubernetes sets for each
   Service. The server warns if a name resembles an option.
 ";

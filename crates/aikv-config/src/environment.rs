@@ -146,10 +146,12 @@ impl Variable {
         location: &Location,
     ) -> Result<Option<(&'static OptionSpec, Vec<u8>)>, ConfigError> {
         let file_of = || self.key.strip_suffix(FILE_SUFFIX).and_then(by_key);
+        // A deployment template produces an empty value when one of its variables is undefined. That would
+        // remove a password, and as a size of 0 it would remove a limit or delete the history.
+        let needs_value =
+            |option: &OptionSpec| option.has(SENSITIVE) || option.value(&loader.config).is_size();
         let reason = match (by_key(&self.key), file_of()) {
-            // Ignore an empty secret, because it would remove the password that the configuration file sets.
-            // A deployment template produces an empty value when one of its variables is undefined.
-            (Some(option), _) | (_, Some(option)) if option.has(SENSITIVE) && self.value.is_empty() => {
+            (Some(option), _) | (_, Some(option)) if self.value.is_empty() && needs_value(option) => {
                 "the variable is empty".to_owned()
             }
             (Some(option), _) => return Ok(Some((option, self.value.as_encoded_bytes().to_vec()))),

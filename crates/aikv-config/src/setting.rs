@@ -12,6 +12,9 @@ use std::path::{Component, Path, PathBuf};
 /// Parses and prints option values of type `V`. Each entry of the option table contains a `Setting` that
 /// carries the bounds, while the `Config` field holds the plain value.
 pub(super) trait Setting<V> {
+    /// True for a size in bytes. As in Redis, an empty text is then a valid 0.
+    const IS_SIZE: bool = false;
+
     /// Parses `args`, the arguments after the option name. `old` is the current value. For example,
     /// `client-output-buffer-limit` updates only part of `old`, and a relative `dir` is resolved against
     /// `old`.
@@ -67,6 +70,8 @@ pub trait OptionValue {
     fn conf_args(&self) -> Vec<String>;
     /// Describes the accepted values.
     fn describe(&self) -> String;
+    /// Returns true for a size in bytes.
+    fn is_size(&self) -> bool;
 }
 
 /// A value and the [`Setting`] that formats it.
@@ -94,6 +99,10 @@ impl<S: Setting<V>, V> OptionValue for Typed<'_, S, V> {
 
     fn describe(&self) -> String {
         self.setting.describe()
+    }
+
+    fn is_size(&self) -> bool {
+        S::IS_SIZE
     }
 }
 
@@ -372,6 +381,8 @@ pub(super) struct Memory {
 pub(super) const SIGNED_MAX: u64 = i64::MAX as u64;
 
 impl<T: Copy + TryFrom<i128> + TryInto<i128>> Setting<T> for Memory {
+    const IS_SIZE: bool = true;
+
     fn parse(&self, args: &[&[u8]], _old: &T, _occurrence: Occurrence) -> Result<T, ValueError> {
         let bytes = parse_memory(single(args)?).ok_or_else(|| ValueError {
             redis_text: "argument must be a memory value".to_owned(),
@@ -424,6 +435,8 @@ pub enum MemoryOrPercent {
 pub(super) struct SizeOrPercent;
 
 impl Setting<MemoryOrPercent> for SizeOrPercent {
+    const IS_SIZE: bool = true;
+
     fn parse(
         &self,
         args: &[&[u8]],
@@ -496,6 +509,8 @@ pub(super) struct SizeOrHostPercent;
 const ANY_SIZE: Memory = Memory { min: 0, max: u64::MAX };
 
 impl Setting<Maxmemory> for SizeOrHostPercent {
+    const IS_SIZE: bool = true;
+
     fn parse(
         &self,
         args: &[&[u8]],

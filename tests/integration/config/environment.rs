@@ -52,6 +52,19 @@ fn foreign_variables_are_ignored_and_typos_are_reported() {
 }
 
 #[test]
+fn empty_variable_for_a_size_leaves_the_value_of_the_file() {
+    let dir = dir_with(&[("a.conf", "history-max-size 1g\nmaxmemory 1g\nmaxmemory-clients 1g\n")]);
+    let variables = [("AIKV_HISTORY_MAX_SIZE", ""), ("AIKV_MAXMEMORY", ""), ("AIKV_MAXMEMORY_CLIENTS", "")];
+    let server = start_command(dir.path(), aikv(&["a.conf"], &variables));
+    for option in ["history-max-size", "maxmemory", "maxmemory-clients"] {
+        assert_eq!(get(&mut server.connect(), option), "1000000000");
+    }
+    let log = server.log();
+    assert_eq!(log.matches("ignored: the variable is empty").count(), 3, "{log}");
+    assert!(log.lines().next().unwrap().contains("/a.conf"), "{log}");
+}
+
+#[test]
 fn password_variables_of_other_images_count_only_inside_the_image() {
     let acl = "user default on >acl ~* +@all\n";
     let dir = dir_with(&[("a.conf", "requirepass conf\n"), ("secret", "file\n"), ("users.acl", acl)]);
@@ -78,7 +91,8 @@ fn password_variables_of_other_images_count_only_inside_the_image() {
 #[test]
 fn invalid_variables_prevent_startup() {
     let dir = dir_with(&[("a.conf", ""), ("secret", "x"), ("empty", "\n")]);
-    let cases: [(&[(&str, &str)], &str); 4] = [
+    let cases: [(&[(&str, &str)], &str); 5] = [
+        (&[("AIKV_HISTORY_MAX_AGE", "")], "must be an integer"),
         (&[("AIKV_PORT", "many")], "environment variable AIKV_PORT: port = many: must be an integer"),
         (&[("AIKV_REQUIREPASS_FILE", "missing")], "missing: No such file or directory"),
         (&[("AIKV_REQUIREPASS_FILE", "empty")], "empty: the file is empty"),
