@@ -110,7 +110,10 @@ impl Resources {
                 reserve_bytes = disk_reserve_bytes(reserve_bytes, space.map_or(0, |space| space.total_bytes));
             }
             let is_charged_as_memory = is_in_container && file::is_on_tmpfs(&dir);
-            DiskReport { space, history: history.prune(DiskLimits { reserve_bytes, is_charged_as_memory }) }
+            let limits = DiskLimits { reserve_bytes, is_charged_as_memory };
+            let history =
+                if file::take_space_error(&dir) { history.halve(limits) } else { history.prune(limits) };
+            DiskReport { space, history }
         });
     }
 

@@ -239,9 +239,10 @@ options_with_ignored! {
         /// `aikv --restore --until TIME` needs them. `history-max-size` implies this option.
         "aof-timestamp-enabled" aof_timestamp_enabled: bool = false, YesNo, MODIFIABLE;
         /// Disk space for replaced AOFs or Raft logs, from which `aikv --restore --until` recovers data.
-        /// They are kept in `history/`, and deleted earlier if the disk runs low. The log with the latest
-        /// flush, or else the newest one, may exceed this size. An explicit 0 deletes the history. Without
-        /// the option, no more logs are kept, and the old ones age out. In a cluster, set this on every node.
+        /// They are kept in `history/`, and deleted earlier if the disk runs low. Two logs may exceed this
+        /// size: the one with the latest flush (or else the newest), and the largest one with a flush or a
+        /// full resync. An explicit 0 deletes the history. Without the option, no more logs are kept, and the
+        /// old ones age out. In a cluster, set this on every node.
         "history-max-size" history_max_size: u64 = 0, Memory { min: 0, max: SIGNED_MAX }, MODIFIABLE,
             scope: Scope::Node;
         /// Number of seconds for which the history keeps an AOF or Raft log after its replacement.

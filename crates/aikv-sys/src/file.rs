@@ -11,7 +11,7 @@ pub use capability::{
     Capability, DiskSpace, PRIVATE_MODE, copy_durably, disk_space, hard_link, is_at_path, link_or_copy,
     set_mode,
 };
-pub use error::{cause_of, error_at, error_in};
+pub use error::{cause_of, error_at, error_in, is_space_error, record_space_error, take_space_error};
 pub use lock::{LockAttempt, LockProbe, NameLock, lock_until_exit, try_lock};
 
 use crate::log;
@@ -57,8 +57,12 @@ pub fn replace_privately(path: &Path, write: impl FnOnce(&File) -> io::Result<()
 /// Gives `file` the owner and group of `old`, which can fail unless this process runs as root. Returns the
 /// mode for `file`. A different group must not get the old group's permissions.
 fn inherit_owner(file: &File, old: &fs::Metadata) -> u32 {
-    let has_group = fchown(file, Some(old.uid()), Some(old.gid())).is_ok()
-        || file.metadata().is_ok_and(|new| new.gid() == old.gid());
+    let differs = file.metadata().is_ok_and(|new| new.uid() != old.uid() || new.gid() != old.gid());
+    // Root has a filter in a container, and that one allows the call.
+    if differs && (rustix::process::geteuid().is_root() || !crate::process::has_syscall_filter()) {
+        let _checked_below = fchown(file, Some(old.uid()), Some(old.gid()));
+    }
+    let has_group = file.metadata().is_ok_and(|new| new.gid() == old.gid());
     if has_group { old.mode() } else { old.mode() & !0o070 }
 }
 

@@ -29,6 +29,13 @@ pub(crate) fn kernel_text(path: &str) -> String {
     platform::read_kernel_file(path.as_ref()).unwrap_or_default()
 }
 
+/// Returns true under a seccomp filter. The Redis units of distributions have one that kills the process for
+/// a change of priority or ownership, and nothing reveals what a filter allows.
+pub(crate) fn has_syscall_filter() -> bool {
+    let status = kernel_text("/proc/self/status");
+    status.lines().find_map(|line| line.strip_prefix("Seccomp:")).is_some_and(|mode| mode.trim() != "0")
+}
+
 /// Returns the size of the private dirty pages in bytes, or 0 if it is unavailable. In a fork child, this is
 /// the copy-on-write cost so far. Takes time proportional to the mapped memory.
 pub fn private_dirty_bytes() -> u64 {

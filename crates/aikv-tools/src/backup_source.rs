@@ -229,9 +229,17 @@ fn search(root: &Path, scratch: &Path, config: &Config) -> io::Result<Vec<Datase
     }
     match choose(candidates, root, |_| false)? {
         Some(location) => search(&location, scratch, config),
-        None if datasets.is_empty() => Err(io::Error::other("the backup contains no RDB file and no AOF")),
+        None if datasets.is_empty() => find_newest_generation(root, config),
         None => Ok(datasets),
     }
+}
+
+/// Returns the dataset of a directory that has only a history.
+fn find_newest_generation(root: &Path, config: &Config) -> io::Result<Vec<Dataset>> {
+    let log = find_logs(root, config)?.pop();
+    let log = log.ok_or_else(|| io::Error::other("the backup contains no RDB file and no AOF"))?;
+    warn("the backup is only a history, so it lacks the writes since the server last replaced its log");
+    Ok(vec![if log.is_dir() { Dataset::Member(log) } else { Dataset::Manifest(log) }])
 }
 
 /// Returns the directories below `dir` to which `aikv --backup` has written. Skips unreadable ones, because

@@ -95,7 +95,11 @@ fn restore_to_a_time_gives_a_prefix_across_rewrites_and_kills() {
     let other = Shell::new();
     other.run(&format!("cp -r {0}/history copy; tar -cf all.tar -C {0} .", dir.display()));
     journal.check(&other.dir.path().join("copy"));
-    other.fails("aikv --restore copy --data-dir new", "no RDB file and no AOF");
+    let newest = Shell::new();
+    let restored = newest.restore(&other.dir.path().join("copy").display().to_string());
+    let client = &mut restored.connect();
+    client.line("SELECT 5");
+    assert_eq!(client.line("LLEN list"), Reply::Int(150));
     other.fails("aikv --restore all.tar --until 2001-01-01T00:00:00Z --data-dir new", "Log from 2");
     other.run("aikv --restore all.tar --data-dir new");
 }
@@ -151,6 +155,9 @@ fn each_limit_deletes_generations_and_nothing_else() {
         wait_until(limit, || shell.run("ls history") == "notes\n");
     }
     assert!(server.log().contains("for lack of space"));
+    for reason in ["history-max-size is 0", "older than history-max-age", "has no space"] {
+        assert!(server.log().lines().any(|line| line.contains("the whole history") && line.contains(reason)));
+    }
     assert!(number(&server, "oldest_recoverable_time") > 0);
 }
 
@@ -177,6 +184,26 @@ fn generation_with_a_flush_outlasts_rewrites_and_restarts_but_not_its_age() {
     assert!(Shell::new().run(&restore).contains("Restored 1 keys"));
     send(&server, "CONFIG SET history-max-age 1");
     wait_until("the age limit", || shell.run("ls history").is_empty());
+}
+
+#[test]
+fn history_gives_way_to_a_save_a_rewrite_and_the_log() {
+    let server =
+        start("--appendonly yes --history-max-size 1gb --enable-debug-command yes --snapshot-method fork");
+    for _ in 0..16 {
+        rewrite(&server);
+    }
+    wait_until("the history", || number(&server, "history_generations") == 16);
+    send(&server, "CONFIG SET stop-writes-on-bgsave-error no");
+    send(&server, "DEBUG DISK-FAULT WRITE ENOSPC");
+    for command in ["BGSAVE", "BGREWRITEAOF"] {
+        let before = number(&server, "history_generations");
+        send(&server, command);
+        wait_until(command, || (1..before).contains(&number(&server, "history_generations")));
+    }
+    server.connect().try_call(&[b"SET", b"a", b"1"]);
+    wait_until("the retries of the write", || number(&server, "history_generations") == 0);
+    assert!(server.log().contains("Limiting the history to"));
 }
 
 #[test]

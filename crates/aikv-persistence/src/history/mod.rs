@@ -13,8 +13,10 @@ mod retention;
 
 use aikv_config::Config;
 use aikv_sys::clock::UnixMs;
+use aikv_sys::util::memsize::human_bytes;
 use aikv_sys::util::sort::DynSort;
 use aikv_sys::{file, log};
+use retention::SpaceCap;
 use std::fs::{self, DirBuilder};
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
@@ -162,6 +164,14 @@ pub struct DiskLimits {
     pub is_charged_as_memory: bool,
 }
 
+/// All that is known about the file system.
+#[derive(Clone, Copy, Default)]
+struct Disk {
+    /// The last argument of [`History::prune`].
+    limits: DiskLimits,
+    cap: Option<SpaceCap>,
+}
+
 /// Whether the live log has a flush, on each side of the latest attempt to save a base.
 #[derive(Default)]
 struct LiveFlushes {
@@ -169,15 +179,15 @@ struct LiveFlushes {
     after_base: bool,
 }
 
-/// A handle to the history of one log. The main thread must not call [`History::keep`] or
-/// [`History::prune`], which wait for the disk.
+/// A handle to the history of one log. The main thread must not call [`History::keep`], [`History::prune`]
+/// or [`History::halve`], which wait for the disk.
 #[derive(Clone, Default)]
 pub struct History {
     settings: Arc<Mutex<Option<Settings>>>,
     flushes: Arc<Mutex<LiveFlushes>>,
-    /// The last argument of [`History::prune`]. A thread holds this lock while it changes the directory, so
-    /// a partial generation that the holder finds is abandoned.
-    disk: Arc<Mutex<DiskLimits>>,
+    /// A thread holds this lock while it changes the directory, so a partial generation that the holder finds
+    /// is abandoned.
+    disk: Arc<Mutex<Disk>>,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -228,7 +238,7 @@ impl History {
         let has_flush = std::mem::take(&mut lock(&self.flushes).before_base);
         let Some(settings) = self.end_live_generation().filter(Settings::is_enabled) else { return };
         let disk = lock(&self.disk);
-        if disk.is_charged_as_memory {
+        if disk.limits.is_charged_as_memory {
             return;
         }
         let generation = settings.next_generation(successor, has_flush);
@@ -256,12 +266,12 @@ impl History {
     }
 
     /// Deletes the partial generations, and others as far as the limits require.
-    pub fn prune(&self, disk: DiskLimits) -> HistoryStatus {
+    pub fn prune(&self, limits: DiskLimits) -> HistoryStatus {
         static MEMORY_WARNING: Once = Once::new();
-        let mut guard = lock(&self.disk);
-        *guard = disk;
+        let mut disk = lock(&self.disk);
+        disk.limits = limits;
         let Some(settings) = lock(&self.settings).clone() else { return HistoryStatus::default() };
-        if disk.is_charged_as_memory && settings.is_enabled() {
+        if limits.is_charged_as_memory && settings.is_enabled() {
             MEMORY_WARNING.call_once(|| {
                 log::warn!(
                     "Keeping no history, because {} is on tmpfs, whose files count toward the memory limit. \
@@ -270,7 +280,28 @@ impl History {
                 )
             });
         }
-        retention::prune(&settings, disk)
+        retention::prune(&settings, *disk)
+    }
+
+    /// Prunes after a write has failed for lack of space, and then caps the history at half of what remains.
+    pub fn halve(&self, limits: DiskLimits) -> HistoryStatus {
+        let used_bytes = self.prune(limits).bytes;
+        let mut disk = lock(&self.disk);
+        let Some(settings) = lock(&self.settings).clone() else { return HistoryStatus::default() };
+        let cap_bytes = if used_bytes > 0 {
+            log::warn!(
+                "Limiting the history to {}, because a write has failed for lack of space. The limit doubles \
+                 after each hour without such an error. Raise the quota of {}, or lower history-max-size",
+                human_bytes(used_bytes / 2),
+                settings.data_dir.display()
+            );
+            Some(used_bytes / 2)
+        } else {
+            // An empty history is not the cause, so the error only postpones the next doubling.
+            disk.cap.map(|cap| cap.bytes_at(settings.now))
+        };
+        disk.cap = cap_bytes.map(|bytes| SpaceCap::new(bytes, settings.now));
+        retention::prune(&settings, *disk)
     }
 }
 
@@ -299,6 +330,7 @@ impl Settings {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::fs::File;
 
     fn history_in(dir: &Path) -> History {
         let (history, mut config) = (History::default(), Config { dir: dir.to_owned(), ..Config::default() });
@@ -320,6 +352,26 @@ mod tests {
         }
         let kept = KeptGeneration::list(&dir.path().join(HISTORY_DIR));
         assert_eq!(Vec::from_iter(kept.iter().map(|generation| generation.has_flush)), [false, true, false]);
+    }
+
+    #[test]
+    fn space_errors_halve_the_history_with_the_flush_last_and_hours_double_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let (history, limits) = (history_in(dir.path()), DiskLimits::default());
+        let fill_at_minute = |minute: i64| {
+            lock(&history.settings).as_mut().unwrap().now = UnixMs::from_ms(minute * 60_000);
+            for _ in 0..8 {
+                history.record_base_start();
+                history.keep(Some(1), |dir| File::create(dir.join("log"))?.set_len(1 << 20));
+            }
+            history.prune(limits).generations
+        };
+        assert_eq!(history.halve(limits).generations, 0);
+        history.record_flush();
+        assert_eq!(fill_at_minute(0), 8);
+        assert_eq!([(); 3].map(|()| history.halve(limits).generations), [4, 2, 1]);
+        assert!(KeptGeneration::list(&dir.path().join(HISTORY_DIR))[0].has_flush);
+        assert_eq!([59, 60, 120, 100 * 60].map(fill_at_minute), [1, 2, 4, 8]);
     }
 
     #[test]

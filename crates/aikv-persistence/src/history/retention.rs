@@ -1,6 +1,6 @@
 //! Decides which generations stay, and deletes the others.
 
-use super::{DiskLimits, HistoryStatus, KeptGeneration, PRECISION_MS, Settings};
+use super::{Disk, DiskLimits, HistoryStatus, KeptGeneration, PRECISION_MS, Settings};
 use aikv_sys::clock::UnixMs;
 use aikv_sys::util::memsize::human_bytes;
 use aikv_sys::{file, log};
@@ -14,6 +14,26 @@ const MAX_GENERATIONS: usize = 1000;
 /// The share of the disk that stays free for the writes until the next check, and for other programs.
 const SPARE_PERCENT: u64 = 15;
 const MAX_SPARE_BYTES: u64 = 10 << 30;
+
+/// A limit on the history that a failed write has revealed, as under a quota. The limit doubles each hour,
+/// because nothing shows when its cause is gone.
+#[derive(Clone, Copy)]
+pub(super) struct SpaceCap {
+    bytes: u64,
+    failed_at: UnixMs,
+}
+
+impl SpaceCap {
+    pub(super) fn new(bytes: u64, failed_at: UnixMs) -> SpaceCap {
+        SpaceCap { bytes, failed_at }
+    }
+
+    pub(super) fn bytes_at(self, now: UnixMs) -> u64 {
+        const HOUR_MS: i64 = 3_600_000;
+        let hours = u32::try_from(now.ms_since(self.failed_at) / HOUR_MS).unwrap_or(0);
+        self.bytes.saturating_mul(2_u64.saturating_pow(hours))
+    }
+}
 
 /// The sizes of the files under a directory.
 #[derive(Default)]
@@ -58,6 +78,8 @@ impl Usage {
 struct Candidate {
     bytes: u64,
     has_flush: bool,
+    /// The next generation does not continue this one, as after a full resync.
+    ends_in_gap: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -67,17 +89,39 @@ enum Verdict {
     NoRoom,
 }
 
-/// Judges `candidates`, which are newest first. The one with the latest flush, or else the newest, has the
-/// first claim to the room, and is exempt from `max_bytes`. Of the others, the oldest go first.
+/// Returns the indexes of up to two `candidates` that have the first claim to the room, and are exempt from
+/// the size. One has the latest flush, or is the newest. The other is the largest with a flush or a gap,
+/// because a second flush or resync of an emptied server must not displace the lost data.
+fn protected(candidates: &[Candidate], mut room_bytes: u64) -> Vec<usize> {
+    let latest_flush = candidates.iter().position(|candidate| candidate.has_flush);
+    let largest_loss = (candidates.iter().enumerate().rev())
+        .filter(|(_, candidate)| {
+            (candidate.has_flush || candidate.ends_in_gap) && candidate.bytes <= room_bytes
+        })
+        .max_by_key(|(_, candidate)| candidate.bytes)
+        .map(|(index, _)| index);
+    let claims = match latest_flush.filter(|index| candidates[*index].bytes <= room_bytes) {
+        Some(index) => [Some(index), largest_loss],
+        None => [largest_loss, Some(0)],
+    };
+    let mut indexes = Vec::new();
+    for index in claims.into_iter().flatten() {
+        if !indexes.contains(&index) && candidates[index].bytes <= room_bytes {
+            room_bytes -= candidates[index].bytes;
+            indexes.push(index);
+        }
+    }
+    indexes
+}
+
+/// Judges one or more `candidates`, which are newest first. Of the unprotected ones, the oldest go first.
 fn judge(candidates: &[Candidate], max_bytes: u64, room_bytes: u64) -> Vec<Verdict> {
-    let with_flush = candidates.iter().position(|candidate| candidate.has_flush);
-    let fits = |index: &usize| candidates.get(*index).is_some_and(|candidate| candidate.bytes <= room_bytes);
-    let exempt = with_flush.into_iter().chain([0]).find(fits);
-    let mut claimed_bytes = exempt.map_or(0, |index| candidates[index].bytes);
+    let protected = protected(candidates, room_bytes);
+    let mut claimed_bytes: u64 = protected.iter().map(|index| candidates[*index].bytes).sum();
     let (mut total_bytes, mut verdicts) = (0, Vec::new());
     for (index, candidate) in candidates.iter().enumerate() {
         total_bytes += candidate.bytes;
-        if Some(index) == exempt {
+        if protected.contains(&index) {
             verdicts.push(Verdict::Keep);
             continue;
         }
@@ -115,25 +159,38 @@ fn delete(generation: &KeptGeneration) {
 
 /// Deletes the generations that go whatever their size. Returns the others, newest first.
 fn delete_unwanted(settings: &Settings, disk: DiskLimits) -> Vec<KeptGeneration> {
-    let keeps_none = settings.max_bytes == Some(0) || disk.is_charged_as_memory;
-    let mut wanted = Vec::new();
-    for generation in KeptGeneration::list_of(&settings.data_dir, &settings.owner).into_iter().rev() {
-        let is_too_old = settings.now.ms_since(generation.replaced_at) > settings.max_age_ms;
-        if keeps_none || is_too_old || generation.is_partial() {
-            delete(&generation);
-        } else {
-            wanted.push(generation);
-        }
+    let mut generations = KeptGeneration::list_of(&settings.data_dir, &settings.owner);
+    let is_too_old = |kept: &KeptGeneration| settings.now.ms_since(kept.replaced_at) > settings.max_age_ms;
+    let reason_to_keep_none = if settings.max_bytes == Some(0) {
+        Some("history-max-size is 0")
+    } else if disk.is_charged_as_memory {
+        Some("its files count as memory")
+    } else {
+        generations.iter().all(is_too_old).then_some("it is older than history-max-age")
+    };
+    if let Some(reason) = reason_to_keep_none.filter(|_| !generations.iter().all(KeptGeneration::is_partial))
+    {
+        log_total_deletion(settings, reason);
     }
-    wanted
+    let is_unwanted =
+        |kept: &mut KeptGeneration| reason_to_keep_none.is_some() || is_too_old(kept) || kept.is_partial();
+    for generation in generations.extract_if(.., is_unwanted) {
+        delete(&generation);
+    }
+    generations.reverse();
+    generations
+}
+
+fn log_total_deletion(settings: &Settings, reason: &str) {
+    log::warn!("Deleting the whole history of {}, because {reason}", settings.data_dir.display());
 }
 
 /// Applies all limits, and returns what remains.
-pub(super) fn prune(settings: &Settings, disk: DiskLimits) -> HistoryStatus {
+pub(super) fn prune(settings: &Settings, disk: Disk) -> HistoryStatus {
     let first_recoverable = |timed_since: UnixMs| UnixMs::from_ms(timed_since.as_ms() + PRECISION_MS);
     let mut status =
         HistoryStatus { oldest_time: settings.timed_since.map(first_recoverable), ..Default::default() };
-    let generations = delete_unwanted(settings, disk);
+    let generations = delete_unwanted(settings, disk.limits);
     if generations.is_empty() {
         return status;
     }
@@ -144,11 +201,16 @@ pub(super) fn prune(settings: &Settings, disk: DiskLimits) -> HistoryStatus {
     let measure = |kept: &KeptGeneration| Candidate {
         bytes: Usage::measure(&kept.path, &mut seen).bytes,
         has_flush: kept.has_flush,
+        ends_in_gap: kept.successor.is_none(),
     };
     let candidates: Vec<Candidate> = generations.iter().map(measure).collect();
-    let room_bytes =
-        room_bytes(settings, disk, &live, candidates.iter().map(|candidate| candidate.bytes).sum());
+    let used_bytes = candidates.iter().map(|candidate| candidate.bytes).sum();
+    let cap_bytes = disk.cap.map_or(u64::MAX, |cap| cap.bytes_at(settings.now));
+    let room_bytes = room_bytes(settings, disk.limits, &live, used_bytes).min(cap_bytes);
     let verdicts = judge(&candidates, settings.max_bytes.unwrap_or(u64::MAX), room_bytes);
+    if !verdicts.contains(&Verdict::Keep) {
+        log_total_deletion(settings, "the disk has no space for it");
+    }
     for ((generation, candidate), verdict) in generations.iter().zip(candidates).zip(verdicts) {
         match verdict {
             Verdict::Keep => {
@@ -186,7 +248,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_generation_may_exceed_the_size_but_not_the_room() {
+    fn protected_generations_may_exceed_the_size_but_not_the_room() {
         for (sizes, flushes, room_bytes, expected) in [
             ([4, 4, 4], &[][..], 99, [Keep, Keep, OverSize]),
             ([20, 4, 4], &[], 99, [Keep, OverSize, OverSize]),
@@ -194,11 +256,25 @@ mod tests {
             ([6, 6, 20], &[2], 99, [Keep, OverSize, Keep]),
             ([20, 20, 20], &[1, 2], 99, [OverSize, Keep, OverSize]),
             ([4, 4, 20], &[2], 25, [Keep, NoRoom, Keep]),
+            ([1, 1, 20], &[0, 2], 99, [Keep, Keep, Keep]),
+            ([15, 18, 20], &[0, 1, 2], 99, [Keep, OverSize, Keep]),
+            ([15, 1, 20], &[0, 2], 30, [Keep, OverSize, NoRoom]),
             ([15, 1, 20], &[2], 19, [Keep, OverSize, NoRoom]),
         ] {
-            let candidates =
-                [0, 1, 2].map(|at| Candidate { bytes: sizes[at], has_flush: flushes.contains(&at) });
+            let candidates = [0, 1, 2].map(|at| Candidate {
+                bytes: sizes[at],
+                has_flush: flushes.contains(&at),
+                ends_in_gap: false,
+            });
             assert_eq!(judge(&candidates, 10, room_bytes), expected, "{sizes:?} {flushes:?} {room_bytes}");
         }
+    }
+
+    #[test]
+    fn generation_before_a_full_resync_outlasts_newer_ones() {
+        let candidates =
+            [12, 4, 20].map(|bytes| Candidate { bytes, has_flush: false, ends_in_gap: bytes != 12 });
+        assert_eq!(judge(&candidates, 10, 99), [Keep, OverSize, Keep]);
+        assert_eq!(judge(&candidates, 10, 25), [NoRoom, NoRoom, Keep]);
     }
 }

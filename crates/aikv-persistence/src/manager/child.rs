@@ -23,6 +23,9 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
+/// The exit status with which a forked child reports a full disk or quota.
+const NO_SPACE_STATUS: i32 = libc::ENOSPC;
+
 /// The purpose of a child.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ChildKind {
@@ -369,6 +372,9 @@ impl Persistence {
         // The final report may have arrived since the first read.
         self.read_reports(ctx);
         let Some(child) = self.child.take() else { return };
+        if end == ChildExit::Exited(NO_SPACE_STATUS) {
+            file::record_space_error(&child.temp_file);
+        }
         if end != ChildExit::Exited(0) {
             file::remove_if_exists(&child.temp_file);
         }
@@ -453,7 +459,7 @@ fn run_child(
         }
         Err(error) => {
             log::error!("Failed to persist data: {}", error_text(&error));
-            1
+            if file::is_space_error(&error) { NO_SPACE_STATUS } else { 1 }
         }
     }
 }

@@ -18,7 +18,7 @@ use aikv_sys::fork::Pid;
 use aikv_sys::util::text::io_error_text;
 use aikv_sys::{log, process};
 use std::fs::{self, File};
-use std::io::{self, ErrorKind, Read};
+use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 /// No process has this ID or a higher one (`PID_MAX_LIMIT` in Linux).
@@ -185,7 +185,7 @@ fn random_temp_file_id() -> Pid {
 pub fn check_writable(dir: &Path) -> io::Result<()> {
     let probe = dir.join(temp_rdb_path(random_temp_file_id()));
     match File::create(&probe).and_then(|_| fs::remove_file(&probe)) {
-        Err(error) if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => Ok(()),
+        Err(error) if file::is_space_error(&error) => Ok(()),
         result => result,
     }
 }
