@@ -40,6 +40,15 @@ class PackageTest(unittest.TestCase):
         self.host = self.start("--network=none", *SYSTEMD_OPTIONS, self.image, "sh", "-ec", BOOT)
         self.wait_for_boot()
 
+    def boot_with_redis(self):
+        self.image = debian_with("redis-host", "adduser dbus redis-server systemd")
+        self.boot()
+        self.sh("redis-cli -e SET key old")
+
+    def reboot(self):
+        docker("restart", "-t", "0", self.host)
+        self.wait_for_boot()
+
     def wait_for_boot(self):
         wait_until("systemd", lambda: self.sh("systemctl is-active multi-user.target"))
 
@@ -69,8 +78,7 @@ class PackageTest(unittest.TestCase):
         self.assertIn(") over (", self.sh("apt-get install -y /test/*.deb"))
         self.assert_data_and_configuration()
 
-        docker("restart", "-t", "0", self.host)
-        self.wait_for_boot()
+        self.reboot()
         self.assert_data_and_configuration()
 
         self.sh("apt-get remove -y aikv; test ! -e /usr/bin/aikv")
@@ -85,6 +93,34 @@ class PackageTest(unittest.TestCase):
         self.boot()
         self.sh(f"dpkg -i /dist/{DEB}; systemctl disable --now aikv; dpkg -i /dist/{DEB}")
         self.assertEqual([self.service("UnitFileState"), self.service("ActiveState")], ["disabled", "inactive"])
+
+    def test_host_with_redis_migrates_by_the_printed_steps_and_reboots(self):
+        self.boot_with_redis()
+        steps = re.findall(r"^    (\w.*)", self.sh(f"dpkg -i /dist/{DEB}"), re.M)
+        self.sh(f"dpkg -i /dist/{DEB}")
+        self.assertEqual([self.service("UnitFileState"), self.service("ActiveState")], ["disabled", "inactive"])
+        guide = (ROOT / "docs/guides/migrating-from-redis.md").read_text()
+        self.assertIn("\n".join(steps), guide)
+
+        self.sh("\n".join(steps))
+        self.assertEqual(self.sh("redis-cli SET key new GET"), "old")
+        self.reboot()
+        self.assertEqual(self.sh("redis-cli GET key"), "new")
+        self.assertEqual(self.service("ActiveState"), "active")
+        self.assertEqual(self.sh("systemctl show --value -p ActiveState redis-server"), "inactive")
+
+    def test_binary_runs_under_the_unit_of_redis(self):
+        self.boot_with_redis()
+        self.sh(f"dpkg -i /dist/{DEB}; cp --remove-destination /usr/bin/aikv /usr/bin/redis-server")
+        self.sh("chown root /etc/redis/redis.conf; systemctl restart redis-server")
+        for command in ("CONFIG SET appendonly yes", "CONFIG REWRITE", "BGSAVE", "BGREWRITEAOF"):
+            self.sh(f"redis-cli -e {command}")
+            wait_until(command, lambda: "in_progress:1" not in self.sh("redis-cli INFO persistence"))
+        self.assertEqual(self.sh("systemctl show --value -p NRestarts redis-server"), "0")
+        self.reboot()
+        self.assertIn("aikv_version", self.sh("redis-cli INFO server"))
+        self.assertEqual(self.sh("redis-cli GET key"), "old")
+        self.assertRegex(self.sh("cat /proc/$(cat /run/redis/redis-server.pid)/status"), r"Seccomp:\s2")
 
     def test_package_installs_without_systemd(self):
         self.host = self.start("--network=none", debian_with("minimal", "adduser"), "sleep", "infinity")

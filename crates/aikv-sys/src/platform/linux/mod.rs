@@ -87,7 +87,9 @@ pub(crate) fn set_cpu_affinity(cpus: &[usize]) -> io::Result<()> {
 /// Lowers the scheduling priority of the calling thread. Only on Linux does each thread have a nice value.
 pub(crate) fn lower_thread_priority() {
     const NICE: i32 = 10;
-    let _best_effort = rustix::process::setpriority_process(None, NICE);
+    if !process::has_syscall_filter() {
+        let _best_effort = rustix::process::setpriority_process(None, NICE);
+    }
 }
 
 /// Has the kernel kill this fork child when the thread that forked it exits.
