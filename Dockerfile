@@ -15,7 +15,7 @@ RUN for name in aikv redis valkey; do \
     && apt-get update && apt-get install -y --no-install-recommends ca-certificates openssl redis-tools \
     && rm -rf /var/lib/apt/lists/* /var/cache/apt /var/cache/debconf/*-old /usr/bin/redis-check-*
 WORKDIR /usr/local/bin
-RUN ln -s /usr/bin/redis-cli valkey-cli && ln -s /usr/bin/redis-benchmark valkey-benchmark \
+RUN ln -s /usr/bin/redis-benchmark valkey-benchmark \
     && mkdir -p ../libexec && for name in redis valkey; do \
         ln -s aikv-server $name-server && ln -s ../bin/aikv ../libexec/$name-server \
         && ln -s aikv $name-check-aof && ln -s aikv $name-check-rdb || exit; \

@@ -68,6 +68,11 @@ class Migration(ComposeTest):
         environment = {"REDIS_REPLICATION_MODE": "slave"}
         self.assertRaisesRegex(AssertionError, "use --replicaof", self.start, environment=environment)
 
+    def test_operator_that_configures_its_own_image_is_refused(self):
+        environment = {"SETUP_MODE": "standalone"}
+        self.assertRaisesRegex(AssertionError, "OT-CONTAINER-KIT", self.start, environment=environment)
+        self.assertEqual(self.start(command="--hz 20", environment=environment).cli("PING"), "PONG")
+
     def test_configuration_of_another_image_is_refused_unless_the_command_names_it_or_its_copy(self):
         path = "/opt/bitnami/redis/mounted-etc/redis.conf"
         (self.directory / "redis.conf").write_text("maxmemory 64m")
@@ -119,6 +124,8 @@ class Migration(ComposeTest):
             healthcheck={**PING, "test": "valkey-cli ping | grep PONG"},
         )
         self.assertEqual((server.info()["configured_hz"], server.info()["maxmemory"]), ("20", "64000000"))
+        server.cli("CONFIG SET requirepass secret")
+        self.assertEqual(server.execute("env", "VALKEYCLI_AUTH=secret", "valkey-cli", "PING"), "PONG")
 
     def test_password_variables(self):
         self.password = "secret"
