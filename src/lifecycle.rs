@@ -73,6 +73,9 @@ pub(crate) enum ShutdownWait {
     Drain,
     /// This node has a Raft snapshot beyond the given entry.
     Snapshot(LogIndex),
+    /// The rewrite that replaces a broken AOF has ended. No timeout applies, because an earlier exit would
+    /// lose data.
+    AofRewrite,
 }
 
 /// A shutdown that is waiting for replicas.
@@ -237,10 +240,15 @@ impl Lifecycle {
         self.pending_shutdown
     }
 
+    pub(crate) fn is_shutdown_waiting_for(&self, wait: ShutdownWait) -> bool {
+        self.pending_shutdown.is_some_and(|pending| pending.wait == wait)
+    }
+
     /// Returns true if a pending shutdown sends the clients of the service port to other nodes.
     pub(crate) fn is_draining(&self) -> bool {
-        self.pending_shutdown
-            .is_some_and(|pending| !matches!(pending.wait, ShutdownWait::CatchUp | ShutdownWait::Repair))
+        self.pending_shutdown.is_some_and(|pending| {
+            matches!(pending.wait, ShutdownWait::Handover | ShutdownWait::Drain | ShutdownWait::Snapshot(_))
+        })
     }
 
     /// Delays a shutdown until the replicas have caught up.

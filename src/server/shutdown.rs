@@ -24,7 +24,7 @@ pub(super) const SHUTDOWN_FAILED: CmdError = CmdError::new("ERR Errors trying to
 pub(super) enum ShutdownResult {
     /// The process exits now.
     Exiting,
-    /// The process exits once the replicas have caught up.
+    /// The process exits once a [`ShutdownWait`] is over.
     Waiting,
     /// The server keeps running.
     Failed,
@@ -105,6 +105,11 @@ impl Server {
     /// Shuts down now, or pauses writes and waits for lagging replicas first, like `prepareForShutdown` in
     /// Redis.
     pub(super) fn begin_shutdown(&mut self, flags: ShutdownFlags) -> ShutdownResult {
+        if flags.contains(ShutdownFlags::FORCE)
+            && self.lifecycle.is_shutdown_waiting_for(ShutdownWait::AofRewrite)
+        {
+            return self.finish_shutdown(flags);
+        }
         if self.lifecycle.pending_shutdown().is_some() {
             return ShutdownResult::Waiting;
         }
@@ -115,11 +120,27 @@ impl Server {
             || self.begin_catch_up(flags)
         {
             ShutdownResult::Waiting
-        } else if self.finish_shutdown(flags) {
-            ShutdownResult::Exiting
         } else {
-            ShutdownResult::Failed
+            self.finish_shutdown(flags)
         }
+    }
+
+    /// Defers the shutdown until a rewrite has replaced a broken AOF. Returns false if there is no such need,
+    /// or if that rewrite has failed. A busy script would keep the rewrite from starting.
+    fn begin_aof_repair(&mut self, flags: ShutdownFlags) -> bool {
+        let may_wait = !flags.contains(ShutdownFlags::FORCE) && !self.scripting.scripts.is_busy();
+        if !may_wait || !self.config.writes_aof() || !self.persistence.aof.is_broken() {
+            return false;
+        }
+        let wait = ShutdownWait::AofRewrite;
+        if !self.lifecycle.is_shutdown_waiting_for(wait) {
+            // Each request gets one attempt, whatever happened to the earlier ones.
+            self.persistence.aof.rewrite.reset_backoff();
+            self.lifecycle.defer_shutdown(PendingShutdown { flags, wait, until: self.time.now.mono() });
+            self.begin_pause(PauseReason::Shutdown, Pause { all: false, until: MonoMs::MAX });
+            log::warn!("Waiting for the rewrite that repairs the AOF before shutting down.");
+        }
+        self.persistence.aof.is_being_repaired()
     }
 
     /// Defers the shutdown until the replicas have all writes. Returns false if there is no such need or no
@@ -169,6 +190,8 @@ impl Server {
         let is_waiting = match pending.wait {
             ShutdownWait::CatchUp => self.replication.lagging_replicas(&self.repl_stream) > 0,
             ShutdownWait::Repair => self.cluster.lacks_applying_follower(),
+            ShutdownWait::AofRewrite if self.persistence.aof.is_being_repaired() => return,
+            ShutdownWait::AofRewrite => false,
             ShutdownWait::Handover => self.continue_handover(),
             ShutdownWait::Drain => self.cluster.is_relaying_clients(),
             ShutdownWait::Snapshot(old) => {
@@ -198,9 +221,9 @@ impl Server {
             ShutdownWait::Snapshot(_) => {
                 self.begin_failover(flags.with(ShutdownFlags::NOSAVE)) || self.begin_catch_up(flags)
             }
-            ShutdownWait::CatchUp => false,
+            ShutdownWait::CatchUp | ShutdownWait::AofRewrite => false,
         };
-        if !has_next_wait && !self.finish_shutdown(flags) {
+        if !has_next_wait && self.finish_shutdown(flags) == ShutdownResult::Failed {
             log::warn!("Errors trying to shut down the server. Check the logs for more information.");
             self.cancel_shutdown();
         }
@@ -229,12 +252,17 @@ impl Server {
     }
 
     /// Persists the dataset as required and requests the process exit, like `finishShutdown` in Redis.
-    /// Returns false if persisting failed and the server keeps running.
-    fn finish_shutdown(&mut self, flags: ShutdownFlags) -> bool {
+    fn finish_shutdown(&mut self, flags: ShutdownFlags) -> ShutdownResult {
         if !self.is_safe_to_exit(flags) {
-            return false;
+            return ShutdownResult::Failed;
         }
         signals::set_mode(SignalMode::ShuttingDown);
+        // The flush comes first, because it may find the AOF broken, and the child may be repairing that.
+        let aof_flushed = self.final_aof_flush();
+        if self.begin_aof_repair(flags) {
+            signals::set_mode(SignalMode::Normal);
+            return ShutdownResult::Waiting;
+        }
         self.replication.log_replica_lag_at_shutdown(&self.repl_stream, self.time.now);
         if self.persistence.child.as_ref().is_some_and(|child| child.kind == ChildKind::Rdb) {
             log::warn!("There is a child saving an .rdb. Killing it!");
@@ -242,11 +270,10 @@ impl Server {
         self.persistence.aof.check_for_lost_files();
         if !self.can_abort_rewrite(flags) {
             signals::set_mode(SignalMode::Normal);
-            return false;
+            return ShutdownResult::Failed;
         }
         self.persistence.kill_child_now();
         self.scripting.kill_debug_sessions();
-        let aof_flushed = self.final_aof_flush();
         // If the AOF is enabled but incomplete, the next start would load old data or none.
         let aof_incomplete = self.config.writes_aof() && self.persistence.aof.is_incomplete();
         // The next start loads the AOF if it is enabled, and the RDB file otherwise.
@@ -271,7 +298,7 @@ impl Server {
         if !persisted && !flags.contains(ShutdownFlags::FORCE) {
             log::error!("Error trying to {action}, can't exit.");
             signals::set_mode(SignalMode::Normal);
-            return false;
+            return ShutdownResult::Failed;
         }
         aikv_sys::logging::rate_limit::flush();
         log::warn!("AiKv is now ready to exit, bye bye...");
@@ -280,7 +307,7 @@ impl Server {
         self.begin_pause(PauseReason::Shutdown, Pause { all: true, until: MonoMs::MAX });
         self.lifecycle.begin_exit();
         self.env.request(NetOp::Exit(0));
-        true
+        ShutdownResult::Exiting
     }
 
     /// Flushes and fsyncs the AOF. Returns true if the AOF contains every acknowledged write. The result can

@@ -394,6 +394,50 @@ fn shutdown_fails_until_postponed_write_is_persisted() {
     assert_eq!(query(&mut restarted(), "GET a"), "$1\r\n2\r\n");
 }
 
+/// Deletes the AOF, and requests a shutdown before the server has noticed.
+fn stop_after_deleting_aof() -> TestEnv {
+    let mut env = TestEnv::new(&[("shutdown-timeout", "0")]);
+    let client = env.client();
+    env.send(client, &["SET a 1"]);
+    env.drain_background();
+    std::fs::remove_dir_all("appendonlydir").unwrap();
+    env.server.shutdown_by_signal(Signal::Terminate);
+    env.server.shutdown_cron();
+    assert!(env.server.lifecycle.pending_shutdown().is_some());
+    env
+}
+
+#[test]
+fn shutdown_stays_pending_until_the_aof_is_repaired() {
+    let mut env = stop_after_deleting_aof();
+    env.wait_for_rewrite();
+    env.advance_time(100);
+    assert!(env.server.lifecycle.is_exiting());
+    assert_eq!(query(&mut restarted(), "GET a"), "$1\r\n1\r\n");
+}
+
+#[test]
+fn pending_shutdown_fails_with_the_repair_of_the_aof_and_can_be_repeated() {
+    let mut env = stop_after_deleting_aof();
+    std::fs::write("appendonlydir", b"").unwrap();
+    for _ in 0..5 {
+        env.advance_time(100);
+    }
+    assert!(!env.server.lifecycle.is_shutting_down() && !env.server.lifecycle.is_exiting());
+    std::fs::remove_file("appendonlydir").unwrap();
+    env.server.shutdown_by_signal(Signal::Terminate);
+    env.wait_for_rewrite();
+    env.advance_time(100);
+    assert!(env.server.lifecycle.is_exiting());
+}
+
+#[test]
+fn forced_shutdown_ends_the_wait_for_the_repair_of_the_aof() {
+    let mut env = stop_after_deleting_aof();
+    query(&mut env.server, "SHUTDOWN FORCE");
+    assert!(env.server.lifecycle.is_exiting());
+}
+
 #[test]
 fn full_disk_under_everysec_loses_no_acknowledged_write() {
     let mut env = TestEnv::new(&[("appendfsync", "everysec")]);

@@ -114,6 +114,17 @@ impl Aof {
         self.failure.as_ref()
     }
 
+    /// Returns true if the AOF is enabled, and unusable until a rewrite has replaced its files.
+    pub fn is_broken(&self) -> bool {
+        self.state == AofState::On && matches!(self.failure, Some(AofFailure::Broken(_)))
+    }
+
+    /// Returns true if the AOF is broken, and no rewrite has failed since [`AofRewrite::reset_backoff`]. A
+    /// broken AOF always has a rewrite that is running or scheduled.
+    pub fn is_being_repaired(&self) -> bool {
+        self.is_broken() && self.rewrite.failures() == 0
+    }
+
     /// Returns the directory, the manifest and the file sizes.
     pub fn files(&self) -> &AofFiles {
         &self.files

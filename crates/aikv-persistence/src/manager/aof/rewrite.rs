@@ -151,7 +151,7 @@ impl AofRewrite {
     }
 
     /// Clears the failure count, so that the next rewrite is not delayed.
-    pub(crate) fn reset_backoff(&mut self) {
+    pub fn reset_backoff(&mut self) {
         self.failures = 0;
     }
 
