@@ -24,6 +24,7 @@ impl Server {
         }
         self.active_checks = self.compute_active_checks();
         self.keyspace.cluster_version = self.cluster.version();
+        self.keyspace.has_raft_log = self.cluster.is_enabled();
         self.memory.eviction.eviction_paused = self.is_eviction_paused();
         self.slow_threshold_ns = slow_threshold_ns(&self.config, &self.stats, &self.cluster);
         self.budget.set_limits(request_limits(&self.config));

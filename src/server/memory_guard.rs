@@ -13,7 +13,7 @@ use aikv_clients::client::{AdmissionFlags, Client, Clients, CloseMode};
 use aikv_config::Config;
 use aikv_db::client_id::{ClientId, ClientIndex};
 use aikv_db::command::CmdError;
-use aikv_db::command::spec::{Acl, Flags, access};
+use aikv_db::command::spec::{Flags, access};
 use aikv_db::command::table::Command;
 use aikv_db::keyspace::{HashedKey, Keyspace};
 use aikv_db::propagation::ReplStream;
@@ -336,9 +336,9 @@ pub(super) fn check_container(
 fn added_bytes(keyspace: &Keyspace, db: usize, command: &Command, args: &Args<'_>) -> usize {
     let has_key = || args.try_get(1).is_some_and(|key| keyspace.peek(db, HashedKey::new(key)).is_some());
     // A worker may save its whole job again, only to change the status.
-    if !may_grow(command) || (command.acl.has(Acl::HASH) && has_key()) {
+    if !may_grow(command) || (command.has_flag(Flags::SETS_FIELDS) && has_key()) {
         0
-    } else if command.acl.has(Acl::LIST) {
+    } else if command.has_flag(Flags::ENQUEUES) {
         args.bytes().max(SMALL_REQUEST_BYTES)
     } else {
         args.skip(if command.has_flag(Flags::SCRIPT_RUNNER) { 2 } else { 1 }).bytes()

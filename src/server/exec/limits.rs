@@ -4,15 +4,14 @@
 //! `docs/design/memory-guard.md`.
 
 use super::state::ExecutionUnit;
-use crate::cluster::Cluster;
 use crate::lifecycle::Lifecycle;
 use crate::rejection::{Rejection, queued_commands};
 use crate::server::Server;
 use aikv_clients::client::multi::MultiQueue;
 use aikv_clients::client::{AdmissionFlags, Client, ClientRole, Clients, ReplyMode};
 use aikv_config::Config;
-use aikv_db::budget::{Budget, Exceeded};
-use aikv_db::command::spec::{Acl, Flags};
+use aikv_db::budget::{Budget, Exceeded, PropagatedCopies};
+use aikv_db::command::spec::Flags;
 use aikv_db::command::table::Command;
 use aikv_db::command::{CmdError, CmdResult};
 use aikv_db::keyspace::Keyspace;
@@ -30,6 +29,8 @@ use aikv_sys::log;
 const FREE_BYTES_PER_QUEUED_BYTE: usize = 16;
 /// The header of a stored argument, and its place in a table.
 const STORED_ARG_OVERHEAD_BYTES: usize = 16;
+/// The most that rounding adds to the resident size of a block. Further pages are never written.
+const MAX_ROUNDING_BYTES: usize = 16 << 10;
 /// A command of a transaction or script is checked in advance if its arguments are larger than this.
 const UNCHECKED_ARG_BYTES: usize = 16 << 10;
 
@@ -70,7 +71,6 @@ pub(in crate::server) struct Limits<'a> {
     stats: &'a mut Stats,
     repl_stream: &'a ReplStream,
     background: &'a Background,
-    cluster: &'a Cluster,
     lifecycle: &'a Lifecycle,
     config: &'a Config,
     active_checks: &'a AdmissionFlags,
@@ -87,7 +87,6 @@ impl Server {
             stats: &mut self.stats,
             repl_stream: &self.repl_stream,
             background: &self.background,
-            cluster: &self.cluster,
             lifecycle: &self.lifecycle,
             config: &self.config,
             active_checks: &self.active_checks,
@@ -121,67 +120,72 @@ pub(super) fn check_large_request(
     command: &Command,
     args: &Args<'_>,
 ) -> Result<(), Rejection> {
-    let (mut limits, mut spare_bytes) = (server.limits(), client.spare_input_bytes());
-    let bytes = match queued_commands(client, command) {
-        Some(queue) => {
-            spare_bytes += queue.spare_bytes();
-            queue.iter().map(|(command, args)| limits.copy_bytes(command, &args)).sum()
-        }
-        None if client.multi.is_some() => args.bytes() - blob_bytes(args),
+    let mut limits = server.limits();
+    let queue = queued_commands(client, command);
+    let bytes = match queue {
+        Some(queue) => queue.iter().map(|(command, args)| limits.copy_bytes(command, &args)).sum(),
+        None if client.multi.is_some() => queuing_bytes(args),
         None => limits.copy_bytes(command, args),
     };
     limits.update_exemption(client);
     if bytes <= headroom::guaranteed_bytes() || limits.budget.is_exempt() {
         return Ok(());
     }
-    headroom::set_request(headroom::Request { spare_bytes, ..headroom::Request::default() });
-    let fits = limits.make_room(bytes);
-    headroom::set_request(headroom::Request::default());
-    if fits { Ok(()) } else { Err(Rejection::Error(Exceeded::Memory.into())) }
+    let spare_bytes = client.spare_input_bytes() + queue.map_or(0, MultiQueue::spare_bytes);
+    let request = headroom::Request { has_written: false, spare_bytes, owed_bytes: 0 };
+    if limits.make_room(request, bytes) { Ok(()) } else { Err(Rejection::Error(Exceeded::Memory.into())) }
 }
 
-fn blob_bytes(args: &Args<'_>) -> usize {
-    (0..args.len()).filter_map(|at| args.blob(at)).map(|blob| blob.len()).sum()
+/// Returns the memory that queuing a command takes. The queue shares the buffers of big arguments.
+fn queuing_bytes(args: &Args<'_>) -> usize {
+    let shared_bytes: usize = (0..args.len()).filter_map(|at| args.blob(at)).map(|blob| blob.len()).sum();
+    args.bytes() - shared_bytes
+}
+
+/// Estimates the memory that a command's arguments take in the keyspace, or those of a script in its heap.
+fn stored_bytes(command: &Command, args: &Args<'_>) -> usize {
+    if !command.spec.flags.any(Flags::DENYOOM | Flags::SCRIPT_RUNNER) {
+        return 0;
+    }
+    let is_adopted = |at: usize| command.has_flag(Flags::ADOPTS_BLOBS) && args.blob(at).is_some();
+    (1..args.len()).filter(|at| !is_adopted(*at)).map(|at| stored_arg_bytes(args[at].len())).sum()
+}
+
+fn stored_arg_bytes(len: usize) -> usize {
+    let block_bytes = len + STORED_ARG_OVERHEAD_BYTES;
+    alloc::size_class(block_bytes).min(block_bytes + MAX_ROUNDING_BYTES)
+}
+
+/// A script is not propagated itself. Each command that it calls has its own check.
+fn is_propagated(command: &Command) -> bool {
+    command.spec.flags.any(Flags::WRITE | Flags::MAY_REPLICATE) && !command.has_flag(Flags::SCRIPT_RUNNER)
 }
 
 impl Limits<'_> {
     /// Estimates the memory that a command allocates to store and propagate its arguments.
     fn copy_bytes(&self, command: &Command, args: &Args<'_>) -> usize {
-        let has_any = |flags| command.spec.flags.any(flags);
-        // A string takes over the buffer of a big argument. APPEND and SETRANGE check their growth
-        // themselves.
-        let takes_blobs = command.acl.has(Acl::STRING);
-        let stored = (1..args.len()).filter(|at| !takes_blobs || args.blob(*at).is_none());
-        // The pages of a large block that its rounding adds are never written.
-        let block_bytes = |len: usize| alloc::size_class(len).min(len + UNCHECKED_ARG_BYTES);
-        let mut bytes = 0;
-        if has_any(Flags::DENYOOM | Flags::SCRIPT_RUNNER) {
-            bytes += stored.map(|at| block_bytes(args[at].len() + STORED_ARG_OVERHEAD_BYTES)).sum::<usize>();
-        }
-        if has_any(Flags::WRITE | Flags::MAY_REPLICATE) && !has_any(Flags::SCRIPT_RUNNER) {
-            bytes += self.propagation_bytes(args);
-        }
-        bytes
+        let propagation_bytes = if is_propagated(command) { self.propagation_bytes(args) } else { 0 };
+        stored_bytes(command, args) + propagation_bytes
     }
 
     /// Returns the memory that propagating a command takes.
     pub(crate) fn propagation_bytes(&self, args: &Args<'_>) -> usize {
-        if self.keyspace.is_propagating() { (1 + self.later_copies()) * request_len(args.iter()) } else { 0 }
+        PropagatedCopies::of(self.keyspace, self.has_written()).verbatim() * request_len(args.iter())
     }
 
-    /// Returns true if the headroom has `bytes`. If necessary, waits for the memory that other threads free.
+    /// Returns true if `request` has room for `bytes`. If necessary, waits for other threads to free memory.
     #[cold]
-    fn make_room(&mut self, bytes: usize) -> bool {
-        if headroom::has_room_for(bytes) {
+    fn make_room(&mut self, request: headroom::Request, bytes: usize) -> bool {
+        if request.has_room_for(bytes) {
             return true;
         }
         if self.background.pending_objects() > 0 && !aikv_sys::fork::in_child() {
             self.background.wait_freed();
         }
-        if bytes <= headroom::request_bytes() + RetainedMemory::total_bytes() {
-            self.keyspace.wait_for_headroom(bytes);
+        if bytes <= request.room_bytes() + RetainedMemory::total_bytes() {
+            self.keyspace.wait_for_headroom(request, bytes);
         }
-        headroom::has_room_for(bytes)
+        request.has_room_for(bytes)
     }
 
     /// Exempts the client's commands from the limits if they come from the AOF, a primary or an import
@@ -264,7 +268,7 @@ impl Limits<'_> {
         }
         let mut left = self.memory_left_for(client);
         if left / 2 < bytes + GUARANTEED_BYTES && self.budget.configured_memory_limit().is_none() {
-            self.make_room(bytes + GUARANTEED_BYTES);
+            self.make_room(headroom::Request::running(), bytes + GUARANTEED_BYTES);
             left = self.memory_left_for(client);
         }
         if left > bytes { Ok(left) } else { Err(self.stop_unit(Exceeded::Memory)) }
@@ -307,13 +311,6 @@ impl Limits<'_> {
         Ok(self.limit_reply(client, command, left))
     }
 
-    /// Returns the copies of a unit's propagated writes that are made after its end. A leader makes the Raft
-    /// entry. A follower needs as much as its leader, and admission leaves it one copy more, because it
-    /// cannot refuse the entry.
-    fn later_copies(&self) -> usize {
-        if self.cluster.is_enabled() { 1 + usize::from(!self.has_written()) } else { 0 }
-    }
-
     /// Passes the state of the transaction or script to the headroom, and returns that state.
     #[inline]
     pub(crate) fn update_request(&mut self, client: &Client) -> headroom::Request {
@@ -323,7 +320,8 @@ impl Limits<'_> {
         let request = headroom::Request {
             has_written,
             spare_bytes: spare_reply_bytes + self.repl_stream.spare_queue_bytes(),
-            owed_bytes: self.later_copies() * self.repl_stream.queued_bytes(),
+            owed_bytes: PropagatedCopies::of(self.keyspace, has_written).later()
+                * self.repl_stream.queued_bytes(),
         };
         let spare_bytes = request.spare_bytes + self.usage().spare_input_bytes;
         headroom::set_request(headroom::Request { spare_bytes, ..request });

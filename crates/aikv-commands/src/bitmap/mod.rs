@@ -6,7 +6,6 @@ pub(crate) mod bitfield;
 use crate::string::range::{LengthChange, modify_padded};
 use aikv_collections::blob::Blob;
 use aikv_collections::entry::NewPayload;
-use aikv_db::budget::COPIES_OF_A_WRITE;
 use aikv_db::command::args::{ArgCursor, int, int_in, is_keyword};
 use aikv_db::command::error::{self, CmdError, CmdResult};
 use aikv_db::command::spec::{Acl, Flags, READS_KEY, SPEC, Spec, access, key, range};
@@ -342,7 +341,7 @@ fn bitop(ctx: &mut Ctx<'_>) -> CmdResult {
     result.shrink_to_fit();
     let is_propagated_by_value = !matches!(op, BitopKind::All(_) | BitopKind::Not) && ctx.is_propagating();
     if is_propagated_by_value {
-        ctx.budget.reserve(result.len() * COPIES_OF_A_WRITE)?;
+        ctx.budget.reserve(result.len() * ctx.rewritten_copies())?;
     }
     let (key, len) = (ctx.key(2), result.len());
     if len > 0 {

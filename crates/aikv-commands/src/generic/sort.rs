@@ -3,7 +3,7 @@
 //! The options are parsed into a `Plan`. The elements are copied into one buffer, so that BY and GET can look
 //! up other keys without borrowing the source. The result is written to the reply or stored as a list.
 
-use aikv_db::budget::{BYTES_PER_STEP, Budget, COPIES_OF_A_WRITE};
+use aikv_db::budget::{BYTES_PER_STEP, Budget};
 use aikv_db::command::args::ArgCursor;
 use aikv_db::command::error::{self, CmdError, CmdResult};
 use aikv_db::command::large_read::{ReadCtx, ReplyKind, is_large_value};
@@ -616,7 +616,7 @@ fn store_result(
     let (limits, destination) = (ctx.list_limits(), HashedKey::new(destination));
     let mut result = empty_entry(ValueType::List);
     let (budget, mut total_bytes) = (ctx.budget, 0);
-    let later_copies = if ctx.is_propagating() { COPIES_OF_A_WRITE - 1 } else { 0 };
+    let later_copies = ctx.rewritten_copies();
     let mut lookups = Lookups { ks: Some(ctx.ks), db: ctx.db, budget, name: Vec::new() };
     let mut add = |bytes: &[u8]| {
         total_bytes += bytes.len() + ELEMENT_OVERHEAD_BYTES;

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{HASH, HDEL, HSET, UPDATES, WRITE_DENYOOM_FAST, modify_existing, modify_or_create};
+use super::{HASH, HDEL, HSET, STORES, UPDATES, modify_existing, modify_or_create};
 use aikv_db::command::args::{ArgCursor, int, int32, is_keyword};
 use aikv_db::command::error::{self, CmdError, CmdResult, invalid_expire, wrong_arity};
 use aikv_db::command::spec::{Flags, KeySpec, READS_FAST, READS_KEY, Spec, access, key};
@@ -161,7 +161,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "hsetex",
             arity: -6,
-            flags: WRITE_DENYOOM_FAST,
+            flags: STORES,
             keys: UPDATES,
             summary: "Sets the values of fields and optionally their time to live.",
             usage: "key [NX | XX] [FNX | FXX] [EX seconds | PX milliseconds | EXAT unix-time-seconds | \

@@ -1,6 +1,6 @@
 //! HINCRBY and HINCRBYFLOAT.
 
-use super::{HASH, WRITE_DENYOOM_FAST, get_field_for_write, modify_or_create};
+use super::{HASH, STORES, get_field_for_write, modify_or_create};
 use aikv_db::command::error::{self, CmdError, CmdResult};
 use aikv_db::command::spec::{KeySpec, Spec, access, key};
 use aikv_db::command::{Ctx, DataFn, Outcome};
@@ -21,7 +21,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
             name: "hincrby",
             member: 2,
             arity: 4,
-            flags: WRITE_DENYOOM_FAST,
+            flags: STORES,
             keys: INCR_KEY,
             summary: "Increments the integer value of a field. A missing field counts as 0.",
             usage: "key field increment",
@@ -34,7 +34,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
             name: "hincrbyfloat",
             member: 2,
             arity: 4,
-            flags: WRITE_DENYOOM_FAST,
+            flags: STORES,
             keys: INCR_KEY,
             since: "2.6.0",
             summary: "Increments the floating-point value of a field. A missing field counts as 0.",

@@ -28,7 +28,7 @@ pub(super) const READS_METADATA: &[KeySpec] = &[key(1, access::RO)];
 /// Key specs of a command that modifies its hash.
 pub(super) const UPDATES: &[KeySpec] = &[key(1, access::RW | access::UPDATE)];
 /// Flags of a fast command that may allocate memory.
-pub(super) const WRITE_DENYOOM_FAST: Flags = Flags::WRITE.with(Flags::DENYOOM).with(Flags::FAST);
+pub(super) const STORES: Flags = Flags::WRITE.with(Flags::DENYOOM).with(Flags::FAST).with(Flags::SETS_FIELDS);
 
 pub(super) const HSET: KeyspaceEvent = KeyspaceEvent::new(EventClass::HASH, "hset");
 pub(super) const HDEL: KeyspaceEvent = KeyspaceEvent::new(EventClass::HASH, "hdel");
@@ -43,7 +43,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
             name: "hset",
             member: 2,
             arity: -4,
-            flags: WRITE_DENYOOM_FAST,
+            flags: STORES,
             keys: UPDATES,
             summary: "Sets fields of a hash and returns the number of new fields.",
             complexity: PER_FIELD,
@@ -62,7 +62,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
             name: "hmset",
             member: 2,
             arity: -4,
-            flags: WRITE_DENYOOM_FAST,
+            flags: STORES,
             keys: UPDATES,
             summary: "Sets fields of a hash.",
             complexity: PER_FIELD,
@@ -84,7 +84,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
             name: "hsetnx",
             member: 2,
             arity: 4,
-            flags: WRITE_DENYOOM_FAST,
+            flags: STORES,
             keys: &[key(1, access::RW | access::INSERT)],
             summary: "Sets a field of a hash only if the field does not exist.",
             usage: "key field value",

@@ -29,7 +29,7 @@ const LREM: KeyspaceEvent = KeyspaceEvent::new(EventClass::LIST, "lrem");
 const GROUP: &str = "list";
 const POPPED: u32 = access::RW | access::ACCESS | access::DELETE;
 const MOVE_KEYS: &[KeySpec] = &[key(1, POPPED), key(2, access::RW | access::INSERT)];
-const PUSHES: Flags = Flags::WRITE.with(Flags::DENYOOM).with(Flags::FAST);
+const PUSHES: Flags = Flags::WRITE.with(Flags::DENYOOM).with(Flags::FAST).with(Flags::ENQUEUES);
 const POPS: Flags = Flags::WRITE.with(Flags::FAST).with(Flags::TAKES_DATA);
 const VARIADIC: &[(&str, &str)] = &[("2.4.0", "Accepts multiple `element` arguments.")];
 /// LPUSHX and RPUSHX became variadic later than LPUSH and RPUSH.
@@ -168,7 +168,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "linsert",
             arity: 5,
-            flags: Flags::WRITE.with(Flags::DENYOOM),
+            flags: Flags::WRITE.with(Flags::DENYOOM).with(Flags::ENQUEUES),
             acl: Acl::LIST,
             keys: &[key(1, access::RW | access::INSERT)],
             group: GROUP,

@@ -4,7 +4,7 @@
 use super::group::{CREATE_CONSUMER, create_consumer_command, no_group, set_id_command};
 use super::id;
 use super::{NONDETERMINISTIC, STREAM, record_metadata_change, reply_entry};
-use aikv_db::budget::{Budget, COPIES_OF_A_WRITE};
+use aikv_db::budget::Budget;
 use aikv_db::command::args::{ArgCursor, int, int_in};
 use aikv_db::command::error::{self, CmdError, CmdResult};
 use aikv_db::command::spec::{Spec, WRITES_FAST, access, key};
@@ -305,6 +305,8 @@ impl AutoclaimOptions {
 }
 
 fn xautoclaim(ctx: &mut Ctx<'_>) -> CmdResult {
+    // A claim is in the reply, and is propagated as a command of its own.
+    let copies = 1 + ctx.rewritten_copies();
     let args = ctx.args;
     let min_idle_ms = int(args.get(4)).map_err(|_| INVALID_AUTO_MIN_IDLE)?.max(0);
     let start = id::start(args.get(5))?;
@@ -322,7 +324,7 @@ fn xautoclaim(ctx: &mut Ctx<'_>) -> CmdResult {
     let (mut attempts, mut from) = (count * ATTEMPTS_FACTOR, Bound::Included(start));
     let mark = ctx.reply.mark();
     // Stop early instead of exceeding the budget. The cursor lets the client continue.
-    let has_room = |budget: &Budget| budget.bytes_left() / COPIES_OF_A_WRITE > budget.allocated_bytes();
+    let has_room = |budget: &Budget| budget.bytes_left() / copies > budget.allocated_bytes();
     while attempts > 0 && count > 0 && (dirty == 0 || has_room(ctx.budget)) {
         attempts -= 1;
         let group = stream.group(group_name).expect("the group was checked above");

@@ -36,6 +36,8 @@ pub(super) const STRING: Spec = Spec { group: "string", acl: Acl::STRING, ..SPEC
 /// Key specs of a command that reads and modifies a single key.
 pub(super) const UPDATES_KEY: &[KeySpec] = &[key(1, access::RW | access::ACCESS | access::UPDATE)];
 
+/// The flags of a command that stores an argument as a string.
+const STORES: Flags = WRITE_DENYOOM.with(Flags::ADOPTS_BLOBS);
 const OVERWRITES_KEY: &[KeySpec] = &[key(1, access::OW | access::UPDATE)];
 const PER_KEY_SET: &str = "O(N) where N is the number of keys to set.";
 const MULTI_SHARD: &str = "request_policy:multi_shard";
@@ -61,7 +63,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "set",
             arity: -3,
-            flags: WRITE_DENYOOM,
+            flags: STORES,
             keys: &[KeySpec {
                 notes: "RW and ACCESS due to the optional `GET` argument",
                 ..key(1, access::RW | access::ACCESS | access::UPDATE | access::VARIABLE_FLAGS)
@@ -86,7 +88,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "setnx",
             arity: 3,
-            flags: WRITE_DENYOOM.with(Flags::FAST),
+            flags: STORES.with(Flags::FAST),
             keys: &[key(1, access::OW | access::INSERT)],
             summary: "Writes a string unless the key exists.",
             usage: "key value",
@@ -99,7 +101,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "setex",
             arity: 4,
-            flags: WRITE_DENYOOM,
+            flags: STORES,
             keys: OVERWRITES_KEY,
             since: "2.0.0",
             summary: "Writes a string that expires after a number of seconds.",
@@ -113,7 +115,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "psetex",
             arity: 4,
-            flags: WRITE_DENYOOM,
+            flags: STORES,
             keys: OVERWRITES_KEY,
             since: "2.6.0",
             summary: "Writes a string that expires after a number of milliseconds.",
@@ -127,7 +129,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "getset",
             arity: 3,
-            flags: WRITE_DENYOOM.with(Flags::FAST),
+            flags: STORES.with(Flags::FAST),
             keys: UPDATES_KEY,
             summary: "Replaces a string, and returns the old one.",
             usage: "key value",
@@ -184,7 +186,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "mset",
             arity: -3,
-            flags: WRITE_DENYOOM,
+            flags: STORES,
             keys: &[range(1, -1, 2, access::OW | access::UPDATE)],
             since: "1.0.1",
             summary: "Writes several strings in one step.",
@@ -199,7 +201,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "msetnx",
             arity: -3,
-            flags: WRITE_DENYOOM,
+            flags: STORES,
             keys: &[range(1, -1, 2, access::OW | access::INSERT)],
             since: "1.0.1",
             summary: "Writes several strings in one step, unless any of the keys exists.",
@@ -213,7 +215,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "msetex",
             arity: -4,
-            flags: WRITE_DENYOOM,
+            flags: STORES,
             keys: &[KeySpec {
                 begin: BeginSearch::Index(1),
                 find: FindKeys::KeyNum { at: 0, first: 1, step: 2 },

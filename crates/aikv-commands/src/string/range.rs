@@ -1,11 +1,11 @@
 //! Commands on parts of a string: APPEND, STRLEN, SETRANGE and GETRANGE.
 
-use super::STRING;
+use super::{STORES, STRING};
 use aikv_collections::entry::NewPayload;
 use aikv_db::budget::{Budget, Exceeded};
 use aikv_db::command::args::int;
 use aikv_db::command::error::{self, CmdError, CmdResult};
-use aikv_db::command::spec::{Deprecated, Flags, READS_FAST, READS_KEY, Spec, WRITE_DENYOOM, access, key};
+use aikv_db::command::spec::{Deprecated, Flags, READS_FAST, READS_KEY, Spec, access, key};
 use aikv_db::command::{Ctx, DataFn, Outcome, check_type};
 use aikv_db::keyspace::change_log::{EventClass, KeyspaceEvent};
 use aikv_db::keyspace::{HashedKey, Keyspace};
@@ -31,7 +31,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "append",
             arity: 3,
-            flags: WRITE_DENYOOM.with(Flags::FAST),
+            flags: STORES.with(Flags::FAST),
             keys: &[key(1, access::RW | access::INSERT)],
             since: "2.0.0",
             summary: "Adds bytes to the end of a string. A missing key starts empty.",
@@ -58,7 +58,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "setrange",
             arity: 4,
-            flags: WRITE_DENYOOM,
+            flags: STORES,
             keys: &[key(1, access::RW | access::UPDATE)],
             since: "2.2.0",
             summary: "Writes bytes at an offset of a string, which is padded with zeros as needed.",

@@ -5,7 +5,7 @@
 
 use super::cluster_scope::KeyFilter;
 use super::error::CmdError;
-use crate::budget::{Budget, COPIES_OF_A_WRITE, Exceeded};
+use crate::budget::{Budget, Exceeded, PropagatedCopies};
 use crate::keyspace::change_log::Subscribers;
 use crate::keyspace::room::Eviction;
 use crate::keyspace::{HashedKey, Keyspace};
@@ -240,11 +240,12 @@ impl<'a> Ctx<'a> {
     /// key and of its other name arguments, such as a consumer group name. A handler that propagates one
     /// command per element repeats the key each time, so it must reserve this amount per element.
     pub fn propagation_bytes(&self, name_bytes: usize) -> usize {
-        if self.is_propagating() {
-            (COPIES_OF_A_WRITE - 1) * (PROPAGATED_COMMAND_BYTES + name_bytes)
-        } else {
-            0
-        }
+        self.rewritten_copies() * (PROPAGATED_COMMAND_BYTES + name_bytes)
+    }
+
+    /// Returns how many copies exist of the data that the handler propagates in place of its command.
+    pub fn rewritten_copies(&self) -> usize {
+        PropagatedCopies::of(self.ks, self.follows_write).rewritten()
     }
 
     /// Propagates `argv` instead of the original command. Does not allocate if propagation has no consumer.

@@ -259,6 +259,12 @@ bits! { Flags, FLAG_NAMES, "The flags and their names in COMMAND INFO. Internal 
     OPEN_CONTAINER = 28, "";
     /// Executes the commands queued by MULTI.
     EXEC = 29, "";
+    /// Stores a big argument by taking over its buffer, or else reserves the memory of the copy itself.
+    ADOPTS_BLOBS = 30, "";
+    /// Sets fields of the first key, as a queue's worker does when it saves a job.
+    SETS_FIELDS = 31, "";
+    /// Adds elements to a list, as a queue's producer does.
+    ENQUEUES = 32, "";
     /// Replies with push messages, which CLIENT REPLY does not suppress (SUBSCRIBE).
     PUSH_REPLY = 40, "";
     /// Does not reset the client's CLIENT CACHING state, which otherwise lasts for one command.

@@ -151,6 +151,8 @@ pub struct Keyspace {
     pub expire_policy: ExpirePolicy,
     /// The version whose writes all copies of this keyspace can apply.
     pub cluster_version: ClusterVersion,
+    /// True if propagated writes are also copied into Raft entries.
+    pub has_raft_log: bool,
     /// Whether lookups update the LRU or LFU field of an entry.
     pub touch_on_access: bool,
     /// True while a fork child shares the keyspace's memory. Reads then leave the LRU or LFU field unchanged,
@@ -195,6 +197,7 @@ impl Keyspace {
             rng: Rng::from_seed(seed),
             expire_policy: ExpirePolicy::Active,
             cluster_version: ClusterVersion::STANDALONE,
+            has_raft_log: false,
             touch_on_access: true,
             has_fork_child: false,
             lazy_free: LazyFreeOptions::default(),

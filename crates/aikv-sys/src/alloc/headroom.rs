@@ -7,7 +7,7 @@
 
 use super::cgroup::Reader;
 use super::ledger::Container;
-use super::limit::{Limit, STATUS_FILE, Source, field_bytes, text};
+use super::limit::{Limit, STATUS_FILE, Source, Usage, field_bytes, text};
 use super::thresholds::{GUARANTEED_BYTES, Margin, UNGUARDED_GUARANTEED_BYTES};
 use super::{dirty_bytes, purge, read_ctl, set_copy_limit, thread_total_allocated, used_memory};
 use std::cell::Cell;
@@ -30,6 +30,78 @@ pub struct Request {
     pub owed_bytes: usize,
 }
 
+impl Request {
+    /// Returns the request of the last [`set_request`].
+    #[inline]
+    pub fn running() -> Request {
+        REQUEST.get()
+    }
+
+    /// Returns the bytes that this request can still allocate, without its guarantee.
+    #[inline]
+    pub fn room_bytes(self) -> usize {
+        let (used, ceilings) = (self.checked_used_bytes(), CEILINGS.get());
+        let ceiling = if self.has_written { ceilings.completion } else { ceilings.admission };
+        ceiling.saturating_sub(used + self.owed_bytes)
+    }
+
+    /// Returns true if this request can allocate `bytes` at once.
+    pub fn has_room_for(self, bytes: usize) -> bool {
+        self.grant(bytes) == bytes
+    }
+
+    /// A close decision gets a new measurement, because a large block cannot use the holes that have appeared
+    /// since the last one.
+    fn grant(self, bytes: usize) -> usize {
+        if bytes > self.room_bytes() / 2
+            && thread_total_allocated() - MEASURED_TOTAL_BYTES.get() > MIN_STEP_BYTES as u64
+        {
+            expire();
+        }
+        bytes.min(self.room_bytes())
+    }
+
+    /// Returns the used memory, after a new measurement if one is due.
+    #[inline]
+    fn checked_used_bytes(self) -> usize {
+        let used = used_memory().saturating_sub(self.spare_bytes);
+        if used.abs_diff(MEASURED_BYTES.get()) >= STEP_BYTES.get() {
+            measure(used);
+        }
+        used
+    }
+}
+
+/// The meaning of pages that are allocated but unwritten, which the kernel reports as free.
+#[derive(Clone, Copy)]
+enum UnwrittenPages {
+    /// The pages may belong to sparse values, which a restart writes.
+    Reserved,
+    /// In a container, sparse values are written at once. The rest is capacity that may never be needed.
+    Spare,
+}
+
+/// The allocator's side of a measurement.
+#[derive(Clone, Copy)]
+struct Heap {
+    used_bytes: usize,
+    /// The address space that the allocator keeps for large blocks.
+    retained_bytes: usize,
+    unwritten_pages: UnwrittenPages,
+}
+
+impl Heap {
+    /// Returns the part of the kernel's free memory that is taken already. `status` is the text of
+    /// [`STATUS_FILE`], which lacks the resident size on some systems.
+    fn reserved_bytes(self, status: &str) -> usize {
+        let written_bytes = field_bytes(status, "RssAnon:") + field_bytes(status, "VmSwap:");
+        match self.unwritten_pages {
+            UnwrittenPages::Reserved if written_bytes > 0 => self.used_bytes.saturating_sub(written_bytes),
+            _ => 0,
+        }
+    }
+}
+
 /// The used memory, in bytes, at which each kind of work has no headroom left.
 #[derive(Clone, Copy)]
 struct Ceilings {
@@ -44,6 +116,32 @@ impl Ceilings {
 
     const fn uniform(bytes: usize, margin: Margin) -> Ceilings {
         Ceilings { background: bytes, admission: bytes, completion: bytes, margin }
+    }
+
+    /// Each ceiling is the used memory that would fill the limit, minus what that work must leave free.
+    fn of_memory(heap: Heap, source: Source, usage: Usage, status: &str) -> Ceilings {
+        let margin = usage.margin();
+        let full_now = heap.used_bytes + usage.free_bytes;
+        let full_after_restart = full_now - heap.reserved_bytes(status);
+        Ceilings {
+            background: full_after_restart.saturating_sub(margin.bytes()),
+            admission: full_after_restart.saturating_sub(margin.for_requests().exhausted()),
+            completion: match source {
+                // This limit throttles the process, but does not end it.
+                Source::CgroupHigh => UNLIMITED_BYTES,
+                _ => full_now.saturating_sub(margin.for_requests().fatal()),
+            },
+            margin,
+        }
+    }
+
+    fn of_address_space(heap: Heap, limit_bytes: usize, status: &str) -> Ceilings {
+        let margin = Margin::of(limit_bytes);
+        // Retained ranges can be too small for a large block.
+        let reusable_bytes = heap.retained_bytes / 2;
+        let mapped_bytes = field_bytes(status, "VmSize:");
+        let mappable_bytes = (limit_bytes + reusable_bytes).saturating_sub(mapped_bytes + margin.bytes());
+        Ceilings::uniform(heap.used_bytes + mappable_bytes / ADDRESS_SPACE_MULTIPLE, margin)
     }
 
     fn lower(self, other: Ceilings) -> Ceilings {
@@ -73,32 +171,24 @@ thread_local! {
 /// Returns the bytes above the margin. Buffers that outlast a request may take these.
 #[inline]
 pub fn available_bytes() -> usize {
-    let used = checked_used_bytes();
+    let used = Request::running().checked_used_bytes();
     CEILINGS.get().background.saturating_sub(used)
 }
 
 /// Returns the bytes that the running request can still allocate, without its guarantee.
 #[inline]
 pub fn request_bytes() -> usize {
-    let (used, request, ceilings) = (checked_used_bytes(), REQUEST.get(), CEILINGS.get());
-    let ceiling = if request.has_written { ceilings.completion } else { ceilings.admission };
-    ceiling.saturating_sub(used + request.owed_bytes)
+    Request::running().room_bytes()
 }
 
-/// Returns as much of `bytes` as the running request can allocate at once. A close decision gets a new
-/// measurement, because a large block cannot use the holes that have appeared since the last one.
+/// Returns as much of `bytes` as the running request can allocate at once.
 pub fn grant(bytes: usize) -> usize {
-    if bytes > request_bytes() / 2
-        && thread_total_allocated() - MEASURED_TOTAL_BYTES.get() > MIN_STEP_BYTES as u64
-    {
-        expire();
-    }
-    bytes.min(request_bytes())
+    Request::running().grant(bytes)
 }
 
 /// Returns true if [`grant`] allows all of `bytes`.
 pub fn has_room_for(bytes: usize) -> bool {
-    grant(bytes) == bytes
+    Request::running().has_room_for(bytes)
 }
 
 /// Returns the bytes that a request may allocate even without any headroom.
@@ -135,23 +225,16 @@ pub fn simulate(bytes: usize) {
     expire();
 }
 
-/// Returns the used memory, after a new measurement if one is due.
-#[inline]
-fn checked_used_bytes() -> usize {
-    let used = used_memory().saturating_sub(REQUEST.get().spare_bytes);
-    if used.abs_diff(MEASURED_BYTES.get()) >= STEP_BYTES.get() {
-        measure(used);
-    }
-    used
-}
-
 #[cold]
 fn measure(used: usize) {
     // This also refreshes the other statistics.
     let dirty = dirty_bytes();
     // Blocks of 8 MiB or more have an arena of their own, and cannot use what the other arena retains.
-    let retained = read_ctl::<usize>(c"stats.arenas.1.retained").unwrap_or(0);
-    let read = || read_ceilings(used, retained, &crate::platform::read_kernel_file).lower(SIMULATED.get());
+    let retained_bytes = read_ctl::<usize>(c"stats.arenas.1.retained").unwrap_or(0);
+    let unwritten_pages =
+        if Container::Guarded.is_set() { UnwrittenPages::Spare } else { UnwrittenPages::Reserved };
+    let heap = Heap { used_bytes: used, retained_bytes, unwritten_pages };
+    let read = || read_ceilings(heap, &crate::platform::read_kernel_file).lower(SIMULATED.get());
     let mut ceilings = read();
     // The kernel counts freed pages as used until the allocator returns them.
     if dirty > MIN_STEP_BYTES.max(ceilings.admission.saturating_sub(used) / 16) && purge() {
@@ -164,35 +247,19 @@ fn measure(used: usize) {
     set_copy_limit(ceilings.margin.step());
 }
 
-/// `retained` is the address space that the allocator keeps for large blocks. A limit that cannot be read
-/// does not apply.
-fn read_ceilings(used: usize, retained: usize, read: Reader<'_>) -> Ceilings {
+/// Returns the lowest ceilings of all limits. A limit that cannot be read does not apply.
+fn read_ceilings(heap: Heap, read: Reader<'_>) -> Ceilings {
     let status = text(read, STATUS_FILE);
-    // The unwritten pages of sparse values count as used, because a restart writes them. In a container, such
-    // values are written at once, and unwritten pages are spare capacity that may never be needed.
-    let resident = field_bytes(&status, "RssAnon:") + field_bytes(&status, "VmSwap:");
-    let written = if resident == 0 || Container::Guarded.is_set() { used } else { resident.min(used) };
-    let physical = Limit::all(read).into_iter().filter_map(|limit| {
-        let usage = limit.measure(read, &status)?;
-        let (margin, ceiling) = (usage.margin(), |kept| (written + usage.free_bytes).saturating_sub(kept));
-        let completion = match limit.source() {
-            Source::CgroupHigh => UNLIMITED_BYTES,
-            _ => (used + usage.free_bytes).saturating_sub(margin.for_requests().fatal()),
-        };
-        Some(Ceilings {
-            background: ceiling(margin.bytes()),
-            admission: ceiling(margin.for_requests().exhausted()),
-            completion,
-            margin,
-        })
-    });
-    let mappable = address_space_limit(&text(read, "/proc/self/limits")).map(|limit| {
-        // Retained ranges can be too small for a large block.
-        let (margin, total) = (Margin::of(limit), limit + retained / 2);
-        let free = total.saturating_sub(field_bytes(&status, "VmSize:") + margin.bytes());
-        Ceilings::uniform(used + free / ADDRESS_SPACE_MULTIPLE, margin)
-    });
-    physical.chain(mappable).fold(Ceilings::NONE, Ceilings::lower)
+    let mut lowest = Ceilings::NONE;
+    for limit in Limit::all(read) {
+        if let Some(usage) = limit.measure(read, &status) {
+            lowest = lowest.lower(Ceilings::of_memory(heap, limit.source(), usage, &status));
+        }
+    }
+    if let Some(limit_bytes) = address_space_limit(&text(read, "/proc/self/limits")) {
+        lowest = lowest.lower(Ceilings::of_address_space(heap, limit_bytes, &status));
+    }
+    lowest
 }
 
 fn address_space_limit(limits: &str) -> Option<usize> {
@@ -213,8 +280,13 @@ mod tests {
     ];
 
     fn ceilings(used_mib: usize, files: &[(&str, &str)]) -> Ceilings {
+        ceilings_with(UnwrittenPages::Reserved, used_mib, files)
+    }
+
+    fn ceilings_with(unwritten_pages: UnwrittenPages, used_mib: usize, files: &[(&str, &str)]) -> Ceilings {
+        let heap = Heap { used_bytes: used_mib * MIB, retained_bytes: 0, unwritten_pages };
         let find = |path: &Path| files.iter().chain(MACHINE).find(|file| Path::new(file.0) == path);
-        read_ceilings(used_mib * MIB, 0, &|path| Some(find(path)?.1.to_owned()))
+        read_ceilings(heap, &|path| Some(find(path)?.1.to_owned()))
     }
 
     fn free_mib(used_mib: usize, files: &[(&str, &str)]) -> usize {
@@ -229,9 +301,7 @@ mod tests {
     #[test]
     fn unwritten_pages_stop_no_unit_and_do_not_count_in_a_container() {
         assert_eq!(ceilings(150, &[]).completion / MIB, 150 + 600 - 4);
-        Container::Guarded.set(true);
-        assert_eq!(free_mib(150, &[]), 600 - 32);
-        Container::Guarded.set(false);
+        assert_eq!(ceilings_with(UnwrittenPages::Spare, 150, &[]).background / MIB, 150 + 600 - 32);
     }
 
     #[test]

@@ -4,7 +4,7 @@ use crate::search::rows::EncodedRows;
 use crate::search::{
     READ_ACL, READS_INDEX, UNKNOWN_INDEX, WRITES_INDEX, find_index, index_entry, prepare_index,
 };
-use aikv_db::budget::{BYTES_PER_STEP, COPIES_OF_A_WRITE, Estimate};
+use aikv_db::budget::{BYTES_PER_STEP, Estimate};
 use aikv_db::command::cluster_scope::ClusterScope;
 use aikv_db::command::error::{CmdError, CmdResult};
 use aikv_db::command::spec::{Acl, Flags, Spec};
@@ -14,6 +14,9 @@ use aikv_db::search::{IndexId, Readiness};
 use aikv_search::args::Arguments;
 use aikv_search::schema::{FieldId, FieldKind};
 use aikv_sys::util::sort::DynSort;
+
+/// Each word stores the ID of its synonym group. This leaves room to save and to dump those IDs too.
+const COPIES_OF_A_GROUP_ID: usize = 4;
 
 pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
     (
@@ -105,7 +108,7 @@ fn synupdate(ctx: &mut Ctx<'_>) -> CmdResult {
     for word in cursor.rest() {
         estimate.add(
             synonyms.expansion_steps(word) / BYTES_PER_STEP,
-            ctx.args.get(2).len() * COPIES_OF_A_WRITE,
+            ctx.args.get(2).len() * COPIES_OF_A_GROUP_ID,
         )?;
     }
     ctx.search.get_mut(id).ok_or(UNKNOWN_INDEX)?.index_mut().add_synonyms(ctx.args.get(2), cursor.rest());

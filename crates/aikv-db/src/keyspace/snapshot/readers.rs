@@ -158,10 +158,10 @@ impl Keyspace {
         self.wait_for_readers(&|| exceeds_limit(headroom::margin().allowance()));
     }
 
-    /// Blocks the event loop while the headroom is below `bytes`, and readers could release memory.
-    pub fn wait_for_headroom(&mut self, bytes: usize) {
+    /// Blocks the event loop while `request` lacks room for `bytes`, and readers could release memory.
+    pub fn wait_for_headroom(&mut self, request: headroom::Request, bytes: usize) {
         let has_retained = || RetainedMemory::total_bytes() > headroom::margin().allowance();
-        self.wait_for_readers(&|| has_retained() && headroom::request_bytes() < bytes);
+        self.wait_for_readers(&|| has_retained() && request.room_bytes() < bytes);
     }
 
     fn wait_for_readers(&mut self, must_wait: &dyn Fn() -> bool) {
