@@ -24,6 +24,8 @@ struct Cap {
     bytes: usize,
     /// Half of the first cap. If that does not help, the keys are not what fills the container.
     min_bytes: usize,
+    /// False if the evictable keys are too few to get down to the cap, which then admits no write.
+    is_reachable: bool,
 }
 
 /// Lowers the *effective* `maxmemory` of a cache whose configured one does not fit in the container.
@@ -39,7 +41,7 @@ pub(crate) struct CacheLimit {
 impl CacheLimit {
     /// Returns true if writes evict keys instead of taking more memory.
     pub(crate) fn is_capped(&self) -> bool {
-        self.cap.is_some()
+        self.cap.is_some_and(|cap| cap.is_reachable)
     }
 
     /// Sets the cap once memory is out, and lifts it when memory is ample, or has not been out for a minute.
@@ -54,24 +56,32 @@ impl CacheLimit {
             self.restore(keyspace, config);
             return;
         };
-        if guard.pressure() >= Pressure::Out {
+        if let Some(low_water_bytes) = guard.low_water_bytes().filter(|_| guard.pressure() >= Pressure::Out) {
             self.expires_at = now.plus_ms(CAP_LIFETIME_MS);
             if !self.is_capped() && now >= self.next_attempt {
                 self.next_attempt = now.plus_ms(RETRY_INTERVAL_MS);
-                self.try_cap(usage, keyspace, config);
+                self.try_cap(usage, low_water_bytes, keyspace, config);
             }
         } else if guard.pressure() <= Pressure::Ample || now >= self.expires_at {
             self.restore(keyspace, config);
         }
     }
 
-    fn try_cap(&mut self, usage: Usage, keyspace: &mut Keyspace, config: &Config) {
-        if can_evict(config) && keyspace.estimate_evictable_bytes() > usage.margin().bytes() {
-            // New keys may take the place of the values that are about to be freed.
-            let bytes =
-                keyspace.counted_bytes() + DeletedMemory::total_bytes() + RetainedMemory::total_bytes();
-            self.set(Cap { bytes, min_bytes: bytes / 2 }, keyspace, config);
+    fn try_cap(&mut self, usage: Usage, low_water_bytes: usize, keyspace: &mut Keyspace, config: &Config) {
+        let evictable_bytes = if can_evict(config) { keyspace.estimate_evictable_bytes() } else { 0 };
+        if evictable_bytes == 0 {
+            return;
         }
+        let counted_bytes = keyspace.counted_bytes();
+        let bytes = if evictable_bytes > usage.margin().bytes() {
+            // New keys may take the place of the values that are about to be freed.
+            counted_bytes + DeletedMemory::total_bytes() + RetainedMemory::total_bytes()
+        } else {
+            // This cap ends whenever the few keys are gone, and must not come back higher each time.
+            low_water_bytes + usage.margin().step()
+        };
+        let is_reachable = counted_bytes < bytes + evictable_bytes;
+        self.set(Cap { bytes, min_bytes: bytes / 2, is_reachable }, keyspace, config);
     }
 
     /// Lowers the cap by the margin. Returns false if that is not allowed now.

@@ -64,6 +64,33 @@ pub(crate) enum Growth {
     Refused,
 }
 
+/// The smallest size of the server since memory ran out.
+#[derive(Clone, Copy)]
+struct LowWater {
+    counted_bytes: usize,
+    /// Includes temporary buffers, and falls when they end. Their unwritten pages are not resident, so
+    /// subtracting them here could leave a mark that the server never reaches again.
+    resident_bytes: usize,
+}
+
+impl LowWater {
+    const UNSET: LowWater = LowWater { counted_bytes: usize::MAX, resident_bytes: usize::MAX };
+
+    fn lower(self, usage: Usage) -> LowWater {
+        LowWater {
+            counted_bytes: self.counted_bytes.min(ledger::counted_bytes()),
+            resident_bytes: self.resident_bytes.min(usage.own_bytes),
+        }
+    }
+
+    /// Returns true if the server, without its temporary buffers, has hardly grown.
+    fn is_near(self, usage: Usage) -> bool {
+        let counted_growth = ledger::counted_bytes().saturating_sub(self.counted_bytes);
+        let resident_growth = usage.own_bytes.saturating_sub(self.resident_bytes + ledger::total_bytes());
+        counted_growth.max(resident_growth) < usage.margin().tolerated_growth()
+    }
+}
+
 /// The `memory_guard_*` counters of INFO.
 #[derive(Default)]
 pub(crate) struct GuardStats {
@@ -80,6 +107,10 @@ pub(crate) struct MemoryGuard {
     role: GuardRole,
     /// True if writes evict keys instead of taking more memory.
     is_capped: bool,
+    /// `None` unless memory is out on a server that can refuse writes.
+    low_water: Option<LowWater>,
+    /// True if the last measurement was near `low_water`.
+    is_steady: bool,
     /// The last measurement. On a Raft leader, the reserve for followers does not count as free.
     usage: Option<Usage>,
     pressure: Pressure,
@@ -128,9 +159,32 @@ impl MemoryGuard {
         self.role != GuardRole::Applier
     }
 
-    /// Returns the pressure for defragmentation and indexing. A capped cache can stay at `Out` for good.
+    /// Returns the least counted memory since memory ran out, or `None` if memory is not out.
+    pub(crate) fn low_water_bytes(&self) -> Option<usize> {
+        self.low_water.map(|mark| mark.counted_bytes)
+    }
+
+    fn is_near_low_water(&self) -> bool {
+        self.low_water.zip(self.usage).is_some_and(|(mark, usage)| mark.is_near(usage))
+    }
+
+    /// Returns the pressure below which no request is blocked.
+    fn lowest_blocking_pressure(&self) -> Pressure {
+        if self.is_capped {
+            Pressure::Exhausted
+        } else if self.is_steady {
+            Pressure::Critical
+        } else {
+            Pressure::Out
+        }
+    }
+
+    /// Returns the pressure for defragmentation. A server that takes all writes can stay at `Out` for good.
     pub(crate) fn background_pressure(&self) -> Pressure {
-        if self.is_capped && self.pressure == Pressure::Out { Pressure::Short } else { self.pressure }
+        match self.pressure {
+            Pressure::Out if self.lowest_blocking_pressure() > Pressure::Out => Pressure::Short,
+            pressure => pressure,
+        }
     }
 
     /// Starts a request that needs memory, and that has `bytes` of arguments. Returns true if it must wait.
@@ -201,10 +255,12 @@ impl MemoryGuard {
         now_ns >= self.due_ns
     }
 
-    /// Returns true if commands have allocated or freed much since the last measurement.
+    /// Returns true if commands have allocated or freed much since the last measurement, or have used up the
+    /// tolerated growth.
     pub(crate) fn is_outdated(&self) -> bool {
-        self.usage
-            .is_some_and(|usage| alloc::used_memory().abs_diff(self.used_bytes) > 2 * usage.margin().step())
+        let changed_bytes = alloc::used_memory().abs_diff(self.used_bytes);
+        self.usage.is_some_and(|usage| changed_bytes > 2 * usage.margin().step())
+            || (self.is_steady && !self.is_near_low_water())
     }
 
     /// Returns how much of big arguments the I/O threads may read ahead, for all clients together. That input
@@ -252,6 +308,7 @@ impl MemoryGuard {
         if std::mem::replace(&mut self.pressure, pressure) != pressure {
             ledger::Container::Short.set(pressure >= Pressure::Short);
         }
+        self.update_low_water();
         let charges_sockets = matches!(self.limit.source(), Source::CgroupMax | Source::CgroupHigh);
         ledger::Container::ChargesSockets.set(charges_sockets && self.usage.is_some());
         ledger::Container::Guarded.set(self.usage.is_some());
@@ -267,6 +324,13 @@ impl MemoryGuard {
             self.headroom_basis_bytes = usage.free_bytes;
             headroom::expire();
         }
+    }
+
+    /// A loading server or a replica has no mark, so it gets its first one when it starts to take writes.
+    fn update_low_water(&mut self) {
+        let usage = self.usage.filter(|_| self.pressure >= Pressure::Out && self.can_refuse());
+        self.low_water = usage.map(|usage| self.low_water.unwrap_or(LowWater::UNSET).lower(usage));
+        self.is_steady = self.is_near_low_water();
     }
 
     /// Counts a buffer as free until the next measurement, up to half of the margin.
@@ -324,7 +388,7 @@ impl MemoryGuard {
             // The requests that only this level blocks have not had their wait yet.
             self.end_refusal();
         }
-        let lowest = if self.is_capped { Pressure::Exhausted } else { Pressure::Out };
+        let lowest = self.lowest_blocking_pressure();
         let Some(usage) = self.usage.filter(|_| self.pressure >= lowest && self.can_refuse()) else {
             self.growth = Growth::Allowed;
             return;
@@ -409,5 +473,21 @@ mod tests {
         );
         let _log = ledger::BufferMemory::new(10 << 20);
         assert_eq!(pressure(GuardRole::RaftLeader), Pressure::Short);
+    }
+
+    #[test]
+    fn growth_counts_from_the_end_of_a_load() {
+        ledger::isolate_thread();
+        let mut guard = MemoryGuard::default();
+        for (role, free_mib, expected) in [
+            (GuardRole::Applier, 15, Growth::Allowed),
+            (GuardRole::Primary, 12, Growth::Allowed),
+            (GuardRole::Primary, 9, Growth::Refused),
+        ] {
+            alloc::limit::simulate(256 << 20, free_mib << 20, (256 - free_mib) << 20);
+            guard.measure(role, MonoMs::default());
+            guard.update_growth(false, MonoMs::default());
+            assert_eq!(guard.growth(), expected);
+        }
     }
 }

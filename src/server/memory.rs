@@ -56,6 +56,7 @@ impl Server {
         if status == MemoryStatus::Exhausted
             && self.memory.cache_limit.restore(&mut self.keyspace, &self.config)
         {
+            self.memory.guard.request_measurement();
             status = self.evict_keys();
         }
         self.memory.input_allowance.after_eviction(&self.keyspace);

@@ -181,6 +181,8 @@ impl Guard<'_> {
             self.log_episode("Evicting keys at a lower effective maxmemory");
         } else if guard.pressure() >= Pressure::Out && !guard.can_refuse() {
             self.log_episode("Accepted writes are still applied, so the kernel may kill the server");
+        } else if guard.pressure() >= Pressure::Out && guard.growth() == Growth::Allowed {
+            self.log_episode("Writes are accepted only while the server does not grow");
         }
     }
 

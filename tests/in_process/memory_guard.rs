@@ -10,7 +10,7 @@ const MIB: usize = 1 << 20;
 const LARGE: usize = 65_536 * MIB;
 const AMPLE: usize = 600 * MIB;
 const SHORT: usize = 300 * MIB;
-/// Only small requests are admitted here, and none at `OUT`.
+/// After growth, only small requests are admitted here, and none at `OUT`.
 const NEARLY_OUT: usize = 200 * MIB;
 const OUT: usize = 80 * MIB;
 const OK: &str = "+OK\r\n";
@@ -27,6 +27,13 @@ impl Fixture {
         let limit_bytes = limit::Limit::lowest().measure_container().unwrap().limit_bytes;
         limit::simulate(limit_bytes, free_bytes, limit_bytes - free_bytes);
         self.advance(1000);
+    }
+
+    /// Lets memory run out, and the resident size grow afterward.
+    fn grow_to_nearly_out(&mut self) {
+        limit::simulate(LARGE, NEARLY_OUT, LARGE - AMPLE);
+        self.advance(1000);
+        self.set_free(NEARLY_OUT);
     }
 
     /// Runs an iteration after `ms`.
@@ -137,9 +144,42 @@ fn short_container_collects_the_garbage_of_scripts() {
 }
 
 #[test]
+fn server_near_its_smallest_size_takes_ordinary_writes_until_memory_is_critical() {
+    let mut test = Fixture::in_container(LARGE, &[]);
+    for (free_mib, is_accepted, step) in [
+        (200, true, "memory runs out"),
+        (170, true, "little growth"),
+        (160, false, "an eighth of the margin"),
+        (240, true, "a lower mark"),
+        (200, false, "growth since that mark"),
+        (300, true, "the mark is forgotten"),
+        (140, true, "memory runs out again"),
+        (120, false, "memory is critical"),
+    ] {
+        test.set_free(free_mib * MIB);
+        assert_eq!(test.request("LPUSH jobs job").starts_with(':'), is_accepted, "{step}");
+    }
+}
+
+#[test]
+fn neither_a_neighbor_nor_a_temporary_buffer_is_growth() {
+    let mut test = Fixture::in_container(LARGE, &[]);
+    test.set_free(250 * MIB);
+    let buffer = Buffer::with_capacity(50 * MIB);
+    for free_mib in [250, 200] {
+        test.set_free(free_mib * MIB);
+        assert!(test.request("LPUSH jobs job").starts_with(':'));
+    }
+    drop(buffer);
+    limit::simulate(LARGE, 150 * MIB, LARGE - 250 * MIB);
+    test.advance(1000);
+    assert_eq!([test.request("LPUSH jobs job"), test.info("memory_guard_state")], [":3\r\n", "out"]);
+}
+
+#[test]
 fn small_requests_may_use_half_of_the_margin() {
     let mut test = Fixture::in_container(LARGE, &[]);
-    test.set_free(NEARLY_OUT);
+    test.grow_to_nearly_out();
     let script = format!("EVAL \"redis.call('set', 'k', ARGV[1]) --{}\" 0 VALUE", "x".repeat(2000));
     for request in ["SET k VALUE", "MULTI; SET a HALF; SET b HALF; EXEC", &script] {
         for (bytes, is_refused) in [(900, false), (1100, true)] {
@@ -154,7 +194,7 @@ fn small_requests_may_use_half_of_the_margin() {
 fn worker_can_save_a_large_job_again_while_even_small_new_jobs_are_refused() {
     let (mut test, data) = (Fixture::in_container(LARGE, &[]), "x".repeat(5000));
     test.run(&format!("HSET job data {data}"));
-    test.set_free(NEARLY_OUT);
+    test.grow_to_nearly_out();
     assert!(test.request(&format!("MULTI; HSET job data {data} status done; EXEC")).ends_with(":1\r\n"));
     assert_eq!(test.request(&format!("HSET new data {data}; RPUSH queue new")).matches("-OOM").count(), 2);
 }
@@ -172,7 +212,7 @@ fn script_is_refused_until_it_has_changed_something() {
 #[test]
 fn small_write_waits_although_larger_ones_have_been_refused() {
     let (mut test, _buffer) = (Fixture::in_container(LARGE, &[]), BufferMemory::new(100 * MIB));
-    test.set_free(NEARLY_OUT);
+    test.grow_to_nearly_out();
     test.advance(1000);
     assert_eq!(test.info("memory_guard_state"), "refusing");
     test.set_free(OUT);
@@ -310,6 +350,17 @@ impl Fixture {
         self.can_write_at(750)
     }
 
+    /// Adds keys of 16 KiB without a TTL until one is blocked, and returns their number.
+    fn count_accepted_keys(&mut self) -> usize {
+        let (writer, value) = (self.server.connect(), "x".repeat(16_000));
+        let first = self.server.keyspace.db(0).len();
+        let is_accepted =
+            |key: &usize| self.server.request(writer, &format!("SET {first}:{key} {value}")) == OK;
+        let count = (0..100).take_while(is_accepted).count();
+        self.server.on_connection_closed(writer);
+        count
+    }
+
     fn effective_mib(&mut self) -> usize {
         (self.info("maxmemory_effective").parse::<usize>().unwrap() + MIB / 2) / MIB
     }
@@ -358,14 +409,32 @@ fn temporary_memory_does_not_shrink_a_cache() {
 }
 
 #[test]
-fn only_a_cache_with_enough_evictable_keys_shrinks() {
+fn server_without_evictable_keys_grows_by_an_eighth_of_the_margin() {
     for option in
         [("maxmemory", "0"), ("maxmemory-policy", "volatile-lru"), ("maxmemory-exempt-databases", "0")]
     {
         let mut test = Fixture::cache(&[option]);
-        test.run("SELECT 1; SET evictable 1 EX 999");
-        assert!(!test.can_write_when_out() && test.info("evicted_keys") == "0", "{option:?}");
+        assert!(test.can_write_when_out());
+        let count = test.count_accepted_keys();
+        assert!((1..=9).contains(&count) && test.info("evicted_keys") == "0", "{option:?}: {count}");
     }
+}
+
+#[test]
+fn few_volatile_keys_are_evicted_before_a_refusal_and_allow_no_further_growth() {
+    let mut test = Fixture::cache(&[("maxmemory-policy", "volatile-lru")]);
+    for key in 0..20 {
+        test.run(&format!("EXPIRE {key} 999"));
+    }
+    assert!(test.can_write_when_out() && test.server.keyspace.stats.evicted == 0);
+    let mut count = test.count_accepted_keys();
+    assert!(count >= 20 && test.server.keyspace.stats.evicted == 20, "{count}");
+    for _ in 0..20 {
+        test.run("SET heartbeat 1 EX 999");
+        test.advance(1000);
+        count += test.count_accepted_keys();
+    }
+    assert!(count < 35, "{count}");
 }
 
 #[test]

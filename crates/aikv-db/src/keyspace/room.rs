@@ -18,8 +18,7 @@ pub enum Eviction {
 impl Keyspace {
     /// Returns the memory that counts toward `maxmemory`.
     pub fn counted_bytes(&self) -> usize {
-        let uncounted_bytes = ledger::total_bytes();
-        used_memory().saturating_sub(uncounted_bytes)
+        ledger::counted_bytes()
     }
 
     /// Returns by how much the used memory may exceed `maxmemory` (`mem_not_counted_for_evict` in INFO).

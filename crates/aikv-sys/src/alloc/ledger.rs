@@ -128,6 +128,12 @@ pub fn total_bytes() -> usize {
         + HandshakeMemory::total_bytes()
 }
 
+/// Returns the memory that counts toward `maxmemory`.
+pub fn counted_bytes() -> usize {
+    let uncounted_bytes = total_bytes();
+    super::used_memory().saturating_sub(uncounted_bytes)
+}
+
 /// One owner's share of an account, which lasts until this value is dropped.
 #[derive(Debug, Default)]
 pub struct Uncounted<const ACCOUNT: usize>(usize);

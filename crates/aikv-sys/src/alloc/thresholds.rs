@@ -54,7 +54,7 @@ impl Margin {
         2 * self.0
     }
 
-    /// The margin itself. Ordinary writes stop here, and a cache stops growing.
+    /// The margin itself. The dataset stops growing here.
     pub const fn bytes(self) -> usize {
         self.0
     }
@@ -71,6 +71,11 @@ impl Margin {
 
     /// Even a unit that has written stops here. The kernel needs the rest for code and for file writes.
     pub const fn fatal(self) -> usize {
+        self.0 / 8
+    }
+
+    /// The growth that ordinary writes may still cause once memory is out.
+    pub const fn tolerated_growth(self) -> usize {
         self.0 / 8
     }
 
