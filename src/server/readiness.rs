@@ -10,6 +10,9 @@ use aikv_db::propagation::ReplStream;
 impl Server {
     /// Returns why this server has no room for new data. Reads and deletions still work in that state.
     pub(super) fn capacity_failure(&self) -> Option<&'static str> {
+        if self.search.lacks_memory() {
+            return Some("a search index needs more memory than maxmemory or the container allows");
+        }
         let is_out_of_memory = self.active_checks.contains(AdmissionFlags::MEMORY)
             && self.memory.eviction.is_out_of_memory(&self.keyspace, &self.config);
         if is_out_of_memory {

@@ -3,7 +3,7 @@
 use crate::fixture::Fixture;
 use aikv_db::client_id::ClientIndex;
 use aikv_sys::alloc::ledger::{Buffer, BufferMemory};
-use aikv_sys::alloc::limit;
+use aikv_sys::alloc::{headroom, limit};
 
 const MIB: usize = 1 << 20;
 /// So large that the fragmentation of other tests starts no pass. The margin is 256 MiB.
@@ -13,6 +13,7 @@ const SHORT: usize = 300 * MIB;
 /// After growth, only small requests are admitted here, and none at `OUT`.
 const NEARLY_OUT: usize = 200 * MIB;
 const OUT: usize = 80 * MIB;
+const EXHAUSTED: usize = 40 * MIB;
 const OK: &str = "+OK\r\n";
 
 impl Fixture {
@@ -257,16 +258,41 @@ fn stalled_replica_is_closed_unless_the_backlog_has_its_writes() {
 }
 
 #[test]
-fn indexing_pauses_while_the_container_is_full() {
+fn indexing_pauses_only_while_memory_is_exhausted() {
     let mut test = Fixture::in_container(LARGE, &[]);
     test.run("EVAL \"for i = 1, 5000 do redis.call('hset', i, 't', i) end\" 0");
     test.run("CONFIG SET search-indexing no; FT.CREATE i SCHEMA t TAG");
-    test.set_free(OUT);
+    test.set_free(EXHAUSTED);
     test.run("CONFIG SET search-indexing yes");
     assert!(test.request("FT.SEARCH i * LIMIT 0 0").starts_with("-OOM The index is incomplete"));
-    test.set_free(SHORT);
+    test.set_free(OUT + MIB);
     test.advance(100);
     assert_eq!(test.request("FT.SEARCH i * LIMIT 0 0"), "*1\r\n:5000\r\n");
+}
+
+#[test]
+fn write_that_a_full_server_admits_is_indexed() {
+    let mut test = Fixture::in_container(LARGE, &[]);
+    test.run("FT.CREATE i SCHEMA views NUMERIC; HSET page views 0");
+    test.grow_to_nearly_out();
+    assert_eq!(
+        test.request("HINCRBY page views 1; FT.SEARCH i '@views:[1 1]' LIMIT 0 0"),
+        ":1\r\n*1\r\n:1\r\n"
+    );
+}
+
+#[test]
+fn rebuild_without_maxmemory_follows_the_headroom_and_its_pause_leaves_the_server_ready() {
+    let mut test = Fixture::with_options(&[("search-indexing", "no")]);
+    test.run("FT.CREATE i SCHEMA t TEXT SORTABLE UNF NOINDEX");
+    test.run("EVAL \"for i = 1, 200 do redis.call('hset', i, 't', string.rep('a', 20000)) end\" 0");
+    test.server.search.rescan_all();
+    for (room_mib, expected) in [(1, "-OOM The index is incomplete"), (8, ":200")] {
+        headroom::simulate(room_mib * MIB);
+        let reply = test.request("CONFIG SET search-indexing yes; MULTI; FT.SEARCH i * LIMIT 0 0; EXEC");
+        assert!(reply.contains(expected), "{reply}");
+        assert_eq!(test.server.search.unready_reason(), None);
+    }
 }
 
 /// Returns a server on which a write waits, because the returned buffer is expected to be freed.

@@ -83,7 +83,8 @@ fn indexing_pauses_above_maxmemory_on_every_path_and_resumes() {
     for server in [&primary, &replica] {
         assert_paused(server);
     }
-    wait_until("the report", || http_get(metrics_port, "/readyz").contains("a search index needs"));
+    wait_until("the report", || http_get(metrics_port, "/health").contains("a search index needs"));
+    wait_until("readiness", || http_get(metrics_port, "/readyz").contains("200 OK"));
     drop(replica);
     primary.shut_down(b"SAVE");
     let primary = start_primary();

@@ -66,7 +66,7 @@ impl PropagatedCopies {
 }
 
 /// Returns the memory limit of the process as of the first call.
-pub(crate) fn host_memory_bytes() -> u64 {
+fn host_memory_bytes() -> u64 {
     static BYTES: LazyLock<u64> = LazyLock::new(|| Limit::lowest().bytes() as u64);
     *BYTES
 }

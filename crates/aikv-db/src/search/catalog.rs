@@ -212,7 +212,7 @@ impl Catalog {
         self.throttle.configure(config, uncounted_bytes);
     }
 
-    /// Pauses indexing while the container is out of memory.
+    /// Pauses indexing while the container is full, or else while the headroom is exhausted.
     pub fn set_container_full(&mut self, is_full: bool) {
         self.throttle.set_container_full(is_full);
     }
@@ -223,16 +223,15 @@ impl Catalog {
     }
 
     /// Returns why queries keep the server from being ready. A new index is no such reason, because one
-    /// FT.CREATE would take all nodes out of service. Neither is `search-indexing no`, under which the
-    /// operator must be able to reach the server.
+    /// FT.CREATE would take all nodes out of service. Neither is a pause, under which other requests work,
+    /// and the operator must be able to reach the server.
     pub fn unready_reason(&self) -> Option<&'static str> {
-        match self.pause() {
-            None if self.has_unready_scan() => Some("building the search indexes"),
-            Some(Pause::OutOfMemory) if !self.iter().all(CatalogEntry::can_answer) => {
-                Some("a search index needs more memory than maxmemory allows")
-            }
-            _ => None,
-        }
+        (self.has_unready_scan() && self.pause().is_none()).then_some("building the search indexes")
+    }
+
+    /// Returns true if the queries of an index fail until memory is free.
+    pub fn lacks_memory(&self) -> bool {
+        !self.iter().all(CatalogEntry::can_answer) && self.pause() == Some(Pause::OutOfMemory)
     }
 
     fn has_unready_scan(&self) -> bool {
@@ -634,8 +633,8 @@ impl Catalog {
                 log::warn!("Search indexing is off. To resume, set search-indexing to yes")
             }
             Some(Pause::OutOfMemory) => log::warn!(
-                "Search indexing is paused for lack of memory. Raise maxmemory, delete keys or drop an \
-                 index; INFO indexes shows their sizes"
+                "Search indexing is paused for lack of memory. Add memory, raise maxmemory, delete keys or \
+                 drop an index; INFO indexes shows their sizes"
             ),
         }
         self.logged_pause = pause;

@@ -4,14 +4,13 @@
 //! documents without passing that check. Indexing therefore pauses. Leaving documents out instead would make
 //! results depend on the memory of a node.
 
-use crate::budget::host_memory_bytes;
 use aikv_config::Config;
-use aikv_sys::alloc::used_memory;
+use aikv_sys::alloc::{headroom, used_memory};
 
-/// Indexing may exceed the limit by this fraction, but at least by `MIN_HEADROOM_BYTES`. A full server must
+/// Indexing may exceed the limit by this fraction, but at least by `MIN_OVERDRAFT_BYTES`. A full server must
 /// be able to index the last accepted write, and to rebuild its indexes after a restart.
-const HEADROOM_DIVISOR: usize = 4;
-const MIN_HEADROOM_BYTES: usize = 16 << 20;
+const OVERDRAFT_DIVISOR: usize = 4;
+const MIN_OVERDRAFT_BYTES: usize = 16 << 20;
 
 /// The reason why no document is added to any index. `Display` writes the error reply of a query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -19,17 +18,26 @@ pub enum Pause {
     /// `search-indexing` is off.
     #[error("ERR The index is incomplete, because search-indexing is set to no")]
     Disabled,
-    /// The indexes have used up their headroom above `maxmemory`, or the container is full.
+    /// The indexes have used up their overdraft above `maxmemory`, or memory is exhausted.
     #[error("OOM The index is incomplete, because it needs more memory than maxmemory allows")]
     OutOfMemory,
+}
+
+/// The memory of the machine or container that indexing may take.
+#[derive(Clone, Copy)]
+enum Room {
+    Unlimited,
+    /// The headroom is asked for each document, because the memory guard cannot measure during a command.
+    Headroom,
+    ContainerFull,
 }
 
 /// Decides whether documents may be indexed.
 pub(super) struct Throttle {
     is_enabled: bool,
-    is_container_full: bool,
+    room: Room,
     limit_bytes: usize,
-    headroom_bytes: usize,
+    max_overdraft_bytes: usize,
     /// The part of the memory above the limit that indexing has allocated. Other causes, such as a lowered
     /// `maxmemory` or a large reply, do not pause indexing.
     overdraft_bytes: usize,
@@ -38,25 +46,24 @@ pub(super) struct Throttle {
 impl Throttle {
     pub(super) const UNLIMITED: Throttle = Throttle {
         is_enabled: true,
-        is_container_full: false,
+        room: Room::Unlimited,
         limit_bytes: usize::MAX,
-        headroom_bytes: 0,
+        max_overdraft_bytes: 0,
         overdraft_bytes: 0,
     };
 
     pub(super) fn configure(&mut self, config: &Config, uncounted_bytes: usize) {
-        let max_bytes = if config.maxmemory.bytes() == 0 {
-            host_memory_bytes() / 3 * 2
-        } else {
-            config.maxmemory.bytes()
-        } as usize;
+        let max_bytes = match config.maxmemory.bytes() {
+            0 => usize::MAX,
+            bytes => bytes as usize,
+        };
         self.is_enabled = config.search_indexing;
         self.limit_bytes = max_bytes.saturating_add(uncounted_bytes);
-        self.headroom_bytes = (max_bytes / HEADROOM_DIVISOR).max(MIN_HEADROOM_BYTES);
+        self.max_overdraft_bytes = (max_bytes / OVERDRAFT_DIVISOR).max(MIN_OVERDRAFT_BYTES);
     }
 
     pub(super) fn set_container_full(&mut self, is_full: bool) {
-        self.is_container_full = is_full;
+        self.room = if is_full { Room::ContainerFull } else { Room::Headroom };
     }
 
     fn current_overdraft_bytes(&self) -> usize {
@@ -67,8 +74,12 @@ impl Throttle {
         if !self.is_enabled {
             return Some(Pause::Disabled);
         }
-        (self.is_container_full || self.current_overdraft_bytes() > self.headroom_bytes)
-            .then_some(Pause::OutOfMemory)
+        let is_full = match self.room {
+            Room::Unlimited => false,
+            Room::Headroom => headroom::is_exhausted(),
+            Room::ContainerFull => true,
+        };
+        (is_full || self.current_overdraft_bytes() > self.max_overdraft_bytes).then_some(Pause::OutOfMemory)
     }
 
     /// Runs a change to an index, and counts the memory that the change allocates or frees.

@@ -175,6 +175,13 @@ pub fn available_bytes() -> usize {
     CEILINGS.get().background.saturating_sub(used)
 }
 
+/// Returns true if no request would be admitted beyond its guarantee.
+#[inline]
+pub fn is_exhausted() -> bool {
+    let used = Request::running().checked_used_bytes();
+    used >= CEILINGS.get().admission
+}
+
 /// Returns the bytes that the running request can still allocate, without its guarantee.
 #[inline]
 pub fn request_bytes() -> usize {
