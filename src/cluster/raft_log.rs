@@ -75,6 +75,9 @@ impl ClusterState {
                 self.track_writes_for_export(ctx, &commands);
                 self.stats.on_submitted(offset, ctx.time.now.mono_ns);
                 self.send_apply_result(ApplyResult::Executed { term, commands, end_offset: offset.0 });
+                // The next entry reuses this memory, so the writes of an iteration never exist twice.
+                drop(chunk);
+                ctx.repl_stream.trim();
             }
         }
         ctx.repl_stream.trim();

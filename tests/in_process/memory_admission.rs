@@ -1,7 +1,7 @@
 //! Requests under a simulated limit: what fits is applied whole, and a known excess is refused whole.
 
 use crate::fixture::Fixture;
-use aikv_db::propagation::SinkKind;
+use aikv_db::propagation::{ReplOffset, SinkKind};
 use aikv_sys::alloc::{headroom, limit};
 use aikv_testkit::encode_request;
 
@@ -119,6 +119,27 @@ fn large_string_is_copied_only_for_propagation() {
         let request = encode_request(&["SET", "0", &"x".repeat(FREE_BYTES * percent / 100)]);
         assert_eq!(apply(&request, 1), expected);
     }
+}
+
+#[test]
+fn backlog_keeps_only_the_tail_of_a_large_write_that_all_sinks_have_read() {
+    const BACKLOG_BYTES: usize = 100_000;
+    let mut test = Fixture::with_options(&[]);
+    let sink = test.server.add_sink(SinkKind::Replica);
+    let request = encode_request(&["SET", "k", &"1234567".repeat(600_000)]);
+    test.send_in_parts(&request);
+    let stream = &mut test.server.repl_stream;
+    stream.set_backlog_size(BACKLOG_BYTES as u64);
+    while stream.read_chunk(sink, 1 << 20).is_some() {
+        assert!(stream.memory_bytes() > request.len());
+        stream.trim();
+    }
+    assert!(stream.memory_bytes() < 2 * BACKLOG_BYTES);
+    let from = ReplOffset(stream.end_offset().0 - BACKLOG_BYTES as u64);
+    let resumed = stream.add_sink(SinkKind::Replica, from).unwrap();
+    assert!(
+        *stream.read_chunk(resumed, usize::MAX).unwrap().bytes == request[request.len() - BACKLOG_BYTES..]
+    );
 }
 
 #[test]

@@ -1,4 +1,5 @@
-//! The addresses that a node gives to clients, and the comparison of its settings with another shard.
+//! The addresses that a node gives to clients, the comparison of its settings with another shard, and the
+//! memory of its Raft entries.
 
 use super::aof::query;
 use super::routing::{client, node, route_line};
@@ -11,6 +12,8 @@ use aikv_cluster::ids::{MemberId, NodeId, SlotRange};
 use aikv_cluster::message::ClusterMessage;
 use aikv_cluster::multi_raft::ClusterRequest;
 use aikv_cluster::topology::{ClientAddress, JoiningNode, Topology, TopologyChange};
+use aikv_db::propagation::SinkKind;
+use aikv_sys::alloc;
 use aikv_sys::util::hash_slot::SLOTS;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -130,4 +133,19 @@ fn order_of_passwords_and_renamed_commands_is_not_compared() {
             sent_settings(&mut server)
         });
     assert!(!first.is_empty() && first == second);
+}
+
+#[test]
+fn submitting_parallel_writes_copies_one_entry_at_a_time() {
+    let mut server = node();
+    let (sink, offset) = (server.add_sink(SinkKind::RaftGroup), server.repl_stream.end_offset());
+    server.cluster.expect_node().shard.begin_term(sink, offset);
+    for _ in 0..24 {
+        server.repl_stream.append_control_command(&[b"PING", &vec![0; 1_000_000]]);
+    }
+    assert!(alloc::control_action(c"thread.peak.reset"));
+    server.submit_executed_writes();
+    assert_eq!(server.repl_stream.read_offset(sink), server.repl_stream.end_offset());
+    let peak_bytes = alloc::control_value(c"thread.peak.read").unwrap();
+    assert!(peak_bytes < 8_000_000, "{peak_bytes}");
 }

@@ -3,12 +3,15 @@
 
 use super::ReplOffset;
 use aikv_collections::append_block::{AppendBlock, BlockSlice};
+use aikv_sys::alloc::headroom;
 use aikv_sys::alloc::ledger::{BacklogMemory, BufferMemory};
 use std::collections::VecDeque;
 
 /// Default block size. A block is larger if one execution unit needs more.
 const BLOCK_BYTES: usize = 64 * 1024;
 const MIN_BLOCK_BYTES: usize = 16 * 1024;
+/// The least memory for which the tail of a block is copied.
+const MIN_CUT_BYTES: usize = 1 << 20;
 /// Maximum number of released blocks kept for reuse.
 const MAX_SPARE_BLOCKS: usize = 2;
 /// Minimum distance between two recorded boundaries of execution units. AOF annotations may be inserted only
@@ -158,6 +161,25 @@ impl ReplBuffer {
         while self.unit_ends.len() > 1 && self.unit_ends[0] <= start {
             self.unit_ends.pop_front();
         }
+    }
+
+    /// Replaces an oversized first block with a copy of its bytes from `from`, if all sinks have read it,
+    /// which they have up to `read`. A cut at least halves the block, so all cuts copy less than its size.
+    pub(super) fn cut_first_block(&mut self, from: ReplOffset, read: ReplOffset) {
+        let Some(block) = self.blocks.front_mut() else { return };
+        if block.end() > read || !(block.start..block.end()).contains(&from) {
+            return;
+        }
+        let (head_bytes, tail_bytes) = ((from - block.start) as usize, (block.end() - from) as usize);
+        if head_bytes < tail_bytes.max(MIN_CUT_BYTES)
+            || tail_bytes > headroom::request_bytes().max(headroom::guaranteed_bytes())
+        {
+            return;
+        }
+        let writer = AppendBlock::from_vec(block.writer.view(head_bytes..block.writer.len()).to_vec());
+        self.blocks_bytes -= block.writer.memory_bytes() - writer.memory_bytes();
+        *block = Block { start: from, writer };
+        self.count_memory();
     }
 
     /// Returns the memory used, including spare blocks.

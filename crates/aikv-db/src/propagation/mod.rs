@@ -457,7 +457,9 @@ impl ReplStream {
 
     /// Frees the blocks that every sink has read and that are outside the backlog.
     pub fn trim(&mut self) {
-        self.buffer.trim(self.retained_from());
+        let from = self.retained_from();
+        self.buffer.trim(from);
+        self.buffer.cut_first_block(from, self.oldest_unread());
     }
 
     /// Returns the bytes before `end` that a replica's sink keeps in memory, and that neither the backlog nor
@@ -471,9 +473,11 @@ impl ReplStream {
 
     /// Returns the oldest offset that a sink or the backlog still needs.
     fn retained_from(&self) -> ReplOffset {
-        let end = self.end_offset();
-        let oldest_unread = self.sinks.iter().map(|sink| sink.read_offset).min().unwrap_or(end);
-        oldest_unread.min(ReplOffset(end.0.saturating_sub(self.backlog_bytes)))
+        self.oldest_unread().min(ReplOffset(self.end_offset().0.saturating_sub(self.backlog_bytes)))
+    }
+
+    fn oldest_unread(&self) -> ReplOffset {
+        self.sinks.iter().map(|sink| sink.read_offset).min().unwrap_or(self.end_offset())
     }
 
     /// Records a sink's progress and recomputes the durable offset.
