@@ -295,6 +295,26 @@ fn rebuild_without_maxmemory_follows_the_headroom_and_its_pause_leaves_the_serve
     }
 }
 
+#[test]
+fn tracked_keys_are_small_and_are_invalidated_early_only_while_memory_is_out() {
+    const KEYS: usize = 5000;
+    let mut test = Fixture::in_container(LARGE, &[("tracking-table-max-keys", "0")]);
+    test.run("HELLO 3; CLIENT TRACKING ON");
+    let old_bytes = test.server.keyspace.counted_bytes();
+    for (free_bytes, expected) in [(AMPLE, 0), (NEARLY_OUT, KEYS), (SHORT, 0)] {
+        test.set_free(free_bytes);
+        let mut invalidations = 0;
+        for first in (0..KEYS).step_by(500) {
+            let keys = Vec::from_iter((first..first + 500).map(|key| format!("user:{free_bytes}:{key:07}")));
+            invalidations +=
+                test.request(&format!("MGET {}; PING", keys.join(" "))).matches("invalidate").count();
+        }
+        assert_eq!(invalidations, expected);
+    }
+    let bytes_per_key = (test.server.keyspace.counted_bytes() - old_bytes) / (2 * KEYS);
+    assert!(bytes_per_key <= 100, "{bytes_per_key}");
+}
+
 /// Returns a server on which a write waits, because the returned buffer is expected to be freed.
 fn waiting_write(options: &[(&str, &str)]) -> (Fixture, BufferMemory) {
     let (mut test, buffer) = (Fixture::in_container(LARGE, options), BufferMemory::new(100 * MIB));

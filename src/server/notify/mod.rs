@@ -17,6 +17,7 @@ use super::exec::held_replies::Holds;
 use super::exec::state::ExecutionUnit;
 use crate::cluster::Cluster;
 use crate::lifecycle::Lifecycle;
+use crate::memory::guard::MemoryGuard;
 use aikv_clients::client::push::EncodedPush;
 use aikv_clients::client::{Client, Clients, HeldReply};
 use aikv_clients::pubsub::Pubsub;
@@ -48,6 +49,7 @@ pub(super) struct Notifier<'a> {
     repl_stream: &'a ReplStream,
     cluster: &'a Cluster,
     lifecycle: &'a Lifecycle,
+    guard: &'a MemoryGuard,
     config: &'a Config,
     time: &'a CachedClock,
 }
@@ -64,6 +66,7 @@ impl Server {
             repl_stream: &self.repl_stream,
             cluster: &self.cluster,
             lifecycle: &self.lifecycle,
+            guard: &self.memory.guard,
             config: &self.config,
             time: &self.time,
         }

@@ -1,11 +1,12 @@
 //! Client-side caching: records the keys that tracking clients read, and sends invalidations.
 
 use super::Notifier;
+use crate::memory::guard::Pressure;
 use crate::server::Server;
 use crate::server::effects::Effects;
 use aikv_clients::client::Client;
 use aikv_clients::client::push::{EncodedPush, Push};
-use aikv_clients::tracking::{ChangedKey, Tracking, TrackingMode};
+use aikv_clients::tracking::{ChangedKey, TrackedKey, Tracking, TrackingMode};
 use aikv_db::client_id::ClientId;
 use aikv_db::command::key_specs::find_keys;
 use aikv_db::command::spec::{Flags, access};
@@ -66,8 +67,9 @@ impl Notifier<'_> {
                 let expired = *kind == ChangeKind::Expired || *event == event::FIELDS_EXPIRED;
                 let writer = (!expired).then_some(self.unit.client_id);
                 self.tracking.record_change(*db, key, writer);
-                let ids = self.tracking.take(key);
-                self.invalidate(Some(*db), key, ids, writer);
+                if let Some(tracked) = self.tracking.take(key) {
+                    self.invalidate(Some(*db), &tracked, writer);
+                }
             }
             KeyspaceChange::Key { .. } | KeyspaceChange::Fields { .. } => {}
             KeyspaceChange::Flush(_) | KeyspaceChange::Swap(..) => {
@@ -80,18 +82,13 @@ impl Notifier<'_> {
         }
     }
 
-    /// Invalidates a key for the listed clients, except those in BCAST mode. `writer` is the client that
+    /// Invalidates a key for its clients, except those in BCAST mode. `writer` is the client that
     /// changed the key, if any. `db` is `None` if the key has not changed, but is no longer tracked.
-    fn invalidate(
-        &mut self,
-        db: Option<usize>,
-        key: &[u8],
-        ids: impl IntoIterator<Item = ClientId>,
-        writer: Option<ClientId>,
-    ) {
+    fn invalidate(&mut self, db: Option<usize>, tracked: &TrackedKey, writer: Option<ClientId>) {
+        let key = tracked.name();
         let keys = [key];
         let mut message = Invalidation::new(Some(&keys));
-        for id in ids {
+        for id in tracked.clients() {
             match self.tracking.get(id) {
                 None => {}
                 Some(tracker) if tracker.mode == TrackingMode::Broadcast => {}
@@ -173,17 +170,11 @@ impl Notifier<'_> {
         }
     }
 
-    /// Enforces `tracking-table-max-keys` by invalidating random keys.
+    /// Invalidates random keys to enforce `tracking-table-max-keys`, and to stop growth while memory is out.
     pub(crate) fn limit_tracking_table(&mut self) {
-        let max = self.config.tracking_table_max_keys;
-        if self.tracking.key_count() <= max {
-            // The table is within the limit, so `shrink` evicts nothing here. Call it anyway to reset its
-            // batch size, which grows while the table stays over the limit.
-            self.tracking.shrink(max, self.rng);
-            return;
-        }
-        for (key, ids) in self.tracking.shrink(max, self.rng) {
-            self.invalidate(None, &key, ids, None);
+        self.tracking.set_out_of_memory(self.guard.pressure() >= Pressure::Out);
+        for tracked in self.tracking.shrink(self.config.tracking_table_max_keys, self.rng) {
+            self.invalidate(None, &tracked, None);
         }
     }
 

@@ -4,14 +4,19 @@
 //! that may have cached it. When a key changes, it is removed from the table. In BCAST mode, clients register
 //! prefixes instead, and changed keys are collected until the end of the event-loop iteration.
 
+mod tracked_key;
+
+use aikv_collections::dict::Dict;
+use aikv_collections::element::HashField;
+use aikv_collections::hash::hash_bytes;
 use aikv_db::client_id::ClientId;
 use aikv_sys::util::rng::Rng;
-use aikv_sys::util::shrink::shrink_if_sparse;
 use aikv_sys::util::sort::DynSort;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Bound::{Excluded, Included, Unbounded};
-use std::sync::Arc;
+pub use tracked_key::TrackedKey;
+use tracked_key::{pack, packed_ids, unpack};
 
 /// Which keys are tracked for a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -148,19 +153,14 @@ pub struct PrefixInvalidation {
     pub keys: Vec<(ChangedKey, Option<ClientId>)>,
 }
 
-/// An entry of the tracking table.
-struct TrackedKey {
-    key: Arc<[u8]>,
-    clients: BTreeSet<ClientId>,
-}
-
 /// The tracking clients, the tracking table and the BCAST prefixes.
 #[derive(Default)]
 pub struct Tracking {
     clients: HashMap<ClientId, Tracker>,
-    /// A vector, so that a random key can be picked for eviction.
-    table: Vec<TrackedKey>,
-    indexes: HashMap<Arc<[u8]>, usize>,
+    /// Each key with the IDs of its clients. A `Dict` never doubles, which a full container could not afford.
+    table: Dict<HashField>,
+    /// The number of keys that the table may keep while memory is out.
+    frozen_len: Option<usize>,
     /// Number of (key, client) pairs in `table` (`tracking_total_items` in INFO).
     pair_count: usize,
     prefixes: BTreeMap<Box<[u8]>, PrefixState>,
@@ -173,6 +173,8 @@ pub struct Tracking {
 /// Base number of keys evicted per `shrink` call. Each consecutive call that leaves the table too large
 /// raises the number for the next call by this amount.
 const SHRINK_BATCH_KEYS: usize = 100;
+/// The table may reach this many keys even while memory is out, so that hot keys stay cached.
+const MIN_FROZEN_KEYS: usize = 4096;
 /// Clients that have stopped tracking are removed from a key's list lazily. A purge runs when the list is
 /// longer than `2 * tracking clients + STALE_CLIENTS_MAX`.
 const STALE_CLIENTS_MAX: usize = 16;
@@ -272,44 +274,33 @@ impl Tracking {
 
     /// Records that a client may have cached a key.
     pub fn remember(&mut self, id: ClientId, key: &[u8]) {
-        let index = match self.indexes.get(key) {
-            Some(index) => *index,
-            None => {
-                let key: Arc<[u8]> = key.into();
-                self.indexes.insert(key.clone(), self.table.len());
-                self.table.push(TrackedKey { key, clients: BTreeSet::new() });
-                self.table.len() - 1
+        let (hash, id) = (hash_bytes(key), pack(id));
+        if let Some(mut entry) = self.table.get_mut(hash, key) {
+            let old = packed_ids(&entry);
+            let Err(at) = old.binary_search(&id) else { return };
+            let mut ids = [&old[..at], &[id], &old[at..]].concat();
+            // The IDs of clients that stopped tracking are removed lazily.
+            if ids.len() > 2 * self.clients.len() + STALE_CLIENTS_MAX {
+                ids.retain(|id| self.clients.contains_key(&unpack(*id)));
             }
-        };
-        let clients = &mut self.table[index].clients;
-        self.pair_count += usize::from(clients.insert(id));
-        // The IDs of clients that stopped tracking are removed lazily.
-        if clients.len() > 2 * self.clients.len() + STALE_CLIENTS_MAX {
-            let all = clients.len();
-            clients.retain(|id| self.clients.contains_key(id));
-            self.pair_count -= all - clients.len();
+            self.pair_count = self.pair_count - old.len() + ids.len();
+            entry.set_value(ids.as_flattened());
+            return;
         }
+        self.table.insert_new(hash, HashField::new(key, &id, None));
+        self.pair_count += 1;
     }
 
-    /// Removes a changed key from the table and returns the clients that may have cached it.
-    pub fn take(&mut self, key: &[u8]) -> BTreeSet<ClientId> {
-        match self.indexes.get(key) {
-            Some(index) => self.take_at(*index).1,
-            None => BTreeSet::new(),
-        }
+    /// Removes a changed key from the table. Returns `None` if no client may have cached it.
+    pub fn take(&mut self, key: &[u8]) -> Option<TrackedKey> {
+        let entry = self.table.remove(hash_bytes(key), key)?;
+        self.pair_count -= packed_ids(&entry).len();
+        Some(TrackedKey(entry))
     }
 
-    fn take_at(&mut self, index: usize) -> (Arc<[u8]>, BTreeSet<ClientId>) {
-        let TrackedKey { key, clients } = self.table.swap_remove(index);
-        self.indexes.remove(&key);
-        if shrink_if_sparse(&mut self.indexes) {
-            self.table.shrink_to(self.indexes.capacity());
-        }
-        if let Some(moved) = self.table.get(index) {
-            *self.indexes.get_mut(&moved.key).expect("every tracked key is indexed") = index;
-        }
-        self.pair_count -= clients.len();
-        (key, clients)
+    fn take_random(&mut self, rng: &mut Rng) -> Option<TrackedKey> {
+        let key = self.table.random(&mut || rng.next_u64())?.name().to_vec();
+        self.take(&key)
     }
 
     /// Records a changed key under each BCAST prefix that it matches. `by` is the client that changed it, if
@@ -343,25 +334,26 @@ impl Tracking {
 
     /// Removes all keys from the table.
     pub fn clear(&mut self) {
-        self.table = Vec::new();
-        self.indexes = HashMap::new();
+        self.table = Dict::default();
+        self.frozen_len = None;
         self.pair_count = 0;
     }
 
-    /// Evicts a bounded number of random keys if the table has more than `max` (0 means no limit). Returns
-    /// each key with the clients to notify.
-    pub fn shrink(&mut self, max: usize, rng: &mut Rng) -> Vec<(Arc<[u8]>, BTreeSet<ClientId>)> {
-        let mut dropped = Vec::new();
-        if max == 0 || self.table.len() <= max {
-            self.failed_shrinks = 0;
-            return dropped;
-        }
+    /// While memory is out, [`Tracking::shrink`] keeps the table at its present size. Emptying the table
+    /// would need about as much memory for invalidations as it frees.
+    pub fn set_out_of_memory(&mut self, is_out: bool) {
+        self.frozen_len = is_out.then(|| self.frozen_len.unwrap_or(self.table.len().max(MIN_FROZEN_KEYS)));
+    }
+
+    /// Evicts and returns random keys: a bounded number if the table has more than `max` (0 means no limit),
+    /// and while memory is out, as many as were added since the last call.
+    pub fn shrink(&mut self, max: usize, rng: &mut Rng) -> Vec<TrackedKey> {
+        let excess = if max == 0 { 0 } else { self.table.len().saturating_sub(max) };
+        let growth = self.frozen_len.map_or(0, |len| self.table.len().saturating_sub(len));
         let effort = SHRINK_BATCH_KEYS * (self.failed_shrinks + 1);
-        while self.table.len() > max && dropped.len() < effort {
-            dropped.push(self.take_at(rng.below(self.table.len() as u64) as usize));
-        }
-        self.failed_shrinks = if self.table.len() > max { self.failed_shrinks + 1 } else { 0 };
-        dropped
+        let count = excess.min(effort).max(growth);
+        self.failed_shrinks = if count < excess { self.failed_shrinks + 1 } else { 0 };
+        (0..count).filter_map(|_| self.take_random(rng)).collect()
     }
 }
 
@@ -422,9 +414,10 @@ mod tests {
                     }
                     1 => {
                         let max = 1 + rng.below(10) as usize;
-                        for (key, clients) in tracking.shrink(max, &mut rng) {
+                        for tracked in tracking.shrink(max, &mut rng) {
+                            let key = tracked.name();
                             let had = model.iter().filter(|(k, _)| **k == *key).map(|(_, id)| *id);
-                            assert_eq!(had.collect::<BTreeSet<_>>(), clients, "seed {seed}");
+                            assert!(had.eq(tracked.clients()), "seed {seed}");
                             model.retain(|(k, _)| **k != *key);
                         }
                         assert!(tracking.key_count() <= max);
@@ -433,7 +426,10 @@ mod tests {
                         let had: BTreeSet<_> =
                             model.iter().filter(|(k, _)| *k == key).map(|(_, id)| *id).collect();
                         model.retain(|(k, _)| *k != key);
-                        assert_eq!(tracking.take(&key), had, "seed {seed}");
+                        assert!(
+                            tracking.take(&key).iter().flat_map(TrackedKey::clients).eq(had),
+                            "seed {seed}"
+                        );
                     }
                     _ => {
                         tracking.remember(id, &key);
@@ -471,7 +467,7 @@ mod tests {
             tracking.disable(id);
             assert!(tracking.item_count() <= 4 + STALE_CLIENTS_MAX);
         }
-        assert!(tracking.take(b"k").contains(&CLIENT));
+        assert!(tracking.take(b"k").unwrap().clients().any(|id| id == CLIENT));
     }
 
     #[test]
