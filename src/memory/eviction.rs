@@ -71,7 +71,7 @@ pub struct EvictionState {
     pub out_of_memory: bool,
     /// True while eviction is not allowed, for example during loading or a client pause.
     pub eviction_paused: bool,
-    /// By how much a slot import may exceed the limit, because an import never evicts keys.
+    /// By how much a slot import may exceed the limit before keys are evicted.
     pub import_bytes: usize,
     /// Whether eviction continues in the next event loop iteration.
     evicting: bool,
@@ -99,6 +99,14 @@ impl EvictionState {
             || scope_and_order(config.maxmemory_policy).is_none()
             || keyspace.has_only_exempt_keys();
         cannot_evict && self.excess_bytes(keyspace) > 0 && !keyspace.can_free_by_freezing()
+    }
+
+    /// Returns true if an `allkeys-*` policy is in effect.
+    pub(crate) fn can_evict_any_key(&self, keyspace: &Keyspace, config: &Config) -> bool {
+        matches!(scope_and_order(config.maxmemory_policy), Some((EvictionScope::AllKeys, _)))
+            && config.maxmemory.bytes() > 0
+            && !self.eviction_paused
+            && !keyspace.has_only_exempt_keys()
     }
 
     /// Schedules eviction for the end of this event loop iteration, for example after `maxmemory` changed.

@@ -48,7 +48,7 @@ impl Server {
         }
     }
 
-    fn run_eviction_round(&mut self) -> MemoryStatus {
+    pub(super) fn run_eviction_round(&mut self) -> MemoryStatus {
         let Some(usage) = self.memory.guard.usage() else { return self.evict_keys() };
         self.memory.input_allowance.before_eviction(usage, &self.clients, &self.keyspace);
         let mut status = self.evict_keys();

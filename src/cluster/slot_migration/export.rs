@@ -66,7 +66,8 @@ impl ClusterState {
         let is_outrun = export.window.check_write_credit(export.has_keys_left(), now, timing);
         export.is_throttling =
             !export.state.has_failed() && (is_outrun || (export.is_resending && !export.cursor.is_done()));
-        if export.state.has_failed() {
+        if let Some(reason) = export.state.failure() {
+            self.slot_migrations.errors.insert(export.id, reason.to_owned());
             self.propose_cancel_export(ctx, &mut export);
             self.slot_migrations.export = Some(export);
             return;
@@ -241,7 +242,9 @@ impl ClusterState {
             }
             ImportStatus::Rejected => {
                 log::error!("Slot migration {id:040x} rejected; see the target's server log");
-                export.state.fail();
+                export
+                    .state
+                    .fail("rejected by the target; run CLUSTER MIGRATION STATUS ALL there".to_owned());
             }
             ImportStatus::Received(offset) => export.window.ack(offset, now),
         }
@@ -311,7 +314,7 @@ fn push_key(export: &mut SlotExport, command: Result<Bytes, String>) {
         Ok(command) => export.window.push_key(command),
         Err(reason) => {
             log::error!("Cannot migrate slots: {reason}");
-            export.state.fail();
+            export.state.fail(reason);
         }
     }
 }

@@ -45,7 +45,7 @@ pub(crate) struct ExportState {
     /// have gone to a different target primary.
     aborts: u64,
     needs_restart: bool,
-    has_failed: bool,
+    failure: Option<String>,
     /// When cancellation was last proposed.
     cancel_proposed: Option<MonoMs>,
 }
@@ -57,7 +57,7 @@ impl ExportState {
             attempt,
             aborts: 0,
             needs_restart: false,
-            has_failed: false,
+            failure: None,
             cancel_proposed: None,
         }
     }
@@ -146,12 +146,16 @@ impl ExportState {
     }
 
     /// Records that a key cannot be migrated, so the migration must be canceled.
-    pub(crate) fn fail(&mut self) {
-        self.has_failed = true;
+    pub(crate) fn fail(&mut self, reason: String) {
+        self.failure = Some(reason);
+    }
+
+    pub(super) fn failure(&self) -> Option<&str> {
+        self.failure.as_deref()
     }
 
     pub(crate) fn has_failed(&self) -> bool {
-        self.has_failed
+        self.failure.is_some()
     }
 
     /// Returns true if cancellation must be proposed now. Returns true at most once per retry interval.

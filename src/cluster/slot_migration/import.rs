@@ -147,12 +147,12 @@ impl ClusterState {
         if chunk.offset == 0 {
             self.slot_migrations.early_chunks.clear();
             if let Some(slot) = new_slots.iter().find(|slot| keyspace.db(0).slot_len(**slot) > 0) {
-                log::error!(
-                    "Cannot import slot {slot}: this node has keys in it that may exist nowhere else. Move \
+                let reason = format!(
+                    "cannot import slot {slot}: this node has keys in it that may exist nowhere else. Move \
                     them to the slot's owner first (see Recover stray keys in \
                     docs/guides/cluster-recovery.md)"
                 );
-                return self.send_import_ack(from, &chunk, ImportStatus::Rejected);
+                return self.reject_import(from, &chunk, reason);
             }
             self.propose(TopologyChange::BeginImport(chunk.migration_id));
         } else if self.slot_migrations.early_chunks.is_empty() {
@@ -177,7 +177,14 @@ impl ClusterState {
         self.slot_migrations.import = Some(Box::new(import));
     }
 
-    pub(crate) fn send_import_ack(&mut self, to: &NodeId, chunk: &MigrationChunk, status: ImportStatus) {
+    /// Makes the source cancel the migration, and records why.
+    pub(crate) fn reject_import(&mut self, from: &NodeId, chunk: &MigrationChunk, reason: String) {
+        log::error!("Rejecting slot migration {:040x}: {reason}", chunk.migration_id);
+        self.slot_migrations.errors.insert(chunk.migration_id, reason);
+        self.send_import_ack(from, chunk, ImportStatus::Rejected);
+    }
+
+    fn send_import_ack(&mut self, to: &NodeId, chunk: &MigrationChunk, status: ImportStatus) {
         self.send(ClusterRequest::Send {
             to: to.clone(),
             message: ClusterMessage::MigrationAck {

@@ -68,6 +68,7 @@ impl ClusterState {
         }
         ctx.keyspace.set_invisible_slots(&self.invisible_slots());
         self.release_import_headroom();
+        self.slot_migrations.errors.retain(|id, _| topology.migrations.iter().any(|it| it.id == *id));
         std::mem::take(&mut self.slot_migrations.early_chunks)
     }
 
@@ -97,9 +98,8 @@ impl ClusterState {
 
     /// Discards all local migration state, because this node is no longer primary or its data was flushed.
     pub(crate) fn reset_slot_migrations(&mut self) {
-        let postponed_for = self.slot_migrations.postponed_for;
-        self.slot_migrations = SlotMigrationState::default();
-        self.slot_migrations.postponed_for = postponed_for;
+        let SlotMigrationState { postponed_for, errors, .. } = std::mem::take(&mut self.slot_migrations);
+        self.slot_migrations = SlotMigrationState { postponed_for, errors, ..SlotMigrationState::default() };
         self.routing.unpause_slots();
         self.routing.set_import_cutover_pending(false);
     }

@@ -15,6 +15,7 @@ use aikv_cluster::topology::slot_migration::{Cutover, MigrationChunk, SlotMigrat
 use aikv_sys::clock::MonoMs;
 use aikv_sys::util::hash_slot::key_slot;
 use bytes::Bytes;
+use std::collections::BTreeMap;
 
 /// The atomic slot migrations in progress on this primary: at most one export and one import.
 #[derive(Default)]
@@ -28,6 +29,8 @@ pub(crate) struct SlotMigrationState {
     /// Such a flush must not restart the migrations.
     pub(super) is_trimming: bool,
     pub(super) import_headroom_bytes: usize,
+    /// Why this node has given up migrations, for as long as the topology lists them.
+    pub(super) errors: BTreeMap<MigrationId, String>,
     /// The delay for which writers were first postponed, until they are resumed.
     pub(super) postponed_for: Option<WriteDelay>,
 }
@@ -132,6 +135,11 @@ impl SlotExport {
 }
 
 impl SlotMigrationState {
+    /// Returns why this node has given up a migration, if it has.
+    pub(crate) fn last_error(&self, id: MigrationId) -> Option<&str> {
+        self.errors.get(&id).map(String::as_str)
+    }
+
     /// Returns the number of bytes by which an import may exceed `maxmemory`. This node learns the size of
     /// the imported keys only after it has stored them, so an import can exceed the limit before it is
     /// rejected. Eviction tolerates this excess. Otherwise the node would evict its own keys to make room for

@@ -124,13 +124,13 @@ fn majority_serves_after_power_loss_under_fsync_always() {
 
 #[test]
 fn migration_is_canceled_before_the_target_evicts_or_exceeds_maxmemory() {
-    let cluster = Cluster::start(2, &["--cluster-enabled", "yes", "--maxmemory-policy", "allkeys-lru"]);
+    let cluster = Cluster::start(2, &["--cluster-enabled", "yes", "--maxmemory-policy", "volatile-lru"]);
     cluster.meet();
     cluster.assign_slots(2);
     for number in 0..8 {
         assert_eq!(cluster.run(0, &format!("SETRANGE {{alpha}}{number} 999999 x")), Reply::Int(1_000_000))
     }
-    cluster.run_ok(1, "SET foo own");
+    cluster.run_ok(1, "SET foo own EX 9999");
     let used: u64 = cluster.nodes[1].connect().info("used_memory").parse().expect("a number");
     cluster.run_ok(1, &format!("CONFIG SET maxmemory {}", used + 5_000_000));
     let migrate =
@@ -146,9 +146,42 @@ fn migration_is_canceled_before_the_target_evicts_or_exceeds_maxmemory() {
     });
     assert!(cluster.nodes[1].log().contains("Raise maxmemory") && has_keys(&cluster, 0, 8));
     assert_eq!(cluster.run(1, "GET foo"), Reply::Text("own".into()));
+    assert!(has_status(&cluster, 0, "rejected by the target") && has_status(&cluster, 1, "Raise maxmemory"));
     cluster.run_ok(1, "CONFIG SET maxmemory 100mb");
     cluster.run_ok(0, &migrate);
     wait_until("the second migration", || has_state("success"));
+}
+
+fn has_status(cluster: &Cluster, node: usize, text: &str) -> bool {
+    format!("{:?}", cluster.run(node, "CLUSTER MIGRATION STATUS ALL")).contains(text)
+}
+
+#[test]
+fn full_cache_evicts_for_an_import_and_rejects_only_one_that_exceeds_maxmemory() {
+    let options =
+        ["--cluster-enabled", "yes", "--maxmemory-policy", "allkeys-lru", "--debug-cold-values", "no"];
+    let cluster = Cluster::start(2, &options);
+    cluster.meet();
+    cluster.assign_slots(2);
+    // Random bytes do not compress, so the keys arrive in many chunks.
+    let mut rng = aikv_sys::util::rng::Rng::from_seed(1);
+    let value = Vec::from_iter((0..100_000).map(|_| rng.next_u64() as u8));
+    for (node, tag, count) in [(0, "alpha", 30), (0, "b", 100), (1, "foo", 50)] {
+        let mut client = cluster.nodes[node].connect();
+        for number in 0..count {
+            client.call(&[b"SET", format!("{{{tag}}}{number}").as_bytes(), &value]);
+        }
+    }
+    let mut target = cluster.nodes[1].connect();
+    let [used, uncounted] =
+        ["used_memory", "mem_not_counted_for_evict"].map(|it| target.info(it).parse::<u64>().unwrap());
+    cluster.run_ok(1, &format!("CONFIG SET maxmemory {}", used - uncounted));
+    target.line("CLUSTER MIGRATION IMPORT 865 865");
+    wait_until("the migration", || has_status(&cluster, 1, "completed"));
+    assert!(target.info("evicted_keys").parse::<u64>().unwrap() > 10);
+    target.line("CLUSTER MIGRATION IMPORT 3300 3300");
+    wait_until("the rejection", || has_status(&cluster, 1, "the keys alone exceed maxmemory"));
+    assert_eq!(cluster.run(0, "CLUSTER COUNTKEYSINSLOT 3300"), Reply::Int(100));
 }
 
 #[test]

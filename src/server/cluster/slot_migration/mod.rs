@@ -8,14 +8,15 @@ use crate::cluster::slot_migration::import::{AdmittedChunk, SlotImport};
 use crate::cluster::state::ClusterState;
 use crate::memory::guard::Pressure;
 use crate::server::Server;
-use aikv_cluster::ids::{MigrationId, NodeId, ProposalId};
+use crate::server::memory::MemoryStatus;
+use aikv_cluster::ids::{NodeId, ProposalId};
 use aikv_cluster::topology::TopologyError;
-use aikv_cluster::topology::slot_migration::{ImportStatus, MigrationChunk};
+use aikv_cluster::topology::slot_migration::MigrationChunk;
 use aikv_db::keyspace::room::Eviction;
 use aikv_db::resp::OwnedArgs;
-use aikv_sys::{alloc, log};
+use aikv_sys::alloc;
 
-/// An import is rejected if it would raise this node's memory usage above this percentage of `maxmemory`.
+/// Except in a cache, an import is rejected if it would fill more than this percentage of `maxmemory`.
 const IMPORT_MEMORY_PERCENT: usize = 95;
 
 impl Server {
@@ -68,33 +69,60 @@ impl Server {
             self.cluster.expect_node().start_slot_import(self.time.now.mono(), &chunk);
         }
         let Some(mut import) = self.cluster.expect_node().take_import() else { return };
-        if chunk.offset == import.received_offset() && !self.apply_import_chunk(&mut import, &chunk) {
-            return self.cluster.expect_node().send_import_ack(from, &chunk, ImportStatus::Rejected);
+        if chunk.offset == import.received_offset()
+            && let Err(reason) = self.apply_import_chunk(&mut import, &chunk)
+        {
+            return self.cluster.expect_node().reject_import(from, &chunk, reason);
         }
         self.with_node(|node, ctx| node.continue_import(ctx, import, from, &chunk));
     }
 
-    /// Runs the commands in the next chunk of the stream. Returns false if the migration must be rejected.
-    fn apply_import_chunk(&mut self, import: &mut SlotImport, chunk: &MigrationChunk) -> bool {
-        if !chunk.bytes.is_empty() && !self.check_import_memory(chunk.migration_id, chunk.bytes.len()) {
-            return false;
+    /// Applies the next chunk of the stream.
+    ///
+    /// # Errors
+    /// Returns the reason why the migration must be rejected.
+    fn apply_import_chunk(&mut self, import: &mut SlotImport, chunk: &MigrationChunk) -> Result<(), String> {
+        if !chunk.bytes.is_empty() {
+            self.import_within_limits(import, chunk)?;
         }
-        if !chunk.bytes.is_empty() && self.cluster.is_out_of_space() {
-            let id = chunk.migration_id;
-            log::error!("Rejecting slot migration {id:040x}: this shard needs more disk space");
-            return false;
+        if let Some(cutover) = chunk.cutover {
+            if self.scripting.scripts.functions.has_name_conflict() {
+                return Err("two libraries on this node have a function of the same name. Find them with \
+                            FUNCTION LIST, and delete the outdated one"
+                    .to_owned());
+            }
+            import.schedule_cutover(self.repl_stream.end_offset(), cutover);
         }
+        Ok(())
+    }
+
+    fn import_within_limits(
+        &mut self,
+        import: &mut SlotImport,
+        chunk: &MigrationChunk,
+    ) -> Result<(), String> {
+        if self.cluster.is_out_of_space() {
+            return Err("this shard needs more disk space".to_owned());
+        }
+        if self.memory.eviction.can_evict_any_key(&self.keyspace, &self.config) {
+            self.check_import_pressure(Pressure::Exhausted)?;
+            let old_bytes = self.keyspace.counted_bytes();
+            self.run_import_commands(import, chunk)?;
+            return self.evict_for_import(old_bytes);
+        }
+        self.check_import_memory(chunk.bytes.len())?;
         // An import that has begun may use the memory up to the margin.
-        let limit = if chunk.offset == 0 { Pressure::Short } else { Pressure::Out };
-        if !chunk.bytes.is_empty() && self.memory.guard.has_caused(limit) {
-            let id = chunk.migration_id;
-            log::error!("Rejecting slot migration {id:040x}: this node's container needs more memory");
-            return false;
-        }
+        self.check_import_pressure(if chunk.offset == 0 { Pressure::Short } else { Pressure::Out })?;
+        self.run_import_commands(import, chunk)?;
+        // Values arrive serialized, so their size in memory is known only now.
+        self.check_import_memory(0)
+    }
+
+    fn run_import_commands(&mut self, import: &mut SlotImport, chunk: &MigrationChunk) -> Result<(), String> {
         let errors = self.stats.counters.unexpected_error_replies;
         let used_before = alloc::used_memory();
         import.append_chunk(chunk);
-        while !chunk.bytes.is_empty() {
+        loop {
             self.apply_replicated_batch(&mut import.client, &mut import.input);
             if import.client.close.is_some() || !import.input.has_more() {
                 break;
@@ -102,41 +130,41 @@ impl Server {
         }
         let chunk_bytes = alloc::used_memory().saturating_sub(used_before);
         self.cluster.expect_node().slot_migrations.reserve_import_headroom(chunk_bytes);
-        // Values arrive serialized, so their size in memory is known only now.
-        if !chunk.bytes.is_empty() && !self.check_import_memory(chunk.migration_id, 0) {
-            return false;
-        }
         if import.client.close.is_some() || errors != self.stats.counters.unexpected_error_replies {
-            // A command of the stream has failed, so keys may be missing here. Reject the migration,
-            // because a cutover would make the source delete its copies of those keys.
-            return false;
+            // Keys may be missing here, and a cutover would make the source delete its copies of them.
+            return Err("an imported command has failed; see the server log".to_owned());
         }
-        if let Some(cutover) = chunk.cutover {
-            if self.scripting.scripts.functions.has_name_conflict() {
-                log::error!(
-                    "Rejecting slot migration {:040x}: two libraries on this node have a function of the \
-                     same name. Find them with FUNCTION LIST, and delete the outdated one",
-                    chunk.migration_id
-                );
-                return false;
-            }
-            import.schedule_cutover(self.repl_stream.end_offset(), cutover);
-        }
-        true
+        Ok(())
     }
 
-    /// Returns true if `more_bytes` of an import fit within `maxmemory`, and logs the reason if not.
-    /// An import never evicts keys, and leaves some memory for the writes to this node's own slots.
-    fn check_import_memory(&mut self, id: MigrationId, more_bytes: usize) -> bool {
+    /// Evicts until the counted memory is within its limit or back at `old_bytes`, so that the import cannot
+    /// outrun eviction. Imported keys stay until the cutover, because the source still forwards their writes.
+    fn evict_for_import(&mut self, old_bytes: usize) -> Result<(), String> {
+        while self.run_eviction_round() != MemoryStatus::Exhausted {
+            if !self.memory.eviction.is_evicting() || self.keyspace.counted_bytes() <= old_bytes {
+                return Ok(());
+            }
+        }
+        Err("the keys alone exceed maxmemory. Raise maxmemory on this node or migrate fewer slots".to_owned())
+    }
+
+    fn check_import_pressure(&self, limit: Pressure) -> Result<(), String> {
+        if self.memory.guard.has_caused(limit) {
+            return Err("this node's container needs more memory".to_owned());
+        }
+        Ok(())
+    }
+
+    /// Checks that `more_bytes` fit without eviction, and leave some memory for this node's own slots.
+    fn check_import_memory(&self, more_bytes: usize) -> Result<(), String> {
         let maxmemory = self.config.maxmemory.bytes() as usize;
         let spare_bytes = maxmemory / 100 * (100 - IMPORT_MEMORY_PERCENT);
-        let fits = self.keyspace.has_room(more_bytes + spare_bytes, Eviction::Forbidden);
-        if !fits {
-            log::error!(
-                "Rejecting slot migration {id:040x}: the keys would fill more than {IMPORT_MEMORY_PERCENT}% \
-                 of maxmemory ({maxmemory} bytes). Raise maxmemory on this node or migrate fewer slots"
-            );
+        if self.keyspace.has_room(more_bytes + spare_bytes, Eviction::Forbidden) {
+            return Ok(());
         }
-        fits
+        Err(format!(
+            "the keys would fill more than {IMPORT_MEMORY_PERCENT}% of maxmemory ({maxmemory} bytes). Raise \
+             maxmemory on this node or migrate fewer slots"
+        ))
     }
 }

@@ -154,17 +154,23 @@ pub(super) fn get_migrations(ctx: &mut ServerCtx<'_>) -> CmdResult {
             [("create_time", migration.start_time.as_ms()), ("last_update_time", migration.end_time.as_ms())];
         write_integers(reply, &times.map(|(name, ms)| (name, ms / 1000)));
         write_integers(reply, &[("last_ack_time", migration.end_time.as_ms() / 1000)]);
-        write_strings(reply, &[("state", state), ("message", error_message(migration.state))]);
+        write_strings(
+            reply,
+            &[("state", state), ("message", error_message(ctx.server.cluster.node(), migration))],
+        );
         let bytes = progress.map_or(0, |(_, bytes)| bytes as i64);
         write_integers(reply, &[("cow_size", 0), ("remaining_repl_size", bytes)]);
     }
     Ok(Outcome::Done)
 }
 
-fn error_message(state: MigrationState) -> &'static str {
-    match state {
+fn error_message<'a>(node: Option<&'a ClusterState>, migration: &SlotMigration) -> &'a str {
+    match migration.state {
         MigrationState::Failed => "The slot ownership or one of the two shards changed during the migration",
-        MigrationState::InProgress | MigrationState::Succeeded | MigrationState::Cancelled => "",
+        MigrationState::InProgress | MigrationState::Cancelled => {
+            node.and_then(|node| node.slot_migrations.last_error(migration.id)).unwrap_or_default()
+        }
+        MigrationState::Succeeded => "",
     }
 }
 
@@ -236,7 +242,7 @@ pub(super) fn migration_command(ctx: &mut ServerCtx<'_>) -> CmdResult {
                 ("dest", &migration.target.node_id),
                 ("operation", if *is_export { "migrate" } else { "import" }),
                 ("state", state),
-                ("last_error", error_message(migration.state)),
+                ("last_error", error_message(ctx.server.cluster.node(), migration)),
             ],
         );
         let start_ms = migration.start_time.as_ms();
