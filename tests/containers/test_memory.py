@@ -4,6 +4,7 @@ must not harm, in containers of 256 MiB."""
 import contextlib
 import os
 import socket
+from concurrent.futures import ThreadPoolExecutor
 
 from harness import HOST, IMAGE, NODE_PORTS, REDIS_IMAGE, Client, ComposeTest, ErrorReply, wait_until
 
@@ -37,6 +38,20 @@ class Memory(ComposeTest):
         with Client(6379, timeout=60) as client:
             self.assertEqual(client("FLUSHALL SYNC"), "OK")
             write_keys(client, b"b", 4000, 50)
+
+    def test_index_of_a_full_server_follows_updates_and_survives_a_restart(self):
+        server, query = self.start_limited("--appendonly yes"), "FT.SEARCH pages @state:{read} LIMIT 0 0"
+        with Client(6379, timeout=60) as client:
+            client("FT.CREATE pages PREFIX 1 page: SCHEMA state TAG")
+            for page in range(1000):
+                client(f"HSET page:{page} state new")
+            with self.assertRaisesRegex(ErrorReply, "^OOM"):
+                write_keys(client, b"a", 4000, 300)
+            client("HSET page:1 state read")
+            self.assertEqual(client(query), ["1"])
+        server.stop_cleanly()
+        self.up()
+        wait_until("the index", lambda: server.cli(query) == "1")
 
     def start_full_cache(self, value_bytes, options=""):
         cache = "--appendonly no --save '' --maxmemory 75% --maxmemory-policy allkeys-lru"
@@ -82,6 +97,13 @@ WRITES = {
 }
 
 
+def overwrite(client, key, value_bytes):
+    for _ in range(3):
+        client.stream.write(encode("SET", key, "x" * value_bytes).encode())
+        client.stream.flush()
+        client.read_reply()
+
+
 class LargeRequests(ComposeTest):
     """Each server holds 150 MiB. Redis is the control for the sizes that must fit."""
 
@@ -97,10 +119,31 @@ class LargeRequests(ComposeTest):
         client("FLUSHDB SYNC")
         return keys / count
 
+    def connect(self, port):
+        client = self.enterContext(Client(port, timeout=60))
+        if self.password:
+            client(f"AUTH {self.password}")
+        return client
+
+    def check_parallel_writers(self, port):
+        writers = [self.connect(port) for _ in range(24)]
+        with ThreadPoolExecutor(len(writers)) as pool:
+            list(pool.map(lambda writer: overwrite(writer, "page", 1_000_000), writers))
+
+    def check_writers_with_backlog(self, image):
+        self.start_standalone(image, "--appendonly no --repl-diskless-sync-delay 0")
+        with self.connect(6379) as replica:
+            replica.stream.write(b"PSYNC ? -1\r\n")
+            replica.stream.flush()
+            replica.stream.readline()
+        client = self.connect(6379)
+        self.assertIn("repl_backlog_active:1", client("INFO replication"))
+        write_keys(client, b"a", 4000, 150)
+        self.check_parallel_writers(6379)
+        return client
+
     def check(self, port, fitting, excessive=()):
-        with Client(port, timeout=60) as client:
-            if self.password:
-                client(f"AUTH {self.password}")
+        with self.connect(port) as client:
             write_keys(client, b"a", 4000, 150)
             client("SELECT 1")
             for megabytes in fitting:
@@ -114,8 +157,8 @@ class LargeRequests(ComposeTest):
                 self.assertEqual([self.applied_share(client, kind, megabytes) for kind in ["MSET", "EXEC"]], [0, 0])
                 self.assertLess(self.applied_share(client, "EVAL", 10 * megabytes), 1)
 
-    def start_standalone(self, image):
-        command = "redis-server --protected-mode no --save '' --appendonly yes --auto-aof-rewrite-percentage 0"
+    def start_standalone(self, image, options="--appendonly yes --auto-aof-rewrite-percentage 0"):
+        command = f"redis-server --protected-mode no --save '' {options}"
         ping = {"test": ["CMD", "redis-cli", "ping"], "interval": "1s"}
         self.start(image=image, command=command, ports=[f"{HOST}:6379:6379"], healthcheck=ping, **LIMITS)
 
@@ -127,10 +170,18 @@ class LargeRequests(ComposeTest):
         self.start_standalone(IMAGE)
         self.check(6379, [0.1, 1, 8, 20], [45])
 
+    def test_redis_completes_parallel_writes_with_a_backlog(self):
+        self.check_writers_with_backlog(REDIS_IMAGE)
+
+    def test_backlog_leaves_room_for_parallel_and_large_writes(self):
+        client = self.check_writers_with_backlog(IMAGE)
+        overwrite(client, "model", 25 * MIB)
+
     def test_single_mode_applies_what_fits_and_loses_no_node(self):
         self.use_shipped_file("high-availability.yaml", NODE_PORTS)
         for service in self.services.values():
             service.update(LIMITS, restart="no")
         self.up()
         self.check(NODE_PORTS["aikv-1"], [0.1, 1, 8], [30])
+        self.check_parallel_writers(NODE_PORTS["aikv-1"])
         self.assertEqual([self.container(node).health() for node in NODE_PORTS], ["healthy"] * 3)
