@@ -4,6 +4,7 @@
 use super::StartupError;
 use aikv_config::{Config, Engine};
 use aikv_db::value::EncodingLimits;
+use aikv_persistence::manager::aof::record::{AofRecord, AofUsage};
 use aikv_persistence::manager::aof_dir_in;
 use aikv_persistence::manager::choice::{Candidates, Choice, Purpose, RdbKind};
 use aikv_persistence::manager::kept::{KeptDir, restore_command};
@@ -21,6 +22,7 @@ pub(super) fn applies(config: &Config) -> bool {
         && !config.cluster_enabled
         && aof.manifest_path().is_file()
         && aof.rdb_list_path().is_file()
+        && AofRecord::load(&aof.rdb_list_path()).usage() != AofUsage::TurnedOff
 }
 
 /// Enables the AOF, or moves it aside. The caller must hold the lock on the AOF.
@@ -28,7 +30,15 @@ pub(super) fn choose_dataset(config: &mut Config) -> Result<(), StartupError> {
     let (aof, rdb) = (aof_dir_in(config.dir.clone(), config), config.dir.join(&config.dbfilename));
     let (limits, now_ms) = (EncodingLimits::from_config(config), Clock::real().wall_ms());
     match (Candidates { aof: &aof.manifest_path(), rdb: &rdb, limits, now_ms }).choose(Purpose::Autodetect) {
-        Choice::Aof(_) => {
+        Choice::Aof(kind) => {
+            // The start warns only about foreign files.
+            if kind == RdbKind::CopiedLater {
+                log::warn!(
+                    "Not loading {}, {}. To load a backup, use aikv --restore.",
+                    rdb.display(),
+                    kind.describe()
+                );
+            }
             let path = aof.path();
             log::warn!("Continuing the AOF in {}. To stop using it, set appendonly no.", path.display());
             config.appendonly = true;

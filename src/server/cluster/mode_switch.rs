@@ -109,6 +109,7 @@ impl ModeSwitch<'_> {
         // The Raft log makes the data durable, so an RDB file is saved only on request (SAVE, BGSAVE).
         self.persistence.rdb.automatic = false;
         self.persistence.store_rdb_list_at(dir.join(node_file::RDB_LIST_FILE));
+        self.persistence.decline_rdb(self.config);
     }
 }
 

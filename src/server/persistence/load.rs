@@ -67,6 +67,7 @@ impl Server {
             // A cluster node recovers its data from the Raft snapshot and the Raft log instead.
             return match self.start_as_node() {
                 Ok(()) => {
+                    self.persistence.record_start_without_aof(&self.config);
                     self.startup_checks().log_durability();
                     on_ready();
                 }
@@ -302,6 +303,7 @@ impl Server {
                     return self.exit_with_error(failure.to_string());
                 }
                 self.refresh_derived_state();
+                self.persistence.record_start_without_aof(&self.config);
                 self.startup_checks().log_unloaded_data();
                 self.startup_checks().log_durability();
                 ready();

@@ -85,7 +85,16 @@ impl<'a> StartupChecks<'a> {
             limits: EncodingLimits::from_config(self.config),
             now_ms: self.now_ms,
         };
-        match candidates.choose(Purpose::Start(engine, self.loaded_aof())) {
+        let choice = candidates.choose(Purpose::Start(engine, self.loaded_aof()));
+        // This check precedes all changes, because a start that is refused must change nothing.
+        let legacy_aof = &self.config.appendfilename;
+        if matches!(choice, Choice::Aof(_)) && Path::new(legacy_aof).is_file() {
+            if engine == Engine::Aidb {
+                return Err(self.two_datasets_error(legacy_aof, RdbKind::Foreign));
+            }
+            self.log_foreign_file(legacy_aof, RdbKind::Foreign, &self.config.dir.join(legacy_aof));
+        }
+        match choice {
             Choice::Aof(RdbKind::Missing) => {}
             Choice::Aof(RdbKind::Own | RdbKind::CopiedLater) => {
                 self.persistence.rdb.own_files.adopt(&name);
@@ -95,16 +104,12 @@ impl<'a> StartupChecks<'a> {
                 }
             }
             Choice::Aof(RdbKind::Superseded) => self.keep_superseded_rdb(Path::new(&name))?,
-            Choice::Aof(kind) => self.log_foreign_file(&name, kind),
+            Choice::Aof(kind) => {
+                let kept = self.persistence.decline_rdb(self.config);
+                self.log_foreign_file(&name, kind, &kept);
+            }
             Choice::Neither(kind) => return Err(self.two_datasets_error(&name, kind)),
             Choice::Rdb => return Ok(DatasetSource::Rdb),
-        }
-        let legacy_aof = &self.config.appendfilename;
-        if Path::new(legacy_aof).is_file() {
-            if engine == Engine::Aidb {
-                return Err(self.two_datasets_error(legacy_aof, RdbKind::Foreign));
-            }
-            self.log_foreign_file(legacy_aof, RdbKind::Foreign);
         }
         Ok(DatasetSource::Aof)
     }
@@ -141,8 +146,8 @@ impl<'a> StartupChecks<'a> {
         Ok(())
     }
 
-    /// Warns about a data file that competes with the loaded AOF.
-    fn log_foreign_file(&self, name: &str, kind: RdbKind) {
+    /// Warns about a data file that competes with the loaded AOF, and that is at `kept` after a shutdown.
+    fn log_foreign_file(&self, name: &str, kind: RdbKind, kept: &Path) {
         let (path, aof) = (self.config.dir.join(name), self.persistence.aof.files().dir().manifest_path());
         let mut text = format!(
             "Not loading {}, {}, because the AOF {} takes precedence. The file will not be overwritten.",
@@ -151,7 +156,7 @@ impl<'a> StartupChecks<'a> {
             aof.display()
         );
         if kind.is_worth_restoring() {
-            text += &format!(" To load it, stop the server and run: {}", restore_command(self.config, &path));
+            text += &format!(" To load it, stop the server and run: {}", restore_command(self.config, kept));
         }
         log::warn!("{text}");
     }

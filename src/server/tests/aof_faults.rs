@@ -4,6 +4,7 @@
 use super::aof::{TestEnv, query, start_at};
 use crate::environment::NetOp;
 use crate::testing::{START_MS, TestServer};
+use aikv_persistence::manager::aof::record::{AofRecord, AofUsage};
 use aikv_persistence::manager::rdb::ownership::OwnRdbFiles;
 use aikv_persistence::manager::{AofFailure, AofState, Persistence};
 use aikv_sys::background::Background;
@@ -197,6 +198,38 @@ fn rewrite_that_finishes_during_bgsave_keeps_the_new_rdb_file_listed() {
     env.server.with_persistence(|persistence, ctx| persistence.store_own_rdb_files(ctx));
     assert!(OwnRdbFiles::load(Path::new("appendonlydir/appendonly.aof.rdb-files")).is_own("dump.rdb"));
     env.server.persistence.kill_child_now();
+}
+
+fn stored_usage() -> AofUsage {
+    AofRecord::load(Path::new("appendonlydir/appendonly.aof.rdb-files")).usage()
+}
+
+#[test]
+fn bgsave_that_outlasts_the_aof_does_not_mark_it_as_in_use_again() {
+    let mut env = TestEnv::new(&[("snapshot-method", "thread")]);
+    env.server.persistence.inline_child = true;
+    let client = env.client();
+    env.send(client, &["SET a 1", "BGSAVE", "CONFIG SET appendonly no"]);
+    for _ in 0..5 {
+        env.advance_time(100);
+    }
+    assert!(Path::new("dump.rdb").exists());
+    assert_eq!(stored_usage(), AofUsage::TurnedOff);
+}
+
+#[test]
+fn mark_that_a_full_disk_has_left_is_cleared_by_the_next_save() {
+    let mut env = TestEnv::new(&[]);
+    DiskFault::inject(Some(DiskFault {
+        operation: FileOperation::Write,
+        errno: libc::ENOSPC,
+        after_bytes: 0,
+    }));
+    assert_eq!(query(&mut env.server, "CONFIG SET appendonly no"), "+OK\r\n");
+    DiskFault::inject(None);
+    assert_ne!(stored_usage(), AofUsage::TurnedOff);
+    query(&mut env.server, "SAVE");
+    assert_eq!(stored_usage(), AofUsage::TurnedOff);
 }
 
 #[test]

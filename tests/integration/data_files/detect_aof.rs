@@ -29,10 +29,10 @@ fn aof_is_continued_unless_a_valid_rdb_file_from_elsewhere_has_keys() {
         assert!(String::from_utf8_lossy(&output.stderr).contains(reason), "{output:?}");
     };
     session(dir, &["--appendonly", "yes"], &["INCR n", "SAVE", "INCR n"]);
+    File::open(&rdb).unwrap().set_modified(SystemTime::now() + Duration::from_secs(60)).unwrap();
     assert_eq!([session(dir, &[], &["INCR n"]), session(dir, &[], &["INCR n"])], [3, 4].map(Reply::Int));
     assert_eq!(session(dir, &["--appendonly", "no"], &["INCR n"]), Reply::Int(2));
 
-    File::open(&rdb).unwrap().set_modified(SystemTime::now() + Duration::from_secs(60)).unwrap();
     assert_refused("copied here later");
     session(other.path(), &[], &["SAVE"]);
     fs::copy(&foreign, &rdb).unwrap();
@@ -46,4 +46,13 @@ fn aof_is_continued_unless_a_valid_rdb_file_from_elsewhere_has_keys() {
     assert_eq!(session(dir, &[], &["INCR n"]), Reply::Int(101));
     let names = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
     assert_eq!(names.filter(|path| path.join("appendonlydir/appendonly.aof.manifest").exists()).count(), 1);
+}
+
+#[test]
+fn aof_that_was_turned_off_is_continued_only_after_it_was_used_again() {
+    let dir = tempfile::tempdir().unwrap();
+    session(dir.path(), &["--appendonly", "yes"], &["SET n 10", "CONFIG SET appendonly no"]);
+    for (options, count) in [(&[][..], 1), (&[], 1), (&["--appendonly", "yes"], 11), (&[], 12)] {
+        assert_eq!(session(dir.path(), options, &["INCR n"]), Reply::Int(count));
+    }
 }

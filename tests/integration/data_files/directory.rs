@@ -124,8 +124,8 @@ fn deleted_base_file_loses_no_data() {
         let mut server = ServerProcess::aikv(dir.path(), AIDB);
         let mut client = server.connect();
         shell(dir.path(), "rm appendonlydir/*.base.rdb");
-        // The shutdown is rejected if the periodic check has noticed the deletion first.
-        if shuts_down && client.try_inline("SHUTDOWN").is_err() {
+        if shuts_down {
+            assert!(client.try_inline("SHUTDOWN").is_err());
             server.wait_for_exit();
         } else {
             wait_for_aof(&mut client);

@@ -3,10 +3,6 @@
 use super::*;
 use aikv_testkit::reference;
 
-fn copy_rdb(from: &TempDir, to: &TempDir) {
-    fs::copy(from.path().join("dump.rdb"), to.path().join("dump.rdb")).unwrap();
-}
-
 #[test]
 fn foreign_rdb_is_loaded_if_aof_has_no_keys() {
     let backup = data_dir_with(MEMORY, "backup", 10);
@@ -55,7 +51,7 @@ fn earlier_snapshot_of_same_server_is_foreign_but_copied_directory_is_not() {
     assert_eq!(keys_at_start(copy.path(), AIDB), 4);
     assert!(kept_dirs(copy.path()).is_empty());
     shell(dir.path(), "mv first.rdb dump.rdb");
-    assert_contains(&failure_of(dir.path(), AIDB), "two datasets");
+    assert_eq!((keys_at_start(dir.path(), AIDB), kept_keys(dir.path())), (4, 2));
 }
 
 #[test]
@@ -82,6 +78,28 @@ fn rdb_dropped_into_running_server_is_kept_by_every_kind_of_save() {
         server.shut_down(b"SAVE");
         assert_eq!(kept_keys(dir.path()), 10, "{command}");
     }
+}
+
+#[test]
+fn saves_keep_the_first_and_the_newest_rdb_of_each_name_and_each_one_that_a_start_declined() {
+    let (dir, other) = (data_dir_with(MEMORY_WITH_AOF, "own", 20), TempDir::new().unwrap());
+    let source = ServerProcess::aikv(other.path(), MEMORY);
+    let drop_in = |keys: usize, name: &str| {
+        fill(&mut source.connect(), "key", keys);
+        assert_eq!(source.connect().inline("SAVE"), "+OK");
+        fs::copy(other.path().join("dump.rdb"), dir.path().join(name)).unwrap();
+    };
+    for (declined, name) in [(1, "dump.rdb"), (5, "dump.rdb"), (9, "other.rdb")] {
+        drop_in(declined, name);
+        let server =
+            ServerProcess::aikv(dir.path(), &["--appendonly", "yes", "--save", "", "--dbfilename", name]);
+        assert_eq!(server.connect().inline("SAVE"), "+OK");
+        for keys in declined + 1..declined + 4 {
+            drop_in(keys, name);
+            assert_eq!(server.connect().inline("SAVE"), "+OK");
+        }
+    }
+    assert_eq!(kept_key_counts(dir.path()), [1, 2, 5, 8, 9, 10, 12]);
 }
 
 #[test]

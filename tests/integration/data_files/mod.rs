@@ -1,6 +1,7 @@
 //! Tests that no ordinary action loses data on disk: the data directory, files that the server did not write,
 //! `--restore`, and the commands of the troubleshooting guide.
 
+mod aof_in_use;
 mod detect_aof;
 mod directory;
 mod foreign;
@@ -118,6 +119,24 @@ fn kept_keys(dir: &Path) -> i64 {
     let kept = kept_dirs(dir);
     assert_eq!(kept.len(), 1, "{kept:?}");
     keys_in_backup(&kept[0])
+}
+
+/// Returns the numbers of keys in the `kept-*` directories in `dir`, in ascending order.
+fn kept_key_counts(dir: &Path) -> Vec<i64> {
+    let mut counts: Vec<i64> = kept_dirs(dir).iter().map(|kept| keys_in_backup(kept)).collect();
+    counts.sort_unstable();
+    counts
+}
+
+fn copy_rdb(from: &TempDir, to: &TempDir) {
+    fs::copy(from.path().join("dump.rdb"), to.path().join("dump.rdb")).unwrap();
+}
+
+/// Returns the first command that a server log suggests.
+#[track_caller]
+fn printed_command(log: &str) -> String {
+    let command = log.lines().find_map(|line| Some(line.split_once("stop the server and run: ")?.1));
+    command.unwrap_or_else(|| panic!("no command in:\n{log}")).to_owned()
 }
 
 /// Waits until the AOF is complete and writes are accepted.

@@ -41,27 +41,17 @@ fn successor_loads_the_shared_rdb_file_and_takes_its_lock() {
 fn servers_that_share_an_rdb_file_keep_only_the_first_and_the_newest_displaced_file() {
     let dir = TempDir::new().unwrap();
     let old = ServerProcess::aikv(dir.path(), &["--snapshot-method", "fork"]);
-    let (mut new, client) = start_successor(&old);
+    let (_new, client) = start_successor(&old);
     let mut clients = [old.connect(), client];
     let save = |client: &mut Client, keys| {
         fill(client, "key", keys);
         client.inline("BGSAVE");
         wait_until("the save", || client.info("rdb_bgsave_in_progress") == "0");
     };
-    let kept_key_counts = || {
-        let mut counts: Vec<i64> = kept_dirs(dir.path()).iter().map(|kept| keys_in_backup(kept)).collect();
-        counts.sort_unstable();
-        counts
-    };
     for keys in 1..=9 {
         save(&mut clients[(keys - 1) % 2], keys);
     }
-    assert_eq!(kept_key_counts(), [1, 2, 7, 8]);
-    // A file that is displaced after the overlap replaces no copy.
-    save(&mut clients[1], 10);
-    new.kill();
-    save(&mut clients[0], 11);
-    assert_eq!(kept_key_counts(), [1, 2, 8, 9, 10]);
+    assert_eq!(kept_key_counts(dir.path()), [1, 8]);
 }
 
 #[test]

@@ -263,10 +263,3 @@ fn empty_server_suggests_its_newest_backup_with_keys_first() {
     let command = printed_command(&ServerProcess::aikv(dir.path(), MEMORY).log());
     assert!(command.ends_with("/25.rdb"), "{command}");
 }
-
-/// Returns the first command that a server log suggests.
-#[track_caller]
-fn printed_command(log: &str) -> String {
-    let command = log.lines().find_map(|line| Some(line.split_once("stop the server and run: ")?.1));
-    command.unwrap_or_else(|| panic!("no command in:\n{log}")).to_owned()
-}

@@ -136,7 +136,7 @@ fn servers_without_locks_keep_a_bounded_number_of_rdb_files() {
         fill(&mut server.connect(), &round.to_string(), 1);
         assert_eq!(server.connect().inline("SAVE"), "+OK");
     }
-    assert!(kept_dirs(volume.data.path()).len() <= 20);
+    assert_eq!(kept_dirs(volume.data.path()).len(), 2);
 }
 
 #[test]

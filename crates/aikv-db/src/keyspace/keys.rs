@@ -130,6 +130,11 @@ impl Keyspace {
         self.total_keys() > 0
     }
 
+    /// Returns true if a key was ever created or loaded, even if none is left.
+    pub fn has_held_keys(&self) -> bool {
+        self.has_held_keys
+    }
+
     /// Returns the number of keys outside invisible slots.
     pub fn visible_len(&self, db: usize) -> usize {
         let db = &self.dbs[db];
@@ -176,6 +181,7 @@ impl Keyspace {
     /// Replaces all databases with those of `other`, which was loaded separately. Returns the old databases.
     pub fn replace_data(&mut self, mut other: Keyspace) -> Vec<Db> {
         std::mem::swap(&mut self.dbs, &mut other.dbs);
+        self.has_held_keys |= other.has_held_keys;
         self.clear_eviction_pool();
         self.cold.on_data_replaced(Some(&mut other.cold));
         self.changes.record_db_change(KeyspaceChange::Flush(None));

@@ -32,6 +32,7 @@ impl Keyspace {
         self.queue_forced_freeze(db, entry.key());
         let now_ms = self.now_ms;
         self.dbs[db].insert(hash, entry, now_ms);
+        self.has_held_keys = true;
         Ok(())
     }
 

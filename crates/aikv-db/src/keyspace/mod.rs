@@ -174,6 +174,7 @@ pub struct Keyspace {
     listing: ListingState,
     cold: Box<cold::ColdState>,
     uses_cold_values: bool,
+    has_held_keys: bool,
     now_ms: i64,
 }
 
@@ -206,6 +207,7 @@ impl Keyspace {
             linked_writes: None,
             cold: cold::ColdState::new(free_thread.pool_host()),
             uses_cold_values: false,
+            has_held_keys: false,
             snapshots: Snapshots::new(free_thread.pool_host().has_threads()),
             listing: ListingState::default(),
             free_thread,
@@ -525,6 +527,7 @@ impl Keyspace {
     fn insert_entry(&mut self, db: usize, hash: u64, entry: Entry) -> DictMut<'_, Entry> {
         self.remove_hidden_entry(db, HashedKey { bytes: entry.key(), hash });
         self.changes.record(db, entry.key(), event::NEW, ChangeKind::EventOnly);
+        self.has_held_keys = true;
         let now_ms = self.now_ms;
         self.dbs[db].insert(hash, entry, now_ms)
     }

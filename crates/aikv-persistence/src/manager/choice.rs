@@ -1,9 +1,10 @@
 //! Decides whether an AOF or the RDB file next to it holds the dataset. The start of a server,
 //! `aof-autodetect` and `aikv --restore` all call [`Candidates::choose`].
 
+use super::aof::record::{AofRecord, AofUsage};
 use super::rdb::ownership::OwnRdbFiles;
 use crate::aof::manifest::{Manifest, RDB_LIST_EXTENSION};
-use crate::rdb::check::{RdbCheckResult, check, has_live_key};
+use crate::rdb::check::{RdbCheckResult, check, has_live_key, is_from_aikv};
 use crate::rdb::read::{ChecksumMode, RejectReason};
 use crate::rdb::{AccessInfo, RdbLoadStatus, RdbLoader, RdbVisitor};
 use aikv_config::Engine;
@@ -119,6 +120,10 @@ impl Candidates<'_> {
             (Missing, _) => Choice::Aof(kind),
             // A flush must survive a restart, but is not what an operator wants to restore.
             (Own | CopiedLater | Superseded, Purpose::Start(..)) => Choice::Aof(kind),
+            (_, Purpose::Restore(aof)) if self.has_keys_only_in_rdb(aof.keyspace) => Choice::Rdb,
+            (CopiedLater | Foreign | WithoutKeys | Damaged, _) if self.is_aof_recorded_as_newer(loaded) => {
+                Choice::Aof(kind)
+            }
             _ if has_aof_less => Choice::Rdb,
             (Own | Superseded, _) => Choice::Aof(kind),
             (CopiedLater | WithoutKeys | Damaged, Purpose::Restore(_)) => Choice::Aof(kind),
@@ -133,6 +138,24 @@ impl Candidates<'_> {
     /// Returns true if the RDB file has keys and the loaded AOF has none.
     pub fn has_keys_only_in_rdb(&self, loaded: &Keyspace) -> bool {
         !loaded.has_keys() && self.has_rdb_keys()
+    }
+
+    /// Returns true if the record shows that the AOF was still written after the RDB file was made. Redis
+    /// does not clear the mark, so the mark says nothing about a file of Redis. An AOF that has never held a
+    /// key only shows that a server was started before its data was copied in.
+    fn is_aof_recorded_as_newer(&self, loaded: Option<LoadedAof<'_>>) -> bool {
+        let record = AofRecord::load(&self.aof.with_extension(RDB_LIST_EXTENSION));
+        let has_held_keys = record.has_held_keys()
+            || loaded.map_or_else(|| self.has_aof_commands(), |aof| aof.keyspace.has_held_keys());
+        let is_from_aikv = || File::open(self.rdb).is_ok_and(|file| is_from_aikv(file, self.limits));
+        has_held_keys
+            && (record.is_rdb_at_close(self.rdb) || (record.usage() == AofUsage::InUse && is_from_aikv()))
+    }
+
+    fn has_aof_commands(&self) -> bool {
+        let manifest = Manifest::load(self.aof).ok().flatten().unwrap_or_default();
+        let mut incrs = manifest.incrs.iter().map(|file| self.aof.with_file_name(&file.name));
+        incrs.any(|path| path.metadata().is_ok_and(|file| file.len() > 0))
     }
 
     fn classify_rdb(&self, loaded: Option<LoadedAof<'_>>) -> RdbKind {

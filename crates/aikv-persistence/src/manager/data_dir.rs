@@ -45,8 +45,6 @@ pub struct DataLocks {
     aof_lock_file: Option<File>,
     /// True while this server uses an RDB file that its predecessor has locked.
     has_predecessor: bool,
-    /// Shows the predecessor that it shares the RDB file; see [`try_successor_lock`].
-    successor: Option<NameLock>,
 }
 
 impl DataLocks {
@@ -71,7 +69,7 @@ impl DataLocks {
     pub fn lock_rdb(&mut self, dir: &Path, config: &Config) -> LockHolder {
         let holder = lock_name(&mut self.rdb, dir, &config.dbfilename, config.identifying_port());
         if holder == LockHolder::ThisServer {
-            (self.has_predecessor, self.successor) = (false, None);
+            self.has_predecessor = false;
         }
         holder
     }
@@ -79,11 +77,6 @@ impl DataLocks {
     /// Makes [`Persistence::lock_cron`] take the lock on the RDB file once the predecessor has released it.
     pub fn share_rdb_with_predecessor(&mut self) {
         self.has_predecessor = true;
-    }
-
-    /// Returns true while a predecessor or a successor uses the RDB file too.
-    pub(super) fn is_rdb_shared(&self, config: &Config) -> bool {
-        self.has_predecessor || (self.rdb.is_some() && !try_successor_lock(&mut None, config))
     }
 
     /// Returns the number that replaces the process ID in the name of a temporary RDB file, if any. The
@@ -165,13 +158,6 @@ fn lock_name(slot: &mut Option<NameLock>, dir: &Path, name: &str, port: u16) -> 
     LockHolder::ThisServer
 }
 
-/// Takes the lock by which a successor announces itself. Returns false if another server holds it. No file
-/// can have the locked name.
-fn try_successor_lock(slot: &mut Option<NameLock>, config: &Config) -> bool {
-    let name = format!("{}/successor", config.dbfilename);
-    lock_name(slot, Path::new("."), &name, config.identifying_port()) == LockHolder::ThisServer
-}
-
 /// Returns a number that is the ID of no process, so that a later start removes a leftover file.
 fn random_temp_file_id() -> Pid {
     PID_LIMIT + (process::os_random_u64() % (Pid::MAX - PID_LIMIT) as u64) as Pid
@@ -251,8 +237,6 @@ impl Persistence {
         if !self.locks.has_predecessor {
             return;
         }
-        // Repeated, because another successor may hold that lock, or the predecessor may be testing it.
-        try_successor_lock(&mut self.locks.successor, ctx.config);
         if self.has_child() || self.locks.lock_rdb(Path::new("."), ctx.config) != LockHolder::ThisServer {
             return;
         }

@@ -1,8 +1,9 @@
 //! Moves data files out of the way instead of overwriting or deleting them. The files go to a new directory
 //! named `kept-<Unix time>`. That directory has the layout of a data directory, so `aikv --restore` accepts
 //! it. The server never deletes a `kept-<Unix time>` directory. It does delete old `kept-resync-*`
-//! directories, which the `resync_copy` module creates, and one directory of [`OverlapCopies`].
+//! directories, which the `resync_copy` module creates, and replaces the newest [`KeptRdb`].
 
+use super::rdb::ownership::Fingerprint;
 use crate::aof::manifest::{AofDir, Manifest, RDB_LIST_EXTENSION};
 use aikv_config::{Config, KEPT_DIR_PREFIX};
 use aikv_sys::{file, process};
@@ -151,28 +152,50 @@ impl KeptDir {
     }
 }
 
-/// The two directories for the RDB files that this process displaces while another server saves under the
-/// same name. Every save then finds a foreign file, so only the first and the newest are kept. The names are
-/// fixed in advance, because a fork child cannot report which directory it has created.
-#[derive(Clone)]
-pub(super) struct OverlapCopies {
-    /// Has a random part, so that no other process uses or deletes these directories.
-    stem: String,
+/// The place of a foreign RDB file, in a directory `kept-<dbfilename>-<suffix>`. The names are the only
+/// state, so they apply to fork children, to other servers and across restarts.
+pub(super) struct KeptRdb {
+    from: PathBuf,
+    to: PathBuf,
 }
 
-impl OverlapCopies {
-    pub(super) fn new(now_s: i64) -> OverlapCopies {
-        OverlapCopies { stem: format!("{KEPT_DIR_PREFIX}{now_s}-{:08x}", process::os_random_u64() as u32) }
+impl KeptRdb {
+    fn new(data_dir: &Path, name: &str, suffix: &str) -> KeptRdb {
+        let to = data_dir.join(format!("{KEPT_DIR_PREFIX}{name}-{suffix}")).join(name);
+        KeptRdb { from: data_dir.join(name), to }
     }
 
-    /// Returns the directory for the next file, after deleting the copy that this file supersedes.
-    pub(super) fn make_room(&self, data_dir: &Path) -> io::Result<KeptDir> {
-        let [first, newest] = ["first", "newest"].map(|suffix| format!("{}-{suffix}", self.stem));
-        if data_dir.join(&newest).exists() {
-            file::remove_dir_all(&data_dir.join(&newest))?;
+    /// Returns the permanent place of a file that a start did not load.
+    pub(super) fn declined(data_dir: &Path, name: &str, fingerprint: Fingerprint) -> KeptRdb {
+        KeptRdb::new(data_dir, name, &fingerprint.to_string())
+    }
+
+    /// Returns the place of a file that appeared while the server ran. A cron job or a second server can
+    /// write one before every save, so only the first and the newest have a place.
+    pub(super) fn appeared(data_dir: &Path, name: &str) -> KeptRdb {
+        let first = KeptRdb::new(data_dir, name, "first");
+        if first.to.exists() && !first.is_kept() { KeptRdb::new(data_dir, name, "newest") } else { first }
+    }
+
+    fn is_kept(&self) -> bool {
+        Fingerprint::of(&self.to).is_ok_and(|kept| kept.matches(&self.from))
+    }
+
+    /// Keeps the file like [`KeptDir::keep_until_replaced`], and returns its new path.
+    pub(super) fn keep(self) -> io::Result<PathBuf> {
+        if !self.is_kept() {
+            file::create_dirs_durably(file::directory_of(&self.to))?;
+            // A copy that a crash has cut short must not take the place of the first file.
+            let temp = self.to.with_file_name(".partial");
+            file::remove_if_exists(&temp);
+            // The previous file makes room for a copy.
+            file::remove_if_exists(&self.to);
+            file::link_or_copy(&self.from, &temp)
+                .and_then(|()| file::rename(&temp, &self.to))
+                .or_else(|_| file::rename(&self.from, &self.to))?;
         }
-        let name = if data_dir.join(&first).exists() { newest } else { first };
-        Ok(KeptDir { data_dir: data_dir.to_owned(), name, path: None })
+        file::fsync_dir(file::directory_of(&self.to))?;
+        Ok(self.to)
     }
 }
 

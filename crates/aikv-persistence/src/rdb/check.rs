@@ -4,6 +4,7 @@
 
 use super::format::{RdbFormat, RdbType};
 use super::read::{AccessInfo, ChecksumMode, RdbLoadStatus, RdbLoader, RdbVisitor, RejectReason};
+use super::write::AIKV_AUX_FIELD;
 use aikv_db::search::saved::SavedCatalog;
 use aikv_db::value::{EncodingLimits, Entry};
 use std::collections::BTreeMap;
@@ -34,6 +35,7 @@ struct Checker<'a> {
     empty_keys: u64,
     libraries: u64,
     module_keys: u64,
+    is_from_aikv: bool,
 }
 
 impl<'a> Checker<'a> {
@@ -51,6 +53,7 @@ impl<'a> Checker<'a> {
             empty_keys: 0,
             libraries: 0,
             module_keys: 0,
+            is_from_aikv: false,
         }
     }
 
@@ -109,6 +112,7 @@ impl RdbVisitor for Checker<'_> {
     }
 
     fn on_aux_field(&mut self, name: &[u8], value: &[u8]) {
+        self.is_from_aikv |= name == AIKV_AUX_FIELD.as_bytes();
         let text = String::from_utf8_lossy;
         self.report_at_offset(&format!("AUX FIELD {} = '{}'", text(name), text(value)));
     }
@@ -213,6 +217,16 @@ pub fn has_live_key(source: impl Read, limits: EncodingLimits, now_ms: i64) -> b
         }
     }
     false
+}
+
+/// Returns true if AiKv has produced the RDB. Reads only the first aux fields, so the rest may be missing.
+pub(crate) fn is_from_aikv(source: impl Read, limits: EncodingLimits) -> bool {
+    const HEAD_BYTES: u64 = 256;
+    let mut out = io::sink();
+    let mut checker = Checker::new(&mut out, 0);
+    let mut loader = RdbLoader::new(source.take(HEAD_BYTES), limits, ChecksumMode::Skip);
+    let _cut_short = loader.step(&mut checker, HEAD_BYTES);
+    checker.is_from_aikv
 }
 
 #[cfg(test)]

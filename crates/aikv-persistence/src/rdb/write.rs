@@ -8,8 +8,12 @@ use super::search_data;
 use aikv_db::keyspace::dataset::{Dataset, DatasetKey, DbSize};
 use aikv_db::search::saved::SavedCatalog;
 use aikv_sys::util::checksum::{self, crc64};
+use aikv_sys::version::AIKV_VERSION;
 use std::io::{self, Seek, SeekFrom, Write};
 use std::ops::ControlFlow;
+
+/// The aux field that identifies an RDB of AiKv. Redis and Valkey skip the field, and do not write it back.
+pub(super) const AIKV_AUX_FIELD: &str = "aikv-ver";
 
 /// Selects the RDB version to write, set by `rdb-version`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -196,6 +200,7 @@ impl<W: Write> Writer<'_, W> {
         let base = i64::from(options.purpose == RdbPurpose::AofBase);
         self.write_aux_field("redis-ver", options.server_version.as_bytes());
         self.write_aux_field("redis-bits", b"64");
+        self.write_aux_field(AIKV_AUX_FIELD, AIKV_VERSION.as_bytes());
         self.write_aux_field("ctime", options.created_s.to_string().as_bytes());
         self.write_aux_field("used-mem", options.used_memory.to_string().as_bytes());
         for (name, value) in &options.aux_fields {

@@ -33,6 +33,7 @@ mod fsync_state;
 mod history;
 pub mod load;
 pub mod open;
+pub mod record;
 pub mod rewrite;
 pub(crate) mod toggle;
 mod write_queue;
@@ -46,6 +47,7 @@ use aikv_sys::alloc::ledger::Container;
 pub use files::AofFiles;
 use foreign::Conflict;
 use fsync_state::FsyncState;
+use record::{AofRecord, PendingRecord};
 use rewrite::AofRewrite;
 use std::sync::Arc;
 use write_queue::WriteQueue;
@@ -95,6 +97,9 @@ pub struct Aof {
     queue: WriteQueue,
     fsync: FsyncState,
     conflict: Conflict,
+    /// The record of the AOF in `files`.
+    record: AofRecord,
+    pending_record: Option<PendingRecord>,
     /// The running or scheduled rewrite.
     pub rewrite: AofRewrite,
     /// Counters for `INFO persistence`.

@@ -4,6 +4,7 @@
 use super::AofFiles;
 use super::foreign::keep_aof;
 use super::load::{AofSource, sources};
+use super::record::AofRecord;
 use crate::aof::manifest::{AofDir, BaseFormat, Manifest, ManifestLoadError, archived_path};
 use crate::aof::reader::ReplAnnotation;
 use crate::aof::rewrite::RewriteOptions;
@@ -227,7 +228,9 @@ impl Persistence {
         self.update_durability(ctx);
         if !loaded.is_empty() {
             self.make_loaded_aof_durable(ctx);
+            self.aof.record = AofRecord::load(&self.aof.files.dir().rdb_list_path());
         }
+        self.record_aof_in_use(ctx);
         Ok(())
     }
 

@@ -285,6 +285,7 @@ impl Persistence {
         if aof_dir != *self.aof.files.dir() {
             self.aof.files.set_dir(aof_dir);
             self.aof.files.set_manifest(Manifest::default());
+            self.aof.record = Default::default();
         }
         if self.aof.files.dir().manifest_path().exists() {
             self.keep_foreign_aof_files(ctx)?;
@@ -497,6 +498,8 @@ impl Persistence {
             file::remove_if_exists(&pending.temp_path);
             return self.rewrite_failed(ctx, &error);
         }
+        // The old files may be the only evidence that the AOF has held keys.
+        self.record_aof_in_use(ctx);
         let keep_generation = self.history_job(ctx);
         let has_rdb = self.rdb.own_files.is_own(&ctx.config.dbfilename);
         let aof = &mut self.aof;
@@ -571,6 +574,7 @@ impl Persistence {
             file::remove_if_exists(&aof.files.dir().broken_marker());
         }
         self.store_own_rdb_files(ctx);
+        self.record_aof_in_use(ctx);
         log::info!("Background AOF rewrite finished successfully");
         self.ack_aof(ctx, SinkAck::Fsynced(fork_offset));
         let aof = &mut self.aof;

@@ -14,15 +14,22 @@ impl Persistence {
     pub fn apply_appendonly(&mut self, ctx: &mut PersistCtx<'_>) -> Result<(), OptionError> {
         match (ctx.config.writes_aof(), self.aof.state) {
             (true, AofState::Off) => self.start_aof(ctx),
-            (true, AofState::On | AofState::WaitRewrite) => self.make_temp_aof_permanent(),
+            (true, AofState::On | AofState::WaitRewrite) => {
+                self.make_temp_aof_permanent()?;
+                self.store_own_rdb_files(ctx);
+                self.record_aof_in_use(ctx);
+                Ok(())
+            }
             (false, _) if ctx.config.storage_engine == Engine::Aidb => Err(OptionError::AofRequired),
             (false, AofState::On | AofState::WaitRewrite) => {
                 self.stop_aof(ctx);
+                self.record_aof_turned_off();
                 self.unlock_aof_if_unused(ctx);
                 Ok(())
             }
             (false, AofState::Off) => {
                 self.aof.start_failed = false;
+                self.record_aof_turned_off();
                 Ok(())
             }
         }
@@ -105,6 +112,7 @@ impl Persistence {
         self.drop_temporary_incr(ctx);
         self.flush_aof_blocking(ctx);
         self.detach_aof_sink(ctx);
+        self.record_aof_closed(ctx);
         let aof = &mut self.aof;
         aof.state = AofState::Off;
         aof.failure = None;

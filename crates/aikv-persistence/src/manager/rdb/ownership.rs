@@ -4,14 +4,17 @@
 //!
 //! The server recognizes its own files by their fingerprints. A server that starts from its AOF does not load
 //! the RDB file, but must still recognize that file. A list of the fingerprints is therefore also stored next
-//! to the AOF manifest. That list identifies the RDB files that the AOF supersedes.
+//! to the AOF manifest. That list identifies the RDB files that the AOF supersedes. The same file holds
+//! the [`AofRecord`].
 
+use crate::manager::aof::record::AofRecord;
 use crate::manager::child::ChildKind;
-use crate::manager::kept::{KeptDir, OverlapCopies};
+use crate::manager::kept::{KeptDir, KeptRdb};
 use crate::manager::{AofState, PersistCtx, Persistence};
-use aikv_config::Engine;
+use aikv_config::{Config, Engine};
 use aikv_sys::util::text::io_error_text;
-use aikv_sys::{file, log};
+use aikv_sys::{file, log, process};
+use std::fmt;
 use std::fs::{self, File};
 use std::io;
 use std::num::NonZeroU64;
@@ -21,8 +24,6 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// Number of bytes that a fingerprint covers at each end of the file.
 const SAMPLE_BYTES: u64 = 4096;
-/// More foreign files than this are taken for the saves of another server; see [`DisplacedFiles`].
-const MAX_DISPLACED_FILES: usize = 8;
 /// How long a single-mode node leaves the file from `SAVE` or `BGSAVE` in place.
 const REQUESTED_RDB_LIFETIME_S: u64 = 3600;
 
@@ -44,6 +45,21 @@ impl Fingerprint {
         }
         Ok(Fingerprint(NonZeroU64::new(hash).unwrap_or(NonZeroU64::MIN)))
     }
+
+    pub(crate) fn parse(hex: &str) -> Option<Fingerprint> {
+        NonZeroU64::new(u64::from_str_radix(hex, 16).ok()?).map(Fingerprint)
+    }
+
+    /// Returns true if the file at `path` is readable and has this fingerprint.
+    pub(crate) fn matches(self, path: &Path) -> bool {
+        Fingerprint::of(path).is_ok_and(|found| found == self)
+    }
+}
+
+impl fmt::Display for Fingerprint {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:016x}", self.0)
+    }
 }
 
 #[derive(Clone, PartialEq, Eq)]
@@ -60,7 +76,7 @@ impl OwnFile {
 
     fn parse(line: &str) -> Option<OwnFile> {
         let (hash, name) = line.split_once(' ')?;
-        let fingerprint = Fingerprint(NonZeroU64::new(u64::from_str_radix(hash, 16).ok()?)?);
+        let fingerprint = Fingerprint::parse(hash)?;
         Some(OwnFile { name: name.to_owned(), fingerprint })
     }
 }
@@ -78,10 +94,15 @@ impl OwnRdbFiles {
         OwnRdbFiles { files: text.lines().filter_map(OwnFile::parse).collect() }
     }
 
-    /// Stores the list, unless it is unchanged or the AOF directory is gone.
+    /// Stores the list, and preserves the stored record, which can change while a child saves.
     fn store(&self, path: &Path) -> io::Result<()> {
-        let line = |file: &OwnFile| format!("{:016x} {}\n", file.fingerprint.0, file.name);
-        let text: String = self.files.iter().map(line).collect();
+        self.store_with(AofRecord::load(path), path)
+    }
+
+    /// Stores the list and `record`, unless they are unchanged or the AOF directory is gone.
+    pub(crate) fn store_with(&self, record: AofRecord, path: &Path) -> io::Result<()> {
+        let line = |file: &OwnFile| format!("{} {}\n", file.fingerprint, file.name);
+        let text: String = self.files.iter().map(line).chain([record.to_string()]).collect();
         if !file::directory_of(path).is_dir() || fs::read_to_string(path).is_ok_and(|old| old == text) {
             return Ok(());
         }
@@ -102,6 +123,11 @@ impl OwnRdbFiles {
     /// write.
     pub fn is_foreign(&self, name: &str) -> bool {
         self.is_foreign_at(Path::new(name), name)
+    }
+
+    /// Returns the fingerprint of the file `name` in the working directory, if that file is foreign.
+    pub(crate) fn foreign_fingerprint(&self, name: &str) -> Option<Fingerprint> {
+        if self.is_foreign(name) { Fingerprint::of(Path::new(name)).ok() } else { None }
     }
 
     fn is_foreign_at(&self, path: &Path, name: &str) -> bool {
@@ -125,27 +151,6 @@ impl OwnRdbFiles {
     }
 }
 
-/// Counts the foreign files that the saves of this process have found. Only their number reveals a server on
-/// another host that saves under the same name, because no lock on a name reaches that host.
-#[derive(Default)]
-pub(super) struct DisplacedFiles {
-    total: usize,
-    /// The retry of a failed save finds the same file again.
-    last: Option<Fingerprint>,
-}
-
-impl DisplacedFiles {
-    /// Counts the file `name` if it is foreign, and returns the total.
-    fn count(&mut self, own_files: &OwnRdbFiles, name: &str) -> usize {
-        if own_files.is_foreign(name) {
-            let found = Fingerprint::of(Path::new(name)).ok();
-            self.total += usize::from(found != self.last);
-            self.last = found;
-        }
-        self.total
-    }
-}
-
 /// Everything that a child or the main thread needs to put a new RDB file in place.
 pub(super) struct RdbInstaller {
     /// The data directory at the start of the save. `CONFIG SET dir` may change it while a thread saves.
@@ -154,9 +159,8 @@ pub(super) struct RdbInstaller {
     own_files: OwnRdbFiles,
     /// The path at which the list of own files is stored. `None` if no AOF supersedes the new file.
     list_path: Option<PathBuf>,
-    now_s: i64,
-    /// Set while another server saves under the same name.
-    overlap_copies: Option<OverlapCopies>,
+    /// The foreign file that the start did not load.
+    declined: Option<Fingerprint>,
 }
 
 impl RdbInstaller {
@@ -178,16 +182,16 @@ impl RdbInstaller {
     fn replace_file(&self, temp: &Path) -> io::Result<()> {
         let target = self.dir.join(&self.name);
         if self.own_files.is_foreign_at(&target, &self.name) {
-            let mut kept = match &self.overlap_copies {
-                Some(copies) => copies.make_room(&self.dir)?,
-                None => KeptDir::new(&self.dir, self.now_s),
+            let place = match self.declined.filter(|declined| declined.matches(&target)) {
+                Some(declined) => KeptRdb::declined(&self.dir, &self.name, declined),
+                None => KeptRdb::appeared(&self.dir, &self.name),
             };
-            kept.keep_until_replaced(Path::new(&self.name))?;
+            let kept = place.keep()?;
             log::warn!(
                 "This server did not write or load {}, so the file was moved to {} before saving. To load \
-                 it, stop the server and run aikv --restore with that directory.",
+                 it, stop the server and run aikv --restore with that file.",
                 self.name,
-                kept.path().unwrap_or(&self.dir).display()
+                kept.display()
             );
         }
         file::rename_durably(temp, &target)
@@ -195,20 +199,37 @@ impl RdbInstaller {
 }
 
 impl Persistence {
+    /// Records that the start does not load a foreign RDB file, which is therefore kept for good. Returns a
+    /// path at which the file will be after a shutdown. With save points, that cannot be its present path.
+    pub fn decline_rdb(&mut self, config: &Config) -> PathBuf {
+        let name = &config.dbfilename;
+        self.rdb.declined = self.rdb.own_files.foreign_fingerprint(name);
+        let kept = match self.rdb.declined {
+            Some(declined) if self.has_save_points(config) => {
+                KeptRdb::declined(&config.dir, name, declined).keep()
+            }
+            // No save could recognize a file that is unreadable, so move it now.
+            None if self.rdb.own_files.is_foreign(name) => {
+                let stand_in = Fingerprint(NonZeroU64::MIN | process::os_random_u64());
+                KeptRdb::declined(&config.dir, name, stand_in).keep()
+            }
+            _ => return config.dir.join(name),
+        };
+        kept.unwrap_or_else(|error| {
+            log::warn!("Failed to keep {name}: {}. The next save retries", io_error_text(&error));
+            config.dir.join(name)
+        })
+    }
+
     pub(super) fn rdb_installer(&mut self, ctx: &PersistCtx<'_>) -> RdbInstaller {
-        let (dir, now_s) = (std::env::current_dir().unwrap_or_default(), ctx.now.wall_ms / 1000);
-        let earlier = self.rdb.overlap_copies.take();
-        if self.locks.is_rdb_shared(ctx.config)
-            || self.rdb.displaced.count(&self.rdb.own_files, &ctx.config.dbfilename) > MAX_DISPLACED_FILES
-        {
-            self.rdb.overlap_copies = earlier.or_else(|| Some(OverlapCopies::new(now_s)));
-        }
+        // An AOF that is off must not count as in use once a newer RDB file exists.
+        self.retry_aof_record();
+        let dir = std::env::current_dir().unwrap_or_default();
         RdbInstaller {
             name: ctx.config.dbfilename.clone(),
             own_files: self.rdb.own_files.clone(),
             list_path: self.rdb_list_path(ctx).map(|path| dir.join(path)),
-            now_s,
-            overlap_copies: self.rdb.overlap_copies.clone(),
+            declined: self.rdb.declined,
             dir,
         }
     }
@@ -278,14 +299,14 @@ impl Persistence {
     /// Records the file `name` as the server's own if it has this fingerprint. Even a save that failed or was
     /// killed may have renamed its temporary file to `name`.
     pub(crate) fn adopt_if_installed(&mut self, name: &str, fingerprint: Fingerprint) {
-        if Fingerprint::of(Path::new(name)).is_ok_and(|found| found == fingerprint) {
+        if fingerprint.matches(Path::new(name)) {
             self.rdb.own_files.set(name, fingerprint);
         }
     }
 
     /// Stores the list of own files with the AOF. A failure is only logged: its worst result is that the next
     /// start treats the RDB file as foreign.
-    pub fn store_own_rdb_files(&self, ctx: &PersistCtx<'_>) {
+    pub fn store_own_rdb_files(&mut self, ctx: &PersistCtx<'_>) {
         // Do not overwrite the stored list during a BGSAVE. The child adds its RDB file to the stored list,
         // but the list in memory gets that entry only when the child exits. Storing the in-memory list now
         // would remove the entry from disk.
@@ -295,6 +316,7 @@ impl Persistence {
         {
             log::warn!("Failed to write {}: {}", path.display(), io_error_text(&error));
         }
+        self.retry_aof_record();
     }
 
     fn store_rdb_list(&self, path: &Path) -> io::Result<()> {
@@ -346,8 +368,7 @@ mod tests {
                 name: "dump.rdb".to_owned(),
                 own_files: own_files.clone(),
                 list_path: Some(list_path.clone()),
-                now_s: 0,
-                overlap_copies: None,
+                declined: None,
             };
             installer.install(&temp, fingerprint).unwrap();
             own_files.set("dump.rdb", fingerprint);
@@ -365,12 +386,11 @@ mod tests {
             name: "dump.rdb".to_owned(),
             own_files: OwnRdbFiles::default(),
             list_path: None,
-            now_s: 0,
-            overlap_copies: None,
+            declined: None,
         };
         // The failed rename leaves the state that a crash before it would leave.
         assert!(installer.install(&dir.path().join("missing"), Fingerprint(NonZeroU64::MIN)).is_err());
-        for path in ["dump.rdb", "kept-0/dump.rdb"] {
+        for path in ["dump.rdb", "kept-dump.rdb-first/dump.rdb"] {
             assert_eq!(fs::read_to_string(dir.path().join(path)).unwrap(), "foreign");
         }
     }

@@ -1,9 +1,8 @@
 //! RDB saving: `SAVE`, `BGSAVE`, save points, diskless transfers to replicas and Raft snapshots. The file
 //! format is in `crate::rdb`.
 
-use super::ownership::{DisplacedFiles, Fingerprint, OwnRdbFiles};
+use super::ownership::{Fingerprint, OwnRdbFiles};
 use crate::manager::child::{self, Child, ChildKind, ChildWork, error_text};
-use crate::manager::kept::OverlapCopies;
 use crate::manager::resync_copy::PrimaryIds;
 use crate::manager::snapshot_file::{SnapshotFile, SnapshotFormat};
 use crate::manager::snapshot_thread::WatchedWriter;
@@ -55,9 +54,8 @@ pub struct RdbState {
     pub loaded: super::load::LoadedKeyCounts,
     /// Identifies the RDB files that this server may overwrite.
     pub own_files: OwnRdbFiles,
-    /// Set if another server used the same RDB file at the last save.
-    pub(super) overlap_copies: Option<OverlapCopies>,
-    pub(super) displaced: DisplacedFiles,
+    /// The foreign RDB file that the start did not load.
+    pub(super) declined: Option<Fingerprint>,
     /// Where a cluster node stores `own_files`.
     pub(super) node_list_path: Option<PathBuf>,
     /// True if the RDB file comes from `SAVE` or `BGSAVE`, so that an operator may be about to copy it.
