@@ -188,22 +188,16 @@ fn generation_with_a_flush_outlasts_rewrites_and_restarts_but_not_its_age() {
 
 #[test]
 fn history_gives_way_to_a_save_a_rewrite_and_the_log() {
-    let server =
-        start("--appendonly yes --history-max-size 1gb --enable-debug-command yes --snapshot-method fork");
-    for _ in 0..16 {
+    for request in [&[&b"BGSAVE"[..]][..], &[b"BGREWRITEAOF"], &[b"INCR", b"a"]] {
+        let server = start(
+            "--appendonly yes --history-max-size 1gb --enable-debug-command yes --snapshot-method fork",
+        );
         rewrite(&server);
+        send(&server, "DEBUG DISK-FAULT WRITE ENOSPC");
+        server.connect().try_call(request);
+        wait_until("the deletion", || server.dir().join("history").read_dir().unwrap().next().is_none());
+        assert!(server.log().contains("Limiting the history to"));
     }
-    wait_until("the history", || number(&server, "history_generations") == 16);
-    send(&server, "CONFIG SET stop-writes-on-bgsave-error no");
-    send(&server, "DEBUG DISK-FAULT WRITE ENOSPC");
-    for command in ["BGSAVE", "BGREWRITEAOF"] {
-        let before = number(&server, "history_generations");
-        send(&server, command);
-        wait_until(command, || (1..before).contains(&number(&server, "history_generations")));
-    }
-    server.connect().try_call(&[b"SET", b"a", b"1"]);
-    wait_until("the retries of the write", || number(&server, "history_generations") == 0);
-    assert!(server.log().contains("Limiting the history to"));
 }
 
 #[test]
