@@ -43,7 +43,12 @@ class PackageTest(unittest.TestCase):
     def boot_with_redis(self):
         self.image = debian_with("redis-host", "adduser dbus redis-server systemd")
         self.boot()
-        self.sh("redis-cli -e SET key old")
+        # A container may be unable to nest a user namespace. The rest of the unit's sandbox stays.
+        self.sh("""
+            sed -i /^PrivateUsers=/d /lib/systemd/system/redis-server.service
+            systemctl daemon-reload; systemctl reset-failed; systemctl restart redis-server
+            redis-cli -e SET key old
+        """)
 
     def reboot(self):
         docker("restart", "-t", "0", self.host)
