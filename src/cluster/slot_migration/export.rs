@@ -314,7 +314,8 @@ fn push_key(export: &mut SlotExport, command: Result<Bytes, String>) {
         Ok(command) => export.window.push_key(command),
         Err(reason) => {
             log::error!("Cannot migrate slots: {reason}");
-            export.state.fail(reason);
+            // The reason names the key, which the reader of the status may have no right to see.
+            export.state.fail("a key cannot be sent; see the server log".to_owned());
         }
     }
 }
