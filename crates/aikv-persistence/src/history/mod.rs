@@ -133,6 +133,16 @@ pub struct HistoryStatus {
     /// The oldest time that is known to be recoverable. The server does not read its logs for this, so a log
     /// that predates the start of the server can reach further back.
     pub oldest_time: Option<UnixMs>,
+    /// The part of `bytes` that is exempt from `history-max-size`.
+    protected_bytes: u64,
+}
+
+impl HistoryStatus {
+    /// Returns half of the size, but enough for the protected generations while there are others.
+    fn halved_bytes(self) -> u64 {
+        let min_bytes = if self.protected_bytes < self.bytes { self.protected_bytes } else { 0 };
+        min_bytes.max(self.bytes / 2)
+    }
 }
 
 #[derive(Clone)]
@@ -285,17 +295,17 @@ impl History {
 
     /// Prunes after a write has failed for lack of space, and then caps the history at half of what remains.
     pub fn halve(&self, limits: DiskLimits) -> HistoryStatus {
-        let used_bytes = self.prune(limits).bytes;
+        let status = self.prune(limits);
         let mut disk = lock(&self.disk);
         let Some(settings) = lock(&self.settings).clone() else { return HistoryStatus::default() };
-        let cap_bytes = if used_bytes > 0 {
+        let cap_bytes = if status.bytes > 0 {
             log::warn!(
                 "Limiting the history to {}, because a write has failed for lack of space. The limit doubles \
                  after each hour without such an error. Raise the quota of {}, or lower history-max-size",
-                human_bytes(used_bytes / 2),
+                human_bytes(status.halved_bytes()),
                 settings.data_dir.display()
             );
-            Some(used_bytes / 2)
+            Some(status.halved_bytes())
         } else {
             // An empty history is not the cause, so the error only postpones the next doubling.
             disk.cap.map(|cap| cap.bytes_at(settings.now))
@@ -372,6 +382,18 @@ mod tests {
         assert_eq!([(); 3].map(|()| history.halve(limits).generations), [4, 2, 1]);
         assert!(KeptGeneration::list(&dir.path().join(HISTORY_DIR))[0].has_flush);
         assert_eq!([59, 60, 120, 100 * 60].map(fill_at_minute), [1, 2, 4, 8]);
+    }
+
+    #[test]
+    fn flush_that_is_most_of_the_history_goes_last() {
+        let dir = tempfile::tempdir().unwrap();
+        let history = history_in(dir.path());
+        history.record_flush();
+        for mib in [6, 1, 1] {
+            history.record_base_start();
+            history.keep(Some(1), |dir| File::create(dir.join("log"))?.set_len(mib << 20));
+        }
+        assert_eq!([(); 2].map(|()| history.halve(DiskLimits::default()).bytes >> 20), [6, 0]);
     }
 
     #[test]

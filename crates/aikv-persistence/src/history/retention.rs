@@ -208,6 +208,7 @@ pub(super) fn prune(settings: &Settings, disk: Disk) -> HistoryStatus {
     let cap_bytes = disk.cap.map_or(u64::MAX, |cap| cap.bytes_at(settings.now));
     let room_bytes = room_bytes(settings, disk.limits, &live, used_bytes).min(cap_bytes);
     let verdicts = judge(&candidates, settings.max_bytes.unwrap_or(u64::MAX), room_bytes);
+    status.protected_bytes = protected(&candidates, room_bytes).iter().map(|at| candidates[*at].bytes).sum();
     if !verdicts.contains(&Verdict::Keep) {
         log_total_deletion(settings, "the disk has no space for it");
     }
