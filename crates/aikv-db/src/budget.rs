@@ -16,7 +16,6 @@
 //! reply with the budget error. So in a read-only command, a callback that has no way to return an error can
 //! simply stop when the budget is exceeded.
 
-use crate::keyspace::Keyspace;
 use aikv_config::Config;
 use aikv_sys::alloc::limit::Limit;
 use std::sync::LazyLock;
@@ -26,44 +25,6 @@ pub use aikv_sys::budget::{Budget, BudgetLimits, Exceeded};
 
 /// Bytes that can be allocated and filled in one step.
 pub const BYTES_PER_STEP: usize = 16;
-
-/// The copies that propagation makes of a command.
-#[derive(Clone, Copy)]
-pub struct PropagatedCopies {
-    /// Made while the execution unit runs. The replication stream takes over a large one.
-    encoded: usize,
-    later: usize,
-}
-
-impl PropagatedCopies {
-    /// Returns the copies for a command whose unit has written already, or can still be refused.
-    #[inline]
-    pub fn of(keyspace: &Keyspace, has_written: bool) -> PropagatedCopies {
-        if !keyspace.is_propagating() {
-            return PropagatedCopies { encoded: 0, later: 0 };
-        }
-        let raft_entry = usize::from(keyspace.has_raft_log);
-        // A follower needs as much as its leader, but cannot refuse. So admission leaves it one copy more.
-        let follower_reserve = if has_written { 0 } else { raft_entry };
-        PropagatedCopies { encoded: 1, later: raft_entry + follower_reserve }
-    }
-
-    /// Returns the copies that are made after the end of the unit.
-    #[inline]
-    pub fn later(self) -> usize {
-        self.later
-    }
-
-    /// Returns all copies of a command that is propagated as it was received.
-    pub fn verbatim(self) -> usize {
-        self.encoded + self.later
-    }
-
-    /// Returns all copies of a command that a handler builds, which include the built arguments.
-    pub fn rewritten(self) -> usize {
-        2 * self.encoded + self.later
-    }
-}
 
 /// Returns the memory limit of the process as of the first call.
 fn host_memory_bytes() -> u64 {

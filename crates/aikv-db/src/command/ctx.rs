@@ -5,9 +5,9 @@
 
 use super::cluster_scope::KeyFilter;
 use super::error::CmdError;
-use crate::budget::{Budget, Exceeded, PropagatedCopies};
+use crate::budget::{Budget, Exceeded};
 use crate::keyspace::change_log::Subscribers;
-use crate::keyspace::room::Eviction;
+use crate::keyspace::room::{Eviction, PropagatedCopies};
 use crate::keyspace::{HashedKey, Keyspace};
 use crate::resp::{Args, OwnedArgs, Reply};
 use crate::search::Catalog;

@@ -1,6 +1,7 @@
 //! Defines the memory that counts toward `maxmemory`, and the excess that is tolerated. Eviction, freezing,
 //! slot imports and commands use these definitions. Other code also compares memory with `maxmemory`, with
 //! thresholds of its own; "Eviction" in `docs/design/cold-values.md` lists those places.
+//! [`PropagatedCopies`] has the temporary memory that a write needs in addition.
 
 use super::Keyspace;
 use aikv_sys::alloc::ledger::{self, TransitMemory};
@@ -13,6 +14,44 @@ pub enum Eviction {
     Allowed,
     /// Only freezing may make room.
     Forbidden,
+}
+
+/// The copies that propagation makes of a command.
+#[derive(Clone, Copy)]
+pub struct PropagatedCopies {
+    /// Made while the execution unit runs. The replication stream takes over a large one.
+    encoded: usize,
+    later: usize,
+}
+
+impl PropagatedCopies {
+    /// Returns the copies for a command whose unit has written already, or can still be refused.
+    #[inline]
+    pub fn of(keyspace: &Keyspace, has_written: bool) -> PropagatedCopies {
+        if !keyspace.is_propagating() {
+            return PropagatedCopies { encoded: 0, later: 0 };
+        }
+        let raft_entry = usize::from(keyspace.has_raft_log);
+        // A follower needs as much as its leader, but cannot refuse. So admission leaves it one copy more.
+        let follower_reserve = if has_written { 0 } else { raft_entry };
+        PropagatedCopies { encoded: 1, later: raft_entry + follower_reserve }
+    }
+
+    /// Returns the copies that are made after the end of the unit.
+    #[inline]
+    pub fn later(self) -> usize {
+        self.later
+    }
+
+    /// Returns all copies of a command that is propagated as it was received.
+    pub fn verbatim(self) -> usize {
+        self.encoded + self.later
+    }
+
+    /// Returns all copies of a command that a handler builds, which include the built arguments.
+    pub fn rewritten(self) -> usize {
+        2 * self.encoded + self.later
+    }
 }
 
 impl Keyspace {
