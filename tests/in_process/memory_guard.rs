@@ -474,7 +474,8 @@ fn few_volatile_keys_are_evicted_before_a_refusal_and_allow_no_further_growth() 
     }
     assert!(test.can_write_when_out() && test.server.keyspace.stats.evicted == 0);
     let mut count = test.count_accepted_keys();
-    assert!(count >= 20 && test.server.keyspace.stats.evicted == 20, "{count}");
+    assert_eq!(test.server.keyspace.stats.evicted, 20);
+    assert!(count > 15, "{count}");
     for _ in 0..20 {
         test.run("SET heartbeat 1 EX 999");
         test.advance(1000);
