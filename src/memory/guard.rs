@@ -111,6 +111,8 @@ pub(crate) struct MemoryGuard {
     low_water: Option<LowWater>,
     /// True if the last measurement was near `low_water`.
     is_steady: bool,
+    /// The unfinished requests of the clients with much input.
+    input_bytes: usize,
     /// The last measurement. On a Raft leader, the reserve for followers does not count as free.
     usage: Option<Usage>,
     pressure: Pressure,
@@ -359,7 +361,8 @@ impl MemoryGuard {
         }
         let usage = self.limit.measure_container()?;
         // The leader's own buffers may use the reserve, because the followers get only the data.
-        let reserve_bytes = self.follower_reserve_bytes(usage).saturating_sub(ledger::total_bytes());
+        let buffer_bytes = ledger::total_bytes() + self.input_bytes;
+        let reserve_bytes = self.follower_reserve_bytes(usage).saturating_sub(buffer_bytes);
         Some(Usage { free_bytes: usage.free_bytes.saturating_sub(reserve_bytes), ..usage })
     }
 
@@ -376,6 +379,10 @@ impl MemoryGuard {
             }
         }
         if is_short(usage) { Pressure::Short } else { Pressure::Ample }
+    }
+
+    pub(crate) fn set_input_bytes(&mut self, bytes: usize) {
+        self.input_bytes = bytes;
     }
 
     pub(crate) fn set_capped(&mut self, is_capped: bool) {
@@ -471,6 +478,10 @@ mod tests {
             [GuardRole::Primary, GuardRole::RaftLeader].map(pressure),
             [Pressure::Short, Pressure::Out]
         );
+        let mut uploading = MemoryGuard::default();
+        uploading.set_input_bytes(10 << 20);
+        uploading.measure(GuardRole::RaftLeader, MonoMs::default());
+        assert_eq!(uploading.pressure(), Pressure::Short);
         let _log = ledger::BufferMemory::new(10 << 20);
         assert_eq!(pressure(GuardRole::RaftLeader), Pressure::Short);
     }

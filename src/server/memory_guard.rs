@@ -186,13 +186,21 @@ impl Guard<'_> {
         }
     }
 
+    fn measure(&mut self) {
+        self.memory.guard.set_input_bytes(self.clients.with_large_input().map(Client::input_bytes).sum());
+        self.memory.guard.measure(self.role, self.now.mono());
+    }
+
     fn measure_and_reclaim(&mut self) {
         self.clients.prune_large_inputs();
-        let (old_pressure, guard) = (self.memory.guard.pressure(), &mut self.memory.guard);
-        guard.measure(self.role, self.now.mono());
-        if guard.pressure() > old_pressure.max(Pressure::Ample) && self.scripting.collect_garbage() {
-            guard.measure(self.role, self.now.mono());
+        let old_pressure = self.memory.guard.pressure();
+        self.measure();
+        if self.memory.guard.pressure() > old_pressure.max(Pressure::Ample)
+            && self.scripting.collect_garbage()
+        {
+            self.measure();
         }
+        let guard = &mut self.memory.guard;
         guard.restore_purge_thread(self.config);
         if let Some(usage) = guard.usage().filter(|_| guard.pressure() >= Pressure::Out) {
             self.close_largest_buffers(usage.margin().allowance());
@@ -231,7 +239,7 @@ impl Guard<'_> {
             client.id,
             client.conn.addr
         );
-        self.memory.guard.measure(self.role, self.now.mono());
+        self.measure();
     }
 
     /// Lets a cache evict more keys, unless defragmentation may still free the memory.
