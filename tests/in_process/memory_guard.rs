@@ -399,9 +399,9 @@ impl Fixture {
     /// Adds keys of 16 KiB without a TTL until one is blocked, and returns their number.
     fn count_accepted_keys(&mut self) -> usize {
         let (writer, value) = (self.server.connect(), "x".repeat(16_000));
-        let first = self.server.keyspace.db(0).len();
+        let prefix = self.server.time.now.mono_ns;
         let is_accepted =
-            |key: &usize| self.server.request(writer, &format!("SET {first}:{key} {value}")) == OK;
+            |key: &usize| self.server.request(writer, &format!("SET {prefix}:{key} {value}")) == OK;
         let count = (0..100).take_while(is_accepted).count();
         self.server.on_connection_closed(writer);
         count
