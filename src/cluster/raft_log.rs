@@ -3,6 +3,7 @@
 use super::Cluster;
 use super::ClusterCtx;
 use super::state::ClusterState;
+use crate::memory::guard::purge_now;
 use aikv_clients::client::{Client, HeldReply};
 use aikv_cluster::ids::LogIndex;
 use aikv_cluster::multi_raft::ClusterRequest;
@@ -10,6 +11,7 @@ use aikv_cluster::raft_group::ApplyResult;
 use aikv_config::{Config, WriteAcks};
 use aikv_db::keyspace::Keyspace;
 use aikv_db::propagation::{ReplOffset, ReplStream};
+use aikv_sys::alloc::headroom;
 use aikv_sys::alloc::ledger::Buffer;
 use aikv_sys::clock::MonoMs;
 use aikv_sys::log;
@@ -22,6 +24,15 @@ use std::sync::atomic::Ordering;
 const ENTRY_BYTES: usize = 1 << 20;
 /// How long a node counts as observed after its last observer, so that short connections read fresh data too.
 const OBSERVED_MS: u64 = 300_000;
+
+/// Runs between two entries, so that the writes of an iteration never exist twice. The freed blocks are too
+/// small for the next entry to reuse, and the memory guard cannot return their pages before this loop ends.
+fn free_copied_writes(repl_stream: &mut ReplStream) {
+    repl_stream.trim();
+    if headroom::available_bytes() < repl_stream.memory_bytes() + headroom::margin().bytes() {
+        purge_now();
+    }
+}
 
 impl ClusterState {
     /// Records that a client would notice if this node, as a replica, applied the log late.
@@ -75,9 +86,10 @@ impl ClusterState {
                 self.track_writes_for_export(ctx, &commands);
                 self.stats.on_submitted(offset, ctx.time.now.mono_ns);
                 self.send_apply_result(ApplyResult::Executed { term, commands, end_offset: offset.0 });
-                // The next entry reuses this memory, so the writes of an iteration never exist twice.
                 drop(chunk);
-                ctx.repl_stream.trim();
+                if offset < ctx.repl_stream.end_offset() {
+                    free_copied_writes(ctx.repl_stream);
+                }
             }
         }
         ctx.repl_stream.trim();

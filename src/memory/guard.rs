@@ -456,6 +456,14 @@ fn stop_purge_thread() -> bool {
     is_running
 }
 
+/// Returns the free pages to the kernel, for work that cannot wait for the next measurement.
+pub(crate) fn purge_now() {
+    alloc::purge();
+    if alloc::dirty_bytes() > headroom::margin().step() && stop_purge_thread() {
+        alloc::set_background_thread(true);
+    }
+}
+
 /// The kernel counts freed pages as used until the allocator returns them.
 fn should_purge(usage: Usage) -> bool {
     is_short(usage) && alloc::dirty_bytes() > usage.margin().step() / 2
