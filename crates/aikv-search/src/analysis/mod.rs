@@ -2,11 +2,13 @@
 
 mod language;
 mod patterns;
+mod pieces;
 mod tokenizer;
 
 pub use language::{Language, phonetic_code, stem};
 pub(crate) use patterns::is_within_distance;
 pub(crate) use patterns::{FuzzyMatch, FuzzyMatcher, Matcher};
+pub(crate) use pieces::{Piece, Splitter};
 pub(crate) use tokenizer::{CjkRuns, fold_case, is_cjk, is_cjk_phrase};
 pub use tokenizer::{Token, tokenize};
 pub(crate) use tokenizer::{cjk_pair, split_query_word, whole_words};

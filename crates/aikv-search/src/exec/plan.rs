@@ -6,7 +6,7 @@ use super::terms::{Term, TermsLeaf};
 use super::values::{RangeLeaf, ShapeLeaf, TagQuery, TagsLeaf};
 use super::vector::{Target, VectorLeaf};
 use super::{ExecError, Request};
-use crate::analysis::{self, CjkRuns, FuzzyMatcher, Matcher, fold_case, split_query_word};
+use crate::analysis::{self, CjkRuns, FuzzyMatcher, Matcher, Piece, Splitter, fold_case, split_query_word};
 use crate::index::Index;
 use crate::index::postings::FieldMask;
 use crate::index::shape::Shape;
@@ -123,7 +123,9 @@ fn planning_work(kind: &NodeKind, field_count: usize) -> usize {
     // A CJK character takes three bytes, and each such character becomes a clause.
     let pieces = |word: &String| if word.is_ascii() { 1 } else { word.len() / 3 + 1 };
     let (clauses, tags) = match kind {
-        NodeKind::Term(text) | NodeKind::Pattern(Pattern { text, .. }) => (pieces(text), 0),
+        NodeKind::Term(text)
+        | NodeKind::Pattern(Pattern { text, .. })
+        | NodeKind::Fuzzy { term: text, .. } => (pieces(text), 0),
         NodeKind::Phrase(words) => (words.iter().map(pieces).sum(), 0),
         NodeKind::InFields { fields, .. } => (fields.len(), 0),
         NodeKind::Tags { values, .. } => (1, values.len()),
@@ -219,9 +221,7 @@ impl<'a> Planner<'a> {
             NodeKind::Term(word) => Some(self.word_or_cjk_synonyms(word, scope)?),
             NodeKind::Phrase(words) => Some(self.phrase(words.iter().map(String::as_str), scope)?),
             NodeKind::Pattern(pattern) => Some(self.text_pattern(pattern, scope)?),
-            NodeKind::Fuzzy { term, distance } => {
-                Some(expansion(Matcher::Fuzzy(FuzzyMatcher::new(term.as_bytes(), (*distance).into())), scope))
-            }
+            NodeKind::Fuzzy { term, distance } => Some(self.fuzzy(term, (*distance).into(), scope)),
             NodeKind::Tags { field, values } => {
                 self.resolve(field, Some("TAG"))?.map(|field| self.tags(field, values)).transpose()?
             }
@@ -378,24 +378,44 @@ impl<'a> Planner<'a> {
             }
             children.push(self.terms([Term::new(SmallBytes::new(&word), scope.fields)]));
         }
+        Ok(self.adjacent(children))
+    }
+
+    fn adjacent(&mut self, mut children: Vec<Node>) -> Node {
         if children.len() == 1 {
-            return Ok(children.remove(0));
+            return children.remove(0);
         }
-        Ok(self.intersection(children, Some(Proximity::PHRASE)))
+        self.intersection(children, Some(Proximity::PHRASE))
+    }
+
+    fn splitter(&self) -> Splitter<'a> {
+        Splitter::new(self.index.schema().cjk_runs(), self.index.stop_words())
+    }
+
+    fn pieces(&mut self, pieces: Vec<Piece>, scope: Scope) -> Node {
+        let plan = |piece| match piece {
+            Piece::Exact(term) => self.terms([Term::new(SmallBytes::new(&term), scope.fields)]),
+            Piece::Inexact(matcher) => expansion(matcher, scope),
+        };
+        let children = pieces.into_iter().map(plan).collect();
+        self.adjacent(children)
     }
 
     fn text_pattern(&mut self, pattern: &Pattern, scope: Scope) -> Planned {
-        // For a CJK pattern, search for a phrase instead. CJK text has no word boundaries, so the phrase
-        // already matches at any place in the text.
-        let is_cjk = |piece: &Vec<u8>| analysis::is_cjk(piece);
-        if pattern.kind != PatternKind::Wildcard
-            && self.index.schema().cjk_runs() == CjkRuns::Split
-            && split_query_word(&pattern.text, CjkRuns::Split).iter().all(is_cjk)
-        {
-            return self.phrase(std::iter::once(pattern.text.as_str()), scope);
+        let Some(whole) = self.matcher(pattern.kind, pattern.text.as_bytes())? else { return Ok(nothing()) };
+        Ok(match self.splitter().split_pattern(pattern) {
+            Some(pieces) => self.pieces(pieces, scope),
+            None => expansion(whole, scope),
+        })
+    }
+
+    /// A split word is also compared as a whole, because its punctuation may be the typo.
+    fn fuzzy(&mut self, word: &str, distance: usize, scope: Scope) -> Node {
+        let whole = expansion(Matcher::Fuzzy(FuzzyMatcher::new(word.as_bytes(), distance)), scope);
+        match self.splitter().split_fuzzy(word, distance) {
+            Some(pieces) => union(vec![self.pieces(pieces, scope), whole]),
+            None => whole,
         }
-        let matcher = self.matcher(pattern.kind, pattern.text.as_bytes())?;
-        Ok(matcher.map_or_else(nothing, |matcher| expansion(matcher, scope)))
     }
 
     /// Returns `None` if the pattern is too short to match anything.

@@ -1,6 +1,8 @@
 //! Finds the words of a text that match the clauses of a query.
 
-use crate::analysis::{FuzzyMatch, FuzzyMatcher, Matcher, is_cjk, phonetic_code, stem, tokenize};
+use crate::analysis::{
+    CjkRuns, FuzzyMatch, FuzzyMatcher, Matcher, Piece, Splitter, is_cjk, phonetic_code, stem, tokenize,
+};
 use crate::index::Index;
 use crate::schema::{Language, TextOptions};
 use crate::text_clauses::ClauseKind;
@@ -33,9 +35,9 @@ pub(super) struct FieldMatcher {
     /// `None` disables matching by stem, synonym and sound.
     language: Option<Language>,
     forms: HashSet<Form>,
-    /// The query words that contain CJK characters, each as a sequence of tokens. Every CJK character is a
-    /// separate token.
-    sequences: Vec<Vec<Vec<u8>>>,
+    /// The query words that contain CJK characters, and the patterns and fuzzy terms that are split. Each
+    /// piece matches one token, and no sequence is empty.
+    sequences: Vec<Vec<Piece>>,
     /// The patterns and fuzzy terms, which are compared with every word.
     inexact: Vec<Matcher>,
     /// The total length of `sequences` and `inexact`.
@@ -58,16 +60,18 @@ impl FieldMatcher {
     }
 
     fn add(&mut self, index: &Index, clause: ClauseKind<'_>) {
+        let splitter = Splitter::new(CjkRuns::Split, index.stop_words());
         match clause {
             ClauseKind::Term(word) => self.forms.extend(self.expansions(index, word.as_bytes())),
             ClauseKind::Phrase(_) => {}
             ClauseKind::Pattern(pattern) => {
                 let matcher =
                     Matcher::Pattern { kind: pattern.kind, text: pattern.text.clone().into_bytes() };
-                self.add_inexact(matcher, &pattern.text);
+                self.add_inexact(matcher, splitter.split_pattern(pattern), &pattern.text);
             }
             ClauseKind::Fuzzy { term, distance } => {
-                self.add_inexact(Matcher::Fuzzy(FuzzyMatcher::new(term.as_bytes(), distance)), term);
+                let matcher = Matcher::Fuzzy(FuzzyMatcher::new(term.as_bytes(), distance));
+                self.add_inexact(matcher, splitter.split_fuzzy(term, distance), term);
             }
         }
         let is_expanded = self.language.is_some() && matches!(clause, ClauseKind::Term(_));
@@ -76,16 +80,17 @@ impl FieldMatcher {
             let tokens: Vec<_> = tokenize(word.as_bytes()).map(|token| token.text.into_owned()).collect();
             if tokens.iter().any(|token| is_cjk(token)) {
                 self.compared_bytes += word.len();
-                self.sequences.push(tokens);
+                self.sequences.push(tokens.into_iter().map(Piece::Exact).collect());
             } else {
                 self.forms.insert(Form::Word(word.clone().into_bytes()));
             }
         }
     }
 
-    fn add_inexact(&mut self, matcher: Matcher, text: &str) {
+    fn add_inexact(&mut self, matcher: Matcher, pieces: Option<Vec<Piece>>, text: &str) {
         self.compared_bytes += text.len();
         self.inexact.push(matcher);
+        self.sequences.extend(pieces.filter(|pieces| !pieces.is_empty()));
     }
 
     /// Returns the forms of a word other than the word itself.
@@ -121,9 +126,10 @@ impl FieldMatcher {
         let mut matches: Vec<Match> = Vec::new();
         for (position, token) in tokens.iter().enumerate() {
             budget.charge(index.synonyms().expansion_steps(&token.text))?;
-            let starts_here = |sequence: &&Vec<Vec<u8>>| {
-                let following = tokens[position..].iter().take(sequence.len());
-                following.map(|token| &*token.text).eq(sequence.iter().map(Vec::as_slice))
+            let starts_here = |sequence: &&Vec<Piece>| {
+                let following = &tokens[position..];
+                sequence.len() <= following.len()
+                    && sequence.iter().zip(following).all(|(piece, token)| piece.matches_token(&token.text))
             };
             let longest = self.sequences.iter().filter(starts_here).map(Vec::len).max();
             let Some(len) = longest.or_else(|| self.matches_word(index, &token.text).then_some(1)) else {

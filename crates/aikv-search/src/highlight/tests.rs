@@ -47,6 +47,8 @@ fn highlight_marks_every_kind_of_match() {
         ("%helo%", "hello world", "[hello] world"),
         ("cat", "a kitty", "a [kitty]"),
         ("数据", "内存数据库的数量", "内存[数据]库的数量"),
+        ("O’Bri* | %l’ecole%", "O’Brien, brie, l’école o", "[O’Brien], brie, [l’école] o"),
+        ("iPhone15手机*", "iPhone15手机壳", "[iPhone15手机]壳"),
         ("one | -two | @u:three | @t:four", "one two three four", "[one] two three [four]"),
     ];
     for (query, text, expected) in cases {

@@ -173,6 +173,28 @@ fn cjk_words_are_found_inside_longer_text() {
 }
 
 #[test]
+fn patterns_and_fuzzy_words_are_split_like_documents() {
+    let mut db = Db::new(vec![text("t")]);
+    for word in "O’Brien OBrien Brien’o McDonald’s sun iPhone15手机壳 华为手机 스마트폰".split(' ')
+    {
+        db.set(word, &[("t", word)]);
+    }
+    for (queries, expected) in [
+        ("O’Bri* O’B* *o’brien *O’Bri* w'o’br?en' w'*’o’b*' %O’Brian%", "O’Brien"),
+        ("%O’Brien%", "O’Brien OBrien"),
+        ("McDonald’s* McDonald’* *ald’s *ald’s* it’s* %it’s%", "McDonald’s"),
+        ("iPhone15手* *15手机* w'iph*手机*' %iPhone16手机壳%", "iPhone15手机壳"),
+        ("w'*华为手*' 华为* *为手机", "华为手机"),
+        ("%스마트폰%", "스마트폰"),
+        ("McDon’* ald’s* *O’Bri iPhone手* %X’Brian% w'华??手' ’* *’* w'*’*'", ""),
+    ] {
+        for query in queries.split(' ') {
+            assert_eq!(db.find(query), expected, "{query}");
+        }
+    }
+}
+
+#[test]
 fn explicit_language_other_than_chinese_keeps_cjk_runs_whole() {
     for (language, inner_match) in [(Language::Chinese, "a"), (Language::English, "")] {
         let flags = IndexFlags::NAMES_LANGUAGE;
