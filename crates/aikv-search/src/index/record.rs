@@ -74,6 +74,9 @@ pub enum IndexingError {
     /// A component of a vector is not a finite number.
     #[error("SEARCH_VALUE_BAD VECTOR fields can only contain arrays of finite numbers")]
     VectorComponent,
+    /// A JSON vector for an INT8 or UINT8 field has a fraction at this position.
+    #[error("SEARCH_GENERIC Invalid vector element at index {0}")]
+    VectorFraction(usize),
     /// A JSON value does not suit a TEXT or TAG field.
     #[error("SEARCH_VALUE_BAD TEXT/TAG fields can only contain strings or nulls")]
     NotString,
@@ -249,8 +252,13 @@ fn array_to_blob(
         return Err(IndexingError::VectorLength { actual: elements.len(), expected: options.dimensions });
     }
     let mut blob = Vec::with_capacity(options.blob_bytes());
-    for element in elements {
-        push_component(&mut blob, element.ok_or(IndexingError::VectorComponent)?, options.element_type);
+    let needs_integers = matches!(options.element_type, VectorType::Int8 | VectorType::Uint8);
+    for (position, element) in elements.enumerate() {
+        let number = element.ok_or(IndexingError::VectorComponent)?;
+        if needs_integers && number.fract() != 0.0 {
+            return Err(IndexingError::VectorFraction(position));
+        }
+        push_component(&mut blob, number, options.element_type);
     }
     Ok(Cow::Owned(blob))
 }
