@@ -821,6 +821,10 @@ impl Reply {
             } else {
                 "-Infinity"
             });
+        } else if value.abs() > 1.0 && value.fract() != 0.0 {
+            // `DoubleText` would give 12345.6789012 an exponent. `zmij` uses none from 1 to 10^16, and no
+            // larger double has a fraction.
+            self.simple(zmij::Buffer::new().format_finite(value));
         } else {
             self.raw(b"+");
             self.raw(DoubleText::new(value).as_bytes());
