@@ -17,6 +17,7 @@ mod memory_admission;
 mod memory_guard;
 mod search;
 mod search_cost;
+mod search_races;
 mod snapshot_memory;
 mod snapshot_writes;
 mod source_checks;

@@ -148,7 +148,7 @@ impl Candidates {
     }
 
     /// Does one step of reading the hits of the current query.
-    fn read(&mut self, ctx: &Ctx<'_>, call: &HybridCall) -> Result<(), CmdError> {
+    fn read(&mut self, ctx: &mut Ctx<'_>, call: &HybridCall) -> Result<(), CmdError> {
         let Some(RankingQuery { ranking, query }) = self.pending.first_mut() else { return Ok(()) };
         let progress = query.read_rows(ctx, &call.plan, |hit| {
             let score = hit.distance.map_or(hit.score, |distance| Hybrid::similarity(call.metric, distance));

@@ -181,7 +181,7 @@ impl QueryOptions {
             language: self.language,
             slop: self.slop,
             in_order: self.in_order,
-            key_filter: ctx.key_filter.cloned().map(|filter| Box::new(move |key: &[u8]| filter(key)) as _),
+            key_filter: ctx.key_filter.cloned(),
             expiry_cutoff_ms: ctx.expiry_cutoff_ms(),
             limits: Limits {
                 max_expansions: ctx.config.search_max_prefix_expansions,

@@ -171,14 +171,19 @@ impl LocalQuery {
     /// Does one step of reading the hits. Returns `Done` when all hits have been passed to `visit`.
     pub(super) fn read_rows(
         &mut self,
-        ctx: &Ctx<'_>,
+        ctx: &mut Ctx<'_>,
         plan: &Plan,
         mut visit: impl FnMut(HitRow<'_>),
     ) -> Result<Progress, CmdError> {
         let Some(hits) = &mut self.hits else { return Ok(Progress::Done) };
+        if prepare_index(ctx, self.id)? == Readiness::Building {
+            return Ok(Progress::Pending);
+        }
         let (dataset, work) = (dataset(ctx, self.id)?, ctx.search.work());
         while hits.remaining() > 0 && !work.is_exhausted() {
-            if let Some(hit) = hits.read(plan, dataset, &work) {
+            if let Some(hit) =
+                hits.read(plan, dataset, &work).map_err(|error| query_error(ctx.budget, error))?
+            {
                 work.spend(row_bytes(&hit.row) / BYTES_PER_STEP);
                 visit(hit);
             }
@@ -221,6 +226,9 @@ impl Page {
         while self.rows.len() < self.cursor.map_or(usize::MAX, |options| options.page_rows) && !self.is_last {
             let output = self.aggregation.poll(dataset, &work);
             ctx.budget.status()?;
+            if let Err(AggregateError::Retest(error)) = output {
+                return Err(query_error(ctx.budget, *error));
+            }
             if matches!(output, Err(AggregateError::OutOfMemory)) {
                 ctx.budget.exceed(Exceeded::Memory)?;
             }

@@ -1,7 +1,8 @@
 //! A running aggregation: reads the documents that a query has matched, and passes them through a pipeline.
 //!
-//! Documents are read when the pipeline needs them. A document that has been deleted by then is skipped, and
-//! a document that has been changed is read with its new values.
+//! Documents are read when the pipeline needs them. One that has been deleted by then is skipped. Each row
+//! shows a version that matches the query. For a changed document, that is the old version if the index has
+//! all values of the row. Otherwise the new version is tested, and skipped unless it matches.
 
 use super::{CatalogEntry, IndexId, JsonFormat, KeyDocument, ReturnedField};
 use crate::budget::{BYTES_PER_STEP, Budget, TemporaryMemory};
@@ -12,9 +13,9 @@ use aikv_search::aggregate::{
     Value,
 };
 use aikv_search::analysis;
-use aikv_search::exec::{Hit, Results};
+use aikv_search::exec::{ExecError, Hit, Results, Retest};
 use aikv_search::index::{ColumnValue, DocId};
-use aikv_search::schema::{FieldId, FieldKind, KeyType, Schema};
+use aikv_search::schema::{FieldKind, KeyType, Schema};
 use aikv_sys::util::num::parse_f64;
 use std::cell::OnceCell;
 use std::collections::{BTreeSet, HashSet};
@@ -26,6 +27,10 @@ const VALUE_WORK: usize = 8;
 const KEY_WORK: usize = 40;
 /// The units of work charged for tokenizing and stemming one byte.
 const ANALYSIS_WORK: usize = 4;
+/// A retest plans the query and expands its patterns again, so it takes many changed documents at once: up to
+/// this many, from the next `RETEST_LOOKAHEAD` hits. Both limits keep the retest short, as it cannot pause.
+const RETEST_DOCUMENTS: usize = 512;
+const RETEST_LOOKAHEAD: usize = 16_384;
 
 /// The state of the server that is needed to read the documents of an index.
 #[derive(Clone, Copy)]
@@ -40,9 +45,26 @@ pub struct Dataset<'a> {
     pub expiry_cutoff_ms: i64,
 }
 
+impl Dataset<'_> {
+    /// Returns the ID that the key of a hit has now, or `None` if the key is no longer a visible document.
+    fn current_id(&self, hit: &Hit) -> Option<DocId> {
+        let index = self.entry.index();
+        index.doc_id(index.key(hit.id)).filter(|id| index.is_visible(*id, self.expiry_cutoff_ms))
+    }
+}
+
+/// The version of a document that a row shows.
+#[derive(Clone, Copy)]
+struct Version {
+    hit: Hit,
+    /// Either `hit.id`, or the ID of a newer version that has passed the last retest.
+    id: DocId,
+}
+
 /// The matches of a query that have not been read yet.
 pub struct Hits {
     results: Results,
+    retest: Option<Box<Retest>>,
     position: usize,
     format: JsonFormat,
     /// Maps a position in the `distance_names` argument of `new` to the position of the same name in
@@ -70,11 +92,16 @@ impl Hits {
     pub fn new(results: Results, distance_names: &[String], format: JsonFormat) -> Hits {
         let position = |name: &String| results.distance_names().iter().position(|it| it == name.as_bytes());
         let distances = distance_names.iter().map(position).collect();
-        Hits { results, position: 0, format, distances, terms: OnceCell::new() }
+        Hits { results, retest: None, position: 0, format, distances, terms: OnceCell::new() }
     }
 
-    fn distance(&self, position: usize, id: DocId) -> Option<f64> {
-        self.results.distance((*self.distances.get(position)?)?, id)
+    fn distance(&self, position: usize, version: Version) -> Option<f64> {
+        let name_index = (*self.distances.get(position)?)?;
+        if version.id == version.hit.id {
+            self.results.distance(name_index, version.id)
+        } else {
+            self.retest.as_ref()?.distance(name_index, version.id)
+        }
     }
 
     /// Returns the number of matches that have not been read yet.
@@ -82,42 +109,100 @@ impl Hits {
         self.results.hits().len() - self.position
     }
 
-    /// Reads the next match. Returns `None` if its document no longer exists.
-    pub fn read<'a>(&mut self, plan: &Plan, dataset: Dataset<'a>, work: &Budget) -> Option<HitRow<'a>> {
+    /// Reads the next match. Returns `None` if its document no longer exists or no longer matches. The index
+    /// must be up to date with the keyspace.
+    ///
+    /// # Errors
+    /// Fails if a changed document cannot be tested within the limits of the query.
+    pub fn read<'a>(
+        &mut self,
+        plan: &Plan,
+        dataset: Dataset<'a>,
+        work: &Budget,
+    ) -> Result<Option<HitRow<'a>>, ExecError> {
         let mut row = Row::new();
-        let hit = self.read_into(&mut row, plan, dataset, work)?;
-        let key = dataset.entry.index().key(hit.id);
-        Some(HitRow { row, key, score: hit.score, distance: self.distance(0, hit.id) })
+        let Some(version) = self.read_into(&mut row, plan, dataset, work)? else { return Ok(None) };
+        let key = dataset.entry.index().key(version.id);
+        Ok(Some(HitRow { row, key, score: version.hit.score, distance: self.distance(0, version) }))
     }
 
     #[inline]
-    fn read_into(&mut self, row: &mut Row, plan: &Plan, dataset: Dataset<'_>, work: &Budget) -> Option<Hit> {
-        let hit = *self.results.hits().get(self.position)?;
-        self.position += 1;
+    fn read_into(
+        &mut self,
+        row: &mut Row,
+        plan: &Plan,
+        dataset: Dataset<'_>,
+        work: &Budget,
+    ) -> Result<Option<Version>, ExecError> {
+        let Some(&hit) = self.results.hits().get(self.position) else { return Ok(None) };
         work.spend(VALUE_WORK * (1 + plan.inputs().len()));
-        let index = dataset.entry.index();
-        let id = if self.results.is_visible(index, hit.id, dataset.expiry_cutoff_ms) {
-            hit.id
+        let id = if self.results.is_visible(dataset.entry.index(), hit.id, dataset.expiry_cutoff_ms) {
+            Some(hit.id)
         } else {
-            index.doc_id(index.key(hit.id)).filter(|id| index.is_visible(*id, dataset.expiry_cutoff_ms))?
+            self.find_matching_version(hit, plan, dataset, work)?
         };
-        let reader = DocumentReader { hits: self, dataset, hit, id, document: OnceCell::new() };
+        self.position += 1;
+        let Some(version) = id.map(|id| Version { hit, id }) else { return Ok(None) };
+        let reader = DocumentReader { hits: self, dataset, version, document: OnceCell::new() };
         let steps_left = dataset.budget.steps_left();
         plan.read_row(row, |source| dataset.budget.status().ok().and_then(|()| reader.read(source)));
         if reader.document.get().is_some() {
             work.spend(KEY_WORK + steps_left.saturating_sub(dataset.budget.steps_left()));
         }
-        Some(hit)
+        Ok(Some(version))
+    }
+
+    /// Returns the ID to read for the hit at `self.position`, whose document has changed or is gone.
+    #[cold]
+    fn find_matching_version(
+        &mut self,
+        hit: Hit,
+        plan: &Plan,
+        dataset: Dataset<'_>,
+        work: &Budget,
+    ) -> Result<Option<DocId>, ExecError> {
+        let Some(id) = dataset.current_id(&hit) else { return Ok(None) };
+        if plan.sources().all(|source| self.is_in_index(dataset.entry, source)) {
+            return Ok(Some(hit.id));
+        }
+        let retest = match self.retest.take().filter(|retest| retest.has_tested(id)) {
+            Some(retest) => retest,
+            None => Box::new(self.retest_next_hits(dataset, work)?),
+        };
+        Ok(self.retest.insert(retest).is_match(id).then_some(id))
+    }
+
+    fn retest_next_hits(&self, dataset: Dataset<'_>, work: &Budget) -> Result<Retest, ExecError> {
+        let index = dataset.entry.index();
+        let next = self.results.hits()[self.position..].iter().take(RETEST_LOOKAHEAD);
+        let changed =
+            next.inspect(|_| work.spend(1)).filter(|hit| !index.is_visible(hit.id, dataset.expiry_cutoff_ms));
+        let ids = changed.take(RETEST_DOCUMENTS).filter_map(|hit| dataset.current_id(hit));
+        Retest::new(&self.results, ids, index, &dataset.entry.documents(dataset.ks), work)
+    }
+
+    /// Returns true if a value is read without opening the key.
+    #[inline]
+    fn is_in_index(&self, entry: &CatalogEntry, source: &Source) -> bool {
+        let id = match source {
+            Source::Key | Source::Score | Source::Yielded(_) => return true,
+            Source::MatchedTerms | Source::Path(_) | Source::AllFields => return false,
+            Source::Field(id) | Source::SortValue(id) => *id,
+        };
+        let is_implicit = matches!(source, Source::SortValue(_));
+        // A column has only the first value of a JSON path.
+        let is_equivalent = match entry.schema().key_type {
+            KeyType::Json => is_implicit && self.format == JsonFormat::FirstValue,
+            KeyType::Hash => is_implicit || entry.schema().field(id).kind == FieldKind::Numeric,
+        };
+        is_equivalent && entry.index().has_column(id)
     }
 }
 
 struct DocumentReader<'a> {
     hits: &'a Hits,
     dataset: Dataset<'a>,
-    hit: Hit,
-    /// The current ID of the document. This differs from `hit.id` if an update has given the document a new
-    /// ID since the query ran.
-    id: DocId,
+    version: Version,
     /// The hash or JSON document. The key is opened only when a value cannot be read from a column of the
     /// index.
     document: OnceCell<Option<KeyDocument<'a>>>,
@@ -125,18 +210,20 @@ struct DocumentReader<'a> {
 
 impl<'a> DocumentReader<'a> {
     fn key(&self) -> &'a [u8] {
-        self.dataset.entry.index().key(self.hit.id)
+        self.dataset.entry.index().key(self.version.id)
     }
 
     #[inline]
     fn read(&self, source: &Source) -> Option<Value> {
         match source {
             Source::Key => self.copy(self.key()),
-            Source::Score => Some(Value::Number(self.hit.score)),
-            Source::Yielded(position) => self.hits.distance(*position, self.hit.id).map(Value::Number),
+            Source::Score => Some(Value::Number(self.version.hit.score)),
+            Source::Yielded(position) => self.hits.distance(*position, self.version).map(Value::Number),
             Source::MatchedTerms => Some(self.matched_terms()),
-            Source::Field(field) | Source::SortValue(field) if self.uses_column(source, *field) => {
-                match self.dataset.entry.index().value(self.id, *field)? {
+            Source::Field(field) | Source::SortValue(field)
+                if self.hits.is_in_index(self.dataset.entry, source) =>
+            {
+                match self.dataset.entry.index().value(self.version.id, *field)? {
                     ColumnValue::Number(number) => Some(Value::Number(number)),
                     ColumnValue::String(bytes) => self.copy(bytes),
                 }
@@ -161,19 +248,6 @@ impl<'a> DocumentReader<'a> {
 
     fn is_json(&self) -> bool {
         self.dataset.entry.schema().key_type == KeyType::Json
-    }
-
-    #[inline]
-    fn uses_column(&self, source: &Source, id: FieldId) -> bool {
-        let field = self.dataset.entry.schema().field(id);
-        let is_implicit = matches!(source, Source::SortValue(_));
-        // A column has only the first value of a JSON path.
-        let is_equivalent = if self.is_json() {
-            is_implicit && self.hits.format == JsonFormat::FirstValue
-        } else {
-            is_implicit || field.kind == FieldKind::Numeric
-        };
-        is_equivalent && self.dataset.entry.index().has_column(id)
     }
 
     fn document(&self) -> Option<&KeyDocument<'a>> {
@@ -203,7 +277,7 @@ impl<'a> DocumentReader<'a> {
         let mut matched = BTreeSet::new();
         for text in texts.take_while(|text| self.dataset.budget.charge(text.len() * ANALYSIS_WORK).is_ok()) {
             for word in analysis::tokenize(&text).map(|token| token.text) {
-                let stem = analysis::stem(&word, index.language(self.id));
+                let stem = analysis::stem(&word, index.language(self.version.id));
                 let stem = [b"+", stem.as_deref().unwrap_or(&word)].concat();
                 matched.extend(terms.get(&*word).or_else(|| terms.get(&stem)));
             }
@@ -227,16 +301,19 @@ impl RowSource for InputSource<'_> {
     }
 
     #[inline]
-    fn next_row(&mut self, row: &mut Row, work: &Budget) -> bool {
+    fn next_row(&mut self, row: &mut Row, work: &Budget) -> Result<bool, AggregateError> {
         let has_row = match self.input {
-            PipelineInput::Hits(hits) => hits.read_into(row, self.plan, self.dataset, work).is_some(),
-            PipelineInput::Rows(rows) => rows.next_row(row, work),
+            PipelineInput::Hits(hits) => {
+                let version = hits.read_into(row, self.plan, self.dataset, work);
+                version.map_err(|error| AggregateError::Retest(Box::new(error)))?.is_some()
+            }
+            PipelineInput::Rows(rows) => rows.next_row(row, work)?,
         };
         if has_row && self.plan.layout().contains(Layout::JSON_ARRAYS) {
             self.plan
                 .visit_inputs(row, |source, value| decode_json(self.dataset.entry.schema(), source, value));
         }
-        has_row
+        Ok(has_row)
     }
 }
 

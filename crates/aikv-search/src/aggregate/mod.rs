@@ -26,6 +26,7 @@ pub use steps::{Layout, Steps};
 pub use value::{JsonMatches, MapEntry, Row, Value, format_number, row_bytes};
 
 use crate::args::ArgError;
+use crate::exec::ExecError;
 use crate::expr::ExprError;
 use crate::query::ParseError;
 
@@ -91,4 +92,7 @@ pub enum AggregateError {
     /// A query of FT.HYBRID is invalid.
     #[error(transparent)]
     Query(#[from] ParseError),
+    /// The query has failed on the new version of a document.
+    #[error(transparent)]
+    Retest(Box<ExecError>),
 }

@@ -40,8 +40,11 @@ pub trait RowSource {
     fn remaining(&self) -> usize;
 
     /// Replaces `row` with the next input row, and may reuse its allocation. Returns false if the document
-    /// for the next row no longer exists.
-    fn next_row(&mut self, row: &mut Row, work: &Budget) -> bool;
+    /// for the next row no longer exists or no longer matches.
+    ///
+    /// # Errors
+    /// Fails if a changed document cannot be tested within the limits of the query.
+    fn next_row(&mut self, row: &mut Row, work: &Budget) -> Result<bool, AggregateError>;
 }
 
 impl RowSource for std::vec::IntoIter<Row> {
@@ -49,8 +52,8 @@ impl RowSource for std::vec::IntoIter<Row> {
         self.len()
     }
 
-    fn next_row(&mut self, row: &mut Row, _work: &Budget) -> bool {
-        self.next().map(|next| *row = next).is_some()
+    fn next_row(&mut self, row: &mut Row, _work: &Budget) -> Result<bool, AggregateError> {
+        Ok(self.next().map(|next| *row = next).is_some())
     }
 }
 
@@ -158,7 +161,7 @@ impl Pipeline {
             });
             let has_row = match self.draining {
                 _ if resumed_stage.is_some() => true,
-                None => self.read(source, &mut row, work),
+                None => self.read(source, &mut row, work)?,
                 Some(position) if position < self.stages.len() => {
                     self.drain(position, work).map(|next| row = next).is_some()
                 }
@@ -174,7 +177,12 @@ impl Pipeline {
         Ok(Output::Pending)
     }
 
-    fn read(&mut self, source: &mut impl RowSource, row: &mut Row, work: &Budget) -> bool {
+    fn read(
+        &mut self,
+        source: &mut impl RowSource,
+        row: &mut Row,
+        work: &Budget,
+    ) -> Result<bool, AggregateError> {
         // If no stage before a LIMIT can drop or reorder rows, the rows after the LIMIT's window only have to
         // be counted, not read.
         let first = self.stages.iter_mut().find(|stage| !matches!(stage, Stage::Apply { .. }));
@@ -186,7 +194,7 @@ impl Pipeline {
             _ => {}
         }
         self.draining = Some(0);
-        false
+        Ok(false)
     }
 
     fn drain(&mut self, position: usize, work: &Budget) -> Option<Row> {

@@ -154,6 +154,11 @@ impl Plan {
         &self.inputs
     }
 
+    /// Returns the source of each input.
+    pub fn sources(&self) -> impl Iterator<Item = &Source> {
+        self.inputs.iter().map(|input| &input.source)
+    }
+
     /// Replaces `row` with the input row of one document.
     #[inline]
     pub fn read_row(&self, row: &mut Row, mut read: impl FnMut(&Source) -> Option<Value>) {

@@ -12,6 +12,7 @@ mod plan;
 mod proximity;
 mod rank;
 mod request;
+mod retest;
 mod score;
 mod terms;
 #[cfg(test)]
@@ -21,6 +22,7 @@ mod vector;
 
 pub use rank::{SortKey, compare_sort_keys};
 pub use request::{Direction, ExecError, KeyFilter, Limits, Order, Request, Scorer};
+pub use retest::Retest;
 pub use score::Explanation;
 
 use aikv_sys::budget::Budget;
@@ -37,7 +39,6 @@ use crate::document::DocumentSource;
 use crate::index::documents::{Expiry, Snapshot};
 use crate::index::text::display_term;
 use crate::index::{DocId, Index};
-use crate::query::{Node, NodeKind, Query};
 use crate::work::Progress;
 
 /// A matching document that was selected for the result.
@@ -178,8 +179,7 @@ impl Execution {
             return Ok(());
         }
         candidates |= &state.neighbors;
-        let placeholder = Request::new(Query { root: Node::new(NodeKind::Empty), knn: None });
-        let next = Execution::new(index, std::mem::replace(&mut state.request, placeholder))?;
+        let next = Execution::new(index, state.request.clone())?;
         let earlier = std::mem::replace(self, next);
         // With KNN, the second pass selects the neighbors again from the old neighbors and the new documents,
         // so the first pass is dropped. Without KNN, `finish` merges the hits of both passes.
@@ -187,10 +187,21 @@ impl Execution {
         if let Some(in_keys) = &self.state.candidates {
             candidates &= in_keys;
         }
+        self.run_without_pause(candidates, index, source).map(|_| ())
+    }
+
+    /// Runs a new execution to its end on only `candidates`. Returns the work, including that of planning.
+    fn run_without_pause(
+        &mut self,
+        candidates: RoaringBitmap,
+        index: &Index,
+        source: &dyn DocumentSource,
+    ) -> Result<usize, ExecError> {
         self.state.candidates = Some(candidates);
-        self.state.plan.unspent_steps = 0;
-        match self.step(index, source, &Budget::with_steps(self.state.request.limits.max_pause_work))? {
-            Progress::Done => Ok(()),
+        let planning_steps = std::mem::take(&mut self.state.plan.unspent_steps);
+        let work = Budget::with_steps(self.state.request.limits.max_pause_work);
+        match self.step(index, source, &work)? {
+            Progress::Done => Ok(planning_steps + work.spent_steps()),
             Progress::Pending => Err(ExecError::TooMuchWork),
         }
     }
@@ -226,8 +237,19 @@ impl Execution {
         }
         let total =
             if matches!(state.phase, Phase::Rank | Phase::Done) { state.result_set().len() } else { 0 };
-        let State { plan, scoring, ranked, .. } = state;
-        Results { snapshot, needs, plan, scoring, total, ranked, terms: OnceCell::new(), earlier: None }
+        let State { plan, scoring, ranked, request, .. } = state;
+        let request = Request { in_keys: None, key_filter: None, ..request };
+        Results {
+            request,
+            snapshot,
+            needs,
+            plan,
+            scoring,
+            total,
+            ranked,
+            terms: OnceCell::new(),
+            earlier: None,
+        }
     }
 }
 
@@ -347,6 +369,8 @@ fn remove_expired(
 /// The outcome of a query. While this value exists, the index keeps the documents of the hits readable, even
 /// if they are deleted.
 pub struct Results {
+    /// The request for a [`Retest`], without the conditions on keys, which every hit has passed.
+    request: Request,
     snapshot: Snapshot,
     needs: Needs,
     plan: Plan,

@@ -6,6 +6,7 @@ use crate::args::{ArgError, Arguments, Code, quoted};
 use crate::index::ShapeError;
 use crate::query::{Dialect, FieldName, Query};
 use crate::schema::FieldId;
+use std::rc::Rc;
 
 keyword_enum! {
     /// The scoring function that the SCORER option names.
@@ -93,9 +94,10 @@ impl Default for Limits {
 }
 
 /// Returns true for the keys that a query may reveal.
-pub type KeyFilter = Box<dyn Fn(&[u8]) -> bool>;
+pub type KeyFilter = Rc<dyn Fn(&[u8]) -> bool>;
 
 /// A query with all options that affect its hits.
+#[derive(Clone)]
 pub struct Request {
     /// The condition to match, with its KNN clause.
     pub query: Query,
@@ -132,7 +134,7 @@ pub struct Request {
     pub key_filter: Option<KeyFilter>,
     /// Documents that expire at or before this Unix time are ignored.
     pub expiry_cutoff_ms: i64,
-    /// Set by a caller that reads the hits later and looks up changed documents by their keys. The query then
+    /// Set by a caller that reads the hits later and handles changed documents by itself. The query then
     /// keeps a hit even if its document has changed. A query with a vector search ignores this flag.
     pub keeps_changed_hits: bool,
     /// The query fails if it exceeds one of these.

@@ -69,6 +69,14 @@ impl VectorLeaf {
         self.distances.get(&id).copied().map(f64::from)
     }
 
+    /// Returns the distance of the farthest neighbor, or `None` unless a KNN search has found all k.
+    pub(super) fn kth_distance(&self) -> Option<f64> {
+        if !matches!(self.target, Target::Nearest(k) if k == self.distances.len()) {
+            return None;
+        }
+        self.distances.values().copied().reduce(f32::max).map(f64::from)
+    }
+
     /// Replaces `out` with the documents found. The search can run again after it is done.
     pub(super) fn run(
         &mut self,

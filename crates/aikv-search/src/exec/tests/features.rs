@@ -124,7 +124,8 @@ fn keys_and_fields_restrict_matches() {
     db.set("b", &[("u", "word")]);
     assert_eq!(db.ranked(Request { in_keys: Some(vec!["b".into(), "x".into()]), ..db.request("word") }), "b");
     assert_eq!(db.ranked(Request { in_fields: Some(vec![FieldId(0)]), ..db.request("word") }), "a");
-    let results = db.run(Request { key_filter: Some(Box::new(|key| key == b"b")), ..db.request("word") });
+    let results =
+        db.run(Request { key_filter: Some(std::rc::Rc::new(|key| key == b"b")), ..db.request("word") });
     assert_eq!((results.total(), db.keys(&results)), (1, vec!["b".to_owned()]));
 }
 
