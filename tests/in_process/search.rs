@@ -336,6 +336,32 @@ fn timeout_returns_a_marked_result_or_fails() {
 }
 
 #[test]
+fn query_that_times_out_after_waiting_for_a_rebuild_fails() {
+    let mut fixture = Fixture::new();
+    fixture.call(&format!("{CREATE} v VECTOR FLAT 6 TYPE INT8 DIM 1 DISTANCE_METRIC L2"));
+    fixture.call("CONFIG SET search-timeout 5");
+    for query in [
+        LOWEST,
+        "FT.AGGREGATE i word",
+        "FT.AGGREGATE i word WITHCURSOR",
+        "FT.HYBRID i SEARCH word VSIM @v $v PARAMS 2 v a",
+        "FT.PROFILE i SEARCH QUERY word",
+    ] {
+        for ends_just_in_time in [false, true] {
+            fixture.server.search.rescan_all();
+            fixture.start(query);
+            while ends_just_in_time && fixture.server.search.unready_reason().is_some() {
+                fixture.server.before_sleep();
+            }
+            fixture.server.advance_ms(6);
+            assert_eq!(fixture.finish(), "-ERR The index is still being built", "{query}");
+        }
+    }
+    fixture.server.search.rescan_all();
+    assert_eq!(fixture.call(COUNT), "*1 :300");
+}
+
+#[test]
 fn query_fails_if_its_index_is_replaced() {
     for drop in ["FT.DROPINDEX i", "FLUSHALL"] {
         let mut fixture = Fixture::with_index();

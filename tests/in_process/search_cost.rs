@@ -131,6 +131,42 @@ fn large_transaction_indexes_its_own_writes() {
 }
 
 #[test]
+fn transactions_and_scripts_finish_only_a_short_build() {
+    const BUILDING: &str = "-ERR The index is still being built";
+    const SCRIPT: &str = "EVAL return~redis.call('ft.search','i','*','limit',0,0) 0";
+    let mut session = Session::new(&[&format!("FT.CREATE i SCHEMA g TAG {}", sort_keys(10))]);
+    let write = |key| format!("HSET {key} t {}", "x".repeat(100_000));
+    for key in 0..50 {
+        session.call(&write(key));
+    }
+    session.server.search.rescan_all();
+    for request in ["MULTI", COUNT, "FT.AGGREGATE i *", "FT.TAGVALS i g", "FT.SPELLCHECK i word", "INCR n"] {
+        session.call(request);
+    }
+    assert_eq!(session.call("EXEC"), format!("*5 {} :1", [BUILDING; 4].join(" ")));
+    session.expect(SCRIPT, BUILDING);
+    assert_eq!(session.call(COUNT), "*1 :50");
+
+    session.call(&format!("DEL {}", list(40, " ", |key| key.to_string())));
+    session.server.search.rescan_all();
+    assert_eq!(session.call(SCRIPT), "*1 :10");
+}
+
+#[test]
+fn script_queries_its_own_deferred_writes() {
+    // The long names overflow the backlog, which a scan then replaces.
+    for name_bytes in [1, 1 << 20] {
+        let mut session = Session::new(&[&format!("FT.CREATE i SCHEMA {}", sort_keys(40))]);
+        let script = format!(
+            "local name, text = ('k'):rep({name_bytes}), ('x'):rep(100000) \
+             for n = 1, 60 do redis.call('hset', n .. name, 't', n <= 30 and text or '') end \
+             return redis.call('ft.search', 'i', '*', 'limit', 0, 0)"
+        );
+        assert_eq!(session.call(&format!("EVAL {} 0", script.replace(' ', "~"))), "*1 :60");
+    }
+}
+
+#[test]
 fn vectors_of_a_large_document_are_read_once_and_survive_compaction() {
     let vector = |n: usize| format!("[{}]", list(32, ",", |at| ((n * (at + 3) + n / 90) % 90).to_string()));
     let mut session = Session::new(&[

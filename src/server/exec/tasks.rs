@@ -244,6 +244,7 @@ impl Server {
             Ctx::new(ks, search, client.db, args, reply, &self.config, &self.budget, command.spec.name);
         ctx.readable_keys = readable_keys.as_ref();
         ctx.in_script = client.role == ClientRole::Script;
+        ctx.is_nested_task = slice.deadline_ns.is_none();
         ctx.is_applying = self.budget.is_exempt();
         let mut run_until_pause = |ctx: &mut Ctx<'_>| loop {
             self.budget.reserve(run.held_bytes())?;

@@ -3,7 +3,7 @@
 use super::pipeline::{
     Completeness, LocalQuery, Page, PipelineRequest, new_aggregation, write_aggregate_row,
 };
-use super::{READ_ACL, READS, READS_INDEX, allow_partial_result, find_index, index_entry};
+use super::{READ_ACL, READS, READS_INDEX, allow_partial_result, find_index, index_entry, start_query};
 use aikv_db::command::args;
 use aikv_db::command::cluster_scope::ClusterScope;
 use aikv_db::command::error::SYNTAX;
@@ -147,7 +147,8 @@ impl AggregateCall {
         }
         self.request.record(ctx, self.id);
         let page = Some(Page::first(ctx, aggregation, self.request.cursor));
-        continue_with(PageTask { query, page, timeout_ms: self.request.timeout_ms(ctx.config) })
+        let timeout_ms = self.request.timeout_ms(ctx.config);
+        start_query(ctx, self.id, PageTask { query, page, timeout_ms })
     }
 }
 

@@ -5,10 +5,12 @@ use super::options::engine_error;
 use super::pipeline::{
     LocalQuery, Page, PipelineRequest, allocate_cursor_id, new_aggregation, store_cursor, write_cells,
 };
-use super::{READ_ACL, READS_INDEX, TIMEOUT_WARNING, allow_partial_result, find_index, index_entry};
+use super::{
+    READ_ACL, READS_INDEX, TIMEOUT_WARNING, allow_partial_result, find_index, index_entry, start_query,
+};
 use aikv_db::command::cluster_scope::ClusterScope;
 use aikv_db::command::spec::Spec;
-use aikv_db::command::task::{Progress, Task, continue_with};
+use aikv_db::command::task::{Progress, Task};
 use aikv_db::command::{CmdError, CmdResult, Ctx, DataFn};
 use aikv_db::search::IndexId;
 use aikv_db::search::cursors::{Cursor, CursorOptions};
@@ -111,13 +113,11 @@ impl HybridCall {
     /// reply.
     pub(super) fn start(self, ctx: &mut Ctx<'_>, candidates: Candidates) -> CmdResult {
         let timeout_ms = self.request.timeout_ms(ctx.config);
-        continue_with(HybridTask {
-            call: self,
-            candidates,
-            page: None,
-            timeout_ms,
-            start_us: clock::boot_time_us(),
-        })
+        start_query(
+            ctx,
+            self.id,
+            HybridTask { call: self, candidates, page: None, timeout_ms, start_us: clock::boot_time_us() },
+        )
     }
 }
 

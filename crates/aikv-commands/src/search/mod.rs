@@ -2,7 +2,8 @@
 //!
 //! A query has three parts: a request is parsed, a `Task` runs it on the local index and
 //! produces plain data, and a reply is written from that data. If the index is still scanning the existing
-//! keys, the query waits, so that it does not miss the keys that the scan has yet to reach.
+//! keys, the query waits, so that it does not miss the keys that the scan has yet to reach. A query that
+//! cannot wait long enough fails.
 
 pub(crate) mod aggregate;
 mod deletion;
@@ -24,9 +25,9 @@ mod rows;
 use aikv_config::{Config, OnTimeout};
 use aikv_db::command::cluster_scope::ClusterScope;
 use aikv_db::command::spec::{Acl, Flags, SPEC, Spec};
-use aikv_db::command::task::TIMED_OUT;
-use aikv_db::command::{CmdError, Ctx};
-use aikv_db::search::{CatalogEntry, Goal, IndexId, Readiness};
+use aikv_db::command::task::{Progress, TIMED_OUT, Task, continue_with};
+use aikv_db::command::{CmdError, CmdResult, Ctx};
+use aikv_db::search::{CatalogEntry, Goal, IndexId, Readiness, SearchError};
 use aikv_search::args::quoted;
 
 /// Spec defaults for all search commands.
@@ -75,9 +76,38 @@ pub(crate) fn find_index(ctx: &mut Ctx<'_>, name: &[u8]) -> Result<IndexId, CmdE
 /// index is still building.
 ///
 /// # Errors
-/// Fails if the index has been dropped, or lacks documents while indexing is paused.
+/// Fails if the index has been dropped, or lacks documents while indexing is paused. In a transaction or
+/// script, also fails instead of finishing a long scan.
 pub(crate) fn prepare_index(ctx: &mut Ctx<'_>, id: IndexId) -> Result<Readiness, CmdError> {
-    build_index(ctx, id, Goal::Answer)
+    let goal = if ctx.is_nested_task { Goal::AnswerAtOnce } else { Goal::Answer };
+    build_index(ctx, id, goal)
+}
+
+/// Returns the task of a query that can have a time limit.
+fn start_query(ctx: &mut Ctx<'_>, id: IndexId, query: impl Task + 'static) -> CmdResult {
+    if query.timeout_ms().is_some() && prepare_index(ctx, id)? == Readiness::Building {
+        return continue_with(DelayedQuery(query));
+    }
+    continue_with(query)
+}
+
+/// A query that must first wait for its index. The wait can take all or nearly all of the time limit, so such
+/// a query has no partial result, which would look as if nothing matched.
+struct DelayedQuery<T>(T);
+
+impl<T: Task> Task for DelayedQuery<T> {
+    fn step(&mut self, ctx: &mut Ctx<'_>) -> Result<Progress, CmdError> {
+        self.0.step(ctx)
+    }
+
+    fn timeout_ms(&self) -> Option<u64> {
+        self.0.timeout_ms()
+    }
+
+    fn on_timeout(&mut self, ctx: &mut Ctx<'_>) -> Result<Progress, CmdError> {
+        ctx.search.stats.timeouts += 1;
+        Err(SearchError::Building.into())
+    }
 }
 
 fn build_index(ctx: &mut Ctx<'_>, id: IndexId, goal: Goal) -> Result<Readiness, CmdError> {

@@ -6,15 +6,18 @@ use super::options::{ValueFormat, engine_error, query_error};
 use super::reply::{FOR_CLIENT, PageFormat, PageWriter};
 use super::request::{Content, SearchRequest};
 use super::{
-    READ_ACL, READS_INDEX, allow_partial_result, find_index, index_entry, prepare_index, timeout_ms,
+    READ_ACL, READS_INDEX, allow_partial_result, find_index, index_entry, prepare_index, start_query,
+    timeout_ms,
 };
 use aikv_db::budget::BYTES_PER_STEP;
 use aikv_db::budget::Budget;
 use aikv_db::command::cluster_scope::ClusterScope;
 use aikv_db::command::spec::Spec;
-use aikv_db::command::task::{Progress, Task, continue_with};
+use aikv_db::command::task::{Progress, Task};
 use aikv_db::command::{CmdError, CmdResult, Ctx, DataFn};
-use aikv_db::search::{CatalogEntry, IndexId, JsonFormat, KeyDocument, Readiness, ReturnedField};
+use aikv_db::search::{
+    CatalogEntry, IndexId, JsonFormat, KeyDocument, Readiness, ReturnedField, SearchError,
+};
 use aikv_search::aggregate::format_number;
 use aikv_search::args::quoted;
 use aikv_search::exec::{Execution, Explanation, Hit, Order, Request, Results, SortKey};
@@ -99,15 +102,11 @@ pub(super) fn start_search(
     }
     let timeout_ms = timeout_ms(ctx.config, request.options.timeout_ms);
     let phase = Phase::Waiting;
-    continue_with(SearchTask {
+    start_query(
+        ctx,
         id,
-        request,
-        timeout_ms,
-        format,
-        phase,
-        first_attempt: None,
-        is_partial: false,
-    })
+        SearchTask { id, request, timeout_ms, format, phase, first_attempt: None, is_partial: false },
+    )
 }
 
 /// A search of the keys that this server holds.
@@ -171,7 +170,7 @@ impl Task for SearchTask {
         match (std::mem::replace(&mut self.phase, Phase::Waiting), self.first_attempt.take()) {
             (Phase::Loading(loader), _) | (_, Some(loader)) => self.start_writing(ctx, loader.into_page()),
             (Phase::Matching(execution), None) => self.phase = Phase::Loading(self.loader(ctx, *execution)?),
-            _ => self.start_writing(ctx, SearchPage::default()),
+            _ => return Err(SearchError::Building.into()),
         }
         Ok(Progress::Pending)
     }

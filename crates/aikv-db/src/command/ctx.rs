@@ -72,6 +72,8 @@ pub struct Ctx<'a> {
     pub in_script: bool,
     /// True if the handler may return `Outcome::Defer`.
     pub may_defer: bool,
+    /// True while a task runs inside a transaction or script, so that all clients wait until the task ends.
+    pub is_nested_task: bool,
     /// True if the transaction or script of this command has already written.
     pub follows_write: bool,
     /// True if the ACL user may read every key. The BY and GET options of SORT require this.
@@ -125,6 +127,7 @@ impl<'a> Ctx<'a> {
             propagate,
             in_script: false,
             may_defer: false,
+            is_nested_task: false,
             follows_write: false,
             reads_all_keys: true,
             is_applying: false,

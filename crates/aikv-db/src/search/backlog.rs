@@ -119,7 +119,12 @@ impl Backlog {
 
     /// Returns true if a query could miss a key or find an old value.
     pub(super) fn blocks_queries(&self) -> bool {
-        self.has_removals() || !self.written.is_empty() || self.scan_reason() > Some(ScanReason::Redefined)
+        self.has_removals() || !self.written.is_empty() || self.has_blocking_scan()
+    }
+
+    /// Returns true if queries must wait for a pass over all keys.
+    pub(super) fn has_blocking_scan(&self) -> bool {
+        self.scan_reason() > Some(ScanReason::Redefined)
     }
 
     pub(super) fn has_young_scan(&self) -> bool {

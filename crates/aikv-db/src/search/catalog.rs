@@ -33,6 +33,8 @@ const UNIT_WORK: usize = 20_000_000;
 const UNIT_WORK_PER_KEY: usize = 300;
 /// The indexing work for each byte of a large transaction. Ordinary text and vectors need about half of it.
 const UNIT_WORK_PER_QUEUED_BYTE: usize = 48;
+/// The work of scanning for which queries may make all clients wait: about 50 ms.
+const BLOCKING_SCAN_WORK: usize = 5_000_000;
 /// Beyond this size of all backlogs, an index that cannot apply a change scans all keys again.
 const MAX_BACKLOG_BYTES: usize = 32 << 20;
 /// Beyond this size of the deferred changes, all indexes do so. Even finding the indexes of each key could
@@ -57,6 +59,9 @@ pub enum Readiness {
 pub enum Goal {
     /// The index has every write. A rescan for a new field or synonym may be running.
     Answer,
+    /// Like `Answer`, for a query that cannot pause. Deferred writes are indexed, which Redis would have done
+    /// without a pause too. A scan gets only a limited amount of work.
+    AnswerAtOnce,
     /// No scan is running.
     Complete,
 }
@@ -116,6 +121,9 @@ pub struct Catalog {
     step: Rc<Budget>,
     /// The indexing work that the current execution unit may still do.
     unit_work: Budget,
+    /// The scanning work that is left for [`Goal::AnswerAtOnce`]. Background work renews it, so the queries
+    /// of a transaction or a pipeline cannot add up to a whole scan.
+    blocking_scan_work: usize,
     /// The size of the backlogs at the last cron run, plus that of all changes deferred since.
     deferred_bytes: usize,
     throttle: Throttle,
@@ -144,6 +152,7 @@ impl Default for Catalog {
             step_work: QUANTUM,
             step: Rc::new(Budget::with_steps(QUANTUM)),
             unit_work: Budget::with_steps(UNIT_WORK),
+            blocking_scan_work: BLOCKING_SCAN_WORK,
             deferred_bytes: 0,
             throttle: Throttle::UNLIMITED,
             logged_pause: None,
@@ -317,6 +326,8 @@ impl Catalog {
         }
         self.prefixes.remove(&entry.schema().prefixes, id);
         self.busy.remove(&id);
+        // No background work may follow.
+        self.blocking_scan_work = BLOCKING_SCAN_WORK;
         self.throttle.release(entry.index().memory_bytes());
         self.cursors.close_all_of(id);
         Some(entry)
@@ -461,9 +472,14 @@ impl Catalog {
             };
             if !is_applied {
                 self.deferred_bytes += queued_bytes(key);
-                match self.deferred_bytes {
-                    ..=MAX_BACKLOG_BYTES => entry.defer(ks, key),
-                    _ => entry.backlog.start_over(ScanReason::Incomplete),
+                if self.deferred_bytes <= MAX_BACKLOG_BYTES {
+                    entry.defer(ks, key);
+                } else {
+                    if self.unit_work.is_exhausted() && !entry.backlog.has_blocking_scan() {
+                        // This scan replaces the writes of the unit, which must be able to query them.
+                        self.blocking_scan_work = usize::MAX;
+                    }
+                    entry.backlog.start_over(ScanReason::Incomplete);
                 }
             }
             if !is_applied || entry.has_background_work(&self.throttle) {
@@ -540,7 +556,7 @@ impl Catalog {
     /// Returns `None` if the index has been dropped.
     ///
     /// # Errors
-    /// Fails if the index cannot reach `goal`, because indexing is paused.
+    /// Fails if the index cannot reach `goal`, because indexing is paused or a scan would block too long.
     pub fn prepare(
         &mut self,
         ks: &mut Keyspace,
@@ -554,7 +570,16 @@ impl Catalog {
         if entry.index().needs_encoding() {
             self.busy.insert(id);
         }
-        Ok(Some(entry.build(ks, goal, &mut self.throttle, &work)?))
+        let spent_before = work.spent_steps();
+        let readiness = entry.build(ks, goal, &mut self.throttle, &work)?;
+        if goal == Goal::AnswerAtOnce && entry.backlog.has_blocking_scan() {
+            self.blocking_scan_work =
+                self.blocking_scan_work.saturating_sub(work.spent_steps() - spent_before);
+            if self.blocking_scan_work == 0 {
+                return Err(SearchError::Building);
+            }
+        }
+        Ok(Some(readiness))
     }
 
     /// Returns true if an index has a document for `key`, even an expired one. If the index may not have
@@ -584,6 +609,7 @@ impl Catalog {
     pub fn step_background_work(&mut self, ks: &mut Keyspace) -> Option<&mut CatalogEntry> {
         self.sync(ks);
         let work = self.work();
+        self.blocking_scan_work = BLOCKING_SCAN_WORK;
         let next = self.busy.range(IndexId(self.last_served.0 + 1)..).next();
         self.last_served = *next.or(self.busy.first())?;
         let entry = self.entries.get_mut(&self.last_served)?;

@@ -318,7 +318,7 @@ impl CatalogEntry {
         loop {
             let expired = self.field_expiry.next_due(ks.expiry_cutoff_ms());
             let is_behind = match goal {
-                Goal::Answer => {
+                Goal::Answer | Goal::AnswerAtOnce => {
                     !self.can_answer() || (self.backlog.has_young_scan() && throttle.pause().is_none())
                 }
                 Goal::Complete => self.is_building(),

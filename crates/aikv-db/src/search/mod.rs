@@ -53,6 +53,10 @@ pub enum SearchError {
     /// The FILTER expression of FT.CREATE is invalid.
     #[error(transparent)]
     Filter(#[from] ExprError),
+    /// A query cannot wait until the index is up to date. The code is not LOADING, on which clients repeat a
+    /// whole transaction, including the writes that have succeeded.
+    #[error("ERR The index is still being built")]
+    Building,
     /// The index is not up to date and cannot catch up.
     #[error(transparent)]
     Paused(#[from] Pause),
