@@ -139,18 +139,6 @@ tests:
 
   - interval: 1m
     input_series:
-      - {series: 'aikv_longest_iteration_seconds{job="aikv",instance="bad"}', values: 2x30}
-      - {series: 'aikv_longest_iteration_seconds{job="aikv",instance="good"}', values: 0.1x30}
-    alert_rule_test:
-      - alertname: AiKvEventLoopBlocked
-        eval_time: 20m
-        exp_alerts:
-          - exp_labels: {severity: warning, job: aikv, instance: bad}
-            exp_annotations:
-              summary: "Clients of bad repeatedly wait for over a second. Check SLOWLOG GET."
-
-  - interval: 1m
-    input_series:
       - {series: 'aikv_tls_certificate_expiry_timestamp_seconds{job="aikv",instance="bad"}', values: 86400x30}
       - {series: 'aikv_tls_certificate_expiry_timestamp_seconds{job="aikv",instance="good"}', values: 8640000x30}
     alert_rule_test:
@@ -253,20 +241,6 @@ tests:
           - exp_labels: {severity: warning, job: aikv, instance: bad}
             exp_annotations:
               summary: "Writes on bad wait over 100 ms for a majority."
-
-  - interval: 1m
-    input_series:
-      - {series: 'redis_aof_delayed_fsync{job="aikv",instance="bad"}', values: 0+1x30}
-      - {series: 'redis_aof_delayed_fsync{job="aikv",instance="good"}', values: 7x30}
-      - {series: 'aikv_ready{job="aikv",instance="bad"}', values: 1x30}
-      - {series: 'aikv_ready{job="aikv",instance="good"}', values: 1x30}
-    alert_rule_test:
-      - alertname: AiKvFsyncDelayed
-        eval_time: 20m
-        exp_alerts:
-          - exp_labels: {severity: warning, job: aikv, instance: bad}
-            exp_annotations:
-              summary: "Fsyncs of the AOF on bad take over 2 s. A power failure would lose more writes."
 
   - interval: 1m
     input_series:
@@ -397,17 +371,108 @@ tests:
 
   - interval: 1m
     input_series:
-      - {series: 'redis_memory_guard_refusals_total{job="aikv",instance="a"}', values: 0+1x30}
       - {series: 'redis_memory_guard_disconnections_total{job="aikv",instance="b"}', values: 0+1x30}
-      - {series: 'redis_memory_guard_refusals_total{job="aikv",instance="good"}', values: 7x30}
       - {series: 'redis_memory_guard_disconnections_total{job="aikv",instance="good"}', values: 7x30}
     alert_rule_test:
       - alertname: AiKvContainerFull
         eval_time: 20m
         exp_alerts:
-          - exp_labels: {severity: critical, job: aikv, instance: a}
-            exp_annotations:
-              summary: "a refuses writes or closes connections to stay in its container. See its log."
           - exp_labels: {severity: critical, job: aikv, instance: b}
             exp_annotations:
-              summary: "b refuses writes or closes connections to stay in its container. See its log."
+              summary: "b closes connections to stay in its container. See its log."
+
+  - interval: 1m
+    input_series:
+      - {series: 'aikv_ready{job="aikv",instance="bad"}', values: 1x30}
+      - {series: 'aikv_ready{job="aikv",instance="good"}', values: 1x30}
+      - {series: 'redis_errors_total{job="aikv",instance="bad",err="OOM"}', values: 0x17 9x12}
+      - {series: 'redis_errors_total{job="aikv",instance="good",err="OOM"}', values: 9x30}
+      - {series: 'redis_errors_total{job="aikv",instance="good",err="ERR"}', values: 0+1x30}
+      - {series: 'redis_errors_total{job="aikv",instance="redis",err="OOM"}', values: 0+1x30}
+    alert_rule_test:
+      - alertname: AiKvRequestsRefused
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: aikv, instance: bad, err: OOM}
+            exp_annotations:
+              summary: "bad refuses requests with OOM. Check INFO health."
+
+  - interval: 1m
+    input_series:
+      - {series: 'aikv_ready{job="aikv",instance="bad"}', values: 1x30}
+      - {series: 'aikv_ready{job="aikv",instance="good"}', values: 1x30}
+      - {series: 'redis_uptime_in_seconds{job="aikv",instance="bad"}', values: 0+60x10 0+60x4 0+60x14}
+      - {series: 'redis_uptime_in_seconds{job="aikv",instance="good"}', values: 0+60x10 0+60x19}
+    alert_rule_test:
+      - alertname: AiKvRestarting
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: aikv, instance: bad}
+            exp_annotations:
+              summary: "bad keeps restarting. Check its log, and whether the kernel kills it."
+
+  - interval: 1m
+    input_series:
+      - {series: 'aikv_longest_iteration_seconds{job="aikv",instance="bad"}', values: 0x17 11 0x11}
+      - {series: 'aikv_longest_iteration_seconds{job="aikv",instance="often"}', values: 2x30}
+      - {series: 'aikv_longest_iteration_seconds{job="aikv",instance="good"}', values: 0x17 2 0x11}
+      - {series: 'aikv_longest_iteration_seconds{job="aikv",instance="new"}', values: _x20 2}
+    alert_rule_test:
+      - alertname: AiKvStalled
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: aikv, instance: bad}
+            exp_annotations:
+              summary: "All clients of bad have waited for seconds. Check SLOWLOG GET."
+          - exp_labels: {severity: critical, job: aikv, instance: often}
+            exp_annotations:
+              summary: "All clients of often have waited for seconds. Check SLOWLOG GET."
+
+  - interval: 1m
+    input_series:
+      - {series: 'aikv_data_dir_free_bytes{job="aikv",instance="bad"}', values: 9x30}
+      - {series: 'aikv_data_dir_free_bytes{job="aikv",instance="good"}', values: 11x30}
+      - {series: 'aikv_data_dir_total_bytes{job="aikv",instance="bad"}', values: 100x30}
+      - {series: 'aikv_data_dir_total_bytes{job="aikv",instance="good"}', values: 100x30}
+    alert_rule_test:
+      - alertname: AiKvDiskFilling
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: aikv, instance: bad}
+            exp_annotations:
+              summary: "The disk of bad is over 90% full. Free some space, or enlarge it."
+
+  - interval: 1m
+    input_series:
+      - {series: 'aikv_ready{job="aikv",instance="bad"}', values: 1x30}
+      - {series: 'aikv_ready{job="aikv",instance="good"}', values: 1x30}
+      - {series: 'redis_connected_clients{job="aikv",instance="bad"}', values: 81x30}
+      - {series: 'redis_connected_clients{job="aikv",instance="good"}', values: 79x30}
+      - {series: 'redis_max_clients{job="aikv",instance="bad"}', values: 100x30}
+      - {series: 'redis_max_clients{job="aikv",instance="good"}', values: 100x30}
+    alert_rule_test:
+      - alertname: AiKvClientsNearLimit
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: aikv, instance: bad}
+            exp_annotations:
+              summary: "bad uses over 80% of maxclients. Look for leaks with CLIENT LIST."
+
+  - interval: 1m
+    input_series:
+      - {series: 'aikv_fsync_seconds_sum{job="aikv",instance="bad"}', values: 0+20x30}
+      - {series: 'aikv_fsync_seconds_sum{job="aikv",instance="good"}', values: 0+1x30}
+      - {series: 'aikv_fsync_seconds_count{job="aikv",instance="bad"}', values: 0+60x30}
+      - {series: 'aikv_fsync_seconds_count{job="aikv",instance="good"}', values: 0+60x30}
+      - {series: 'aikv_current_fsync_seconds{job="aikv",instance="hung"}', values: 0+60x30}
+      - {series: 'aikv_current_fsync_seconds{job="aikv",instance="good"}', values: 0.1x30}
+    alert_rule_test:
+      - alertname: AiKvSlowAof
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: aikv, instance: bad}
+            exp_annotations:
+              summary: "Fsyncs on bad are slow. Check the disk's load and its IOPS limit."
+          - exp_labels: {severity: warning, job: aikv, instance: hung}
+            exp_annotations:
+              summary: "Fsyncs on hung are slow. Check the disk's load and its IOPS limit."

@@ -3,6 +3,51 @@
 # Give each cluster its own job, with "aikv" in its name. Rules on redis_* metrics also require aikv_ready, so
 # that they do not match the servers of redis_exporter.
 groups:
+  # These rules have no `for`, because an outage that comes and goes would keep resetting it.
+  - name: aikv-symptoms
+    rules:
+      - alert: AiKvRequestsRefused
+        expr: increase(redis_errors_total{err=~"OOM|MISCONF|BUSY|NOREPLICAS"}[5m]) > 0 and on (job, instance) aikv_ready
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} refuses requests with {{ $labels.err }}. Check INFO health."
+
+      - alert: AiKvRestarting
+        expr: resets(redis_uptime_in_seconds[15m]) > 1 and on (job, instance) aikv_ready
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} keeps restarting. Check its log, and whether the kernel kills it."
+
+      - alert: AiKvStalled
+        expr: |
+          max_over_time(aikv_longest_iteration_seconds[5m]) > 5
+          # Shorter stalls count if each of the five minutes had one.
+          or (min_over_time(aikv_longest_iteration_seconds[5m]) > 1 and aikv_longest_iteration_seconds offset 5m)
+        labels: {severity: critical}
+        annotations:
+          summary: "All clients of {{ $labels.instance }} have waited for seconds. Check SLOWLOG GET."
+
+      - alert: AiKvDiskFilling
+        expr: aikv_data_dir_free_bytes / aikv_data_dir_total_bytes < 0.1
+        labels: {severity: warning}
+        annotations:
+          summary: "The disk of {{ $labels.instance }} is over 90% full. Free some space, or enlarge it."
+
+      - alert: AiKvClientsNearLimit
+        expr: redis_connected_clients / redis_max_clients > 0.8 and on (job, instance) aikv_ready
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} uses over 80% of maxclients. Look for leaks with CLIENT LIST."
+
+      - alert: AiKvSlowAof
+        expr: |
+          rate(aikv_fsync_seconds_sum[5m]) / rate(aikv_fsync_seconds_count[5m]) > 0.25
+          # An fsync that hangs is in no histogram.
+          or max_over_time(aikv_current_fsync_seconds[5m]) > 2
+        labels: {severity: warning}
+        annotations:
+          summary: "Fsyncs on {{ $labels.instance }} are slow. Check the disk's load and its IOPS limit."
+
   - name: aikv-server
     rules:
       - alert: AiKvDown
@@ -62,12 +107,10 @@ groups:
             maxmemory is {{ $labels.part }}. Lower maxmemory, or add memory.
 
       - alert: AiKvContainerFull
-        expr: |
-          increase(redis_memory_guard_refusals_total[5m]) > 0
-          or increase(redis_memory_guard_disconnections_total[5m]) > 0
+        expr: increase(redis_memory_guard_disconnections_total[5m]) > 0
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} refuses writes or closes connections to stay in its container. See its log."
+          summary: "{{ $labels.instance }} closes connections to stay in its container. See its log."
 
       - alert: AiKvConnectionsRejected
         expr: increase(redis_rejected_connections_total[5m]) > 0 and on (job, instance) aikv_ready
@@ -84,12 +127,6 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot write its RDB file or AOF. Check its disk and its log."
 
-      - alert: AiKvFsyncDelayed
-        expr: increase(redis_aof_delayed_fsync[5m]) > 0 and on (job, instance) aikv_ready
-        labels: {severity: warning}
-        annotations:
-          summary: "Fsyncs of the AOF on {{ $labels.instance }} take over 2 s. A power failure would lose more writes."
-
       # The two thresholds suit a daily backup.
       - alert: AiKvBackupOverdue
         expr: time() - (aikv_last_backup_timestamp_seconds > 0) > 26 * 3600
@@ -105,13 +142,6 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has no recorded backup. Schedule aikv --backup."
-
-      - alert: AiKvEventLoopBlocked
-        expr: aikv_longest_iteration_seconds > 1
-        for: 5m
-        labels: {severity: warning}
-        annotations:
-          summary: "Clients of {{ $labels.instance }} repeatedly wait for over a second. Check SLOWLOG GET."
 
       - alert: AiKvCertificateExpiring
         expr: aikv_tls_certificate_expiry_timestamp_seconds - time() < 14 * 86400
