@@ -34,6 +34,8 @@ pub(crate) struct RaftStats {
     /// Whether the cluster state that was last logged is `ok`. `None` before the first check.
     was_ok: Option<bool>,
     next_fsync_warning: MonoMs,
+    /// `None` on a primary, and while the link to the primary is up.
+    link_down_since: Option<MonoMs>,
 }
 
 struct SubmittedEntry {
@@ -87,6 +89,17 @@ impl ClusterState {
     pub(crate) fn is_disk_full(&self) -> bool {
         let health = self.raft_status.health();
         health.nodes.get(self.my_id()).is_some_and(|node| node.members.iter().any(|own| own.is_disk_full))
+    }
+
+    /// Returns true if this node's WAL writes fail or do not complete.
+    pub(crate) fn is_disk_stalled(&self) -> bool {
+        let health = self.raft_status.health();
+        health.nodes.get(self.my_id()).is_some_and(|node| node.members.iter().any(|own| own.is_disk_stalled))
+    }
+
+    /// Returns for how long this replica's link to its primary has been down.
+    pub(crate) fn link_down_ms(&self, now: MonoMs) -> u64 {
+        self.stats.link_down_since.map_or(0, |since| now.ms_since(since))
     }
 
     /// Returns why a shard serves no requests, or `None` if it is up.
@@ -213,7 +226,13 @@ impl Cluster {
     /// Exchanges statistics with the Raft and WAL threads, and logs a change of `cluster_state`.
     pub(crate) fn cluster_health_cron(&mut self, ctx: &mut ClusterCtx<'_>) {
         let (failure, is_loading) = (self.cluster_failure(ctx.config), ctx.lifecycle.is_loading());
+        let is_link_up = self.is_shard_link_up(ctx.config, ctx.lifecycle);
         let Some(node) = &mut self.node else { return };
+        if is_link_up || node.is_primary() {
+            node.stats.link_down_since = None;
+        } else {
+            node.stats.link_down_since.get_or_insert(ctx.time.now.mono());
+        }
         if node.has_applied_log() && !is_loading {
             ctx.search.maybe_end_catch_up();
         }

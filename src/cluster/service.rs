@@ -24,7 +24,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 /// first status report arrives.
 const FIRST_REPORT_MS: u64 = 2_000;
 
-/// How long `/health` shows a failure to connect to the leader.
+/// How long a warning shows a failure to connect to the leader.
 const DIAL_FAILURE_SHOWN_MS: u64 = 60_000;
 
 /// A failure to connect a client to the leader.
@@ -107,8 +107,10 @@ impl RelayStatus {
         let last = self.last_dial_failure.lock().unwrap_or_else(PoisonError::into_inner);
         let DialFailure { at, reason } = last.as_ref()?;
         let age_ms = now.ms_since(*at);
-        (age_ms < DIAL_FAILURE_SHOWN_MS)
-            .then(|| format!("relaying a client to the leader failed {} s ago: {reason}", age_ms / 1000))
+        (age_ms < DIAL_FAILURE_SHOWN_MS).then(|| {
+            let age_s = age_ms / 1000;
+            format!("relaying a client to the leader failed {age_s} s ago: {reason}; check that node")
+        })
     }
 
     pub(crate) fn count_closed(&self, reason: CloseReason) {

@@ -26,7 +26,17 @@ pub(crate) struct ShardReplica {
     pub is_online: bool,
 }
 
+/// Returns the address that ROLE and INFO show while a replica knows no primary.
+pub(crate) fn unknown_primary() -> PrimaryAddress {
+    PrimaryAddress { host: "?".to_owned(), port: 0 }
+}
+
 impl Cluster {
+    /// Returns `master_link_status`.
+    pub(crate) fn is_shard_link_up(&self, config: &Config, lifecycle: &Lifecycle) -> bool {
+        self.shard_link_state(lifecycle) == "connected" && self.shard_primary(config).is_some()
+    }
+
     /// Returns the client address of this shard's primary if this node is a replica and the primary is known.
     pub(crate) fn shard_primary(&self, config: &Config) -> Option<PrimaryAddress> {
         let node = self.node.as_ref().filter(|node| node.shard.term().is_none())?;

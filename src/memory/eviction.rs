@@ -53,6 +53,21 @@ pub(crate) fn configure(keyspace: &mut Keyspace, config: &Config) {
     keyspace.configure_eviction(scope, &config.maxmemory_exempt_databases);
 }
 
+/// Estimates the share of `maxmemory` that neither eviction nor freezing can free. Returns `None` below
+/// `min_percent`, and samples no keys while all data is below that.
+pub(crate) fn unevictable_percent(keyspace: &mut Keyspace, config: &Config, min_percent: u64) -> Option<u64> {
+    let (max_bytes, counted_bytes) = (keyspace.maxmemory_bytes()?, keyspace.counted_bytes());
+    let percent = |bytes: usize| (bytes * 100 / max_bytes.max(1)) as u64;
+    if percent(counted_bytes) < min_percent || keyspace.can_free_by_freezing() {
+        return None;
+    }
+    let bytes = match scope_and_order(config.maxmemory_policy) {
+        Some((EvictionScope::AllKeys, _)) => keyspace.estimate_exempt_bytes(),
+        _ => counted_bytes.saturating_sub(keyspace.estimate_evictable_bytes()),
+    };
+    Some(percent(bytes)).filter(|percent| *percent >= min_percent)
+}
+
 /// The outcome of a round of eviction.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum EvictionResult {

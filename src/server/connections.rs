@@ -52,9 +52,10 @@ impl Server {
         Ok(index)
     }
 
-    /// Logs the connections that the relay thread has refused since the last call.
-    pub(super) fn log_relay_refusals(&mut self) {
+    /// Counts and logs the connections that the relay thread has refused since the last call.
+    pub(super) fn record_relay_refusals(&mut self) {
         if let count @ 1.. = self.cluster.service().relay_status().take_limit_refusals() {
+            self.stats.counters.rejected_connections += count;
             log_client_limit(&self.config, &format!("{count} connections on the service port"));
         }
     }
@@ -143,7 +144,7 @@ pub(crate) fn service_client_limit(config: &Config) -> usize {
 }
 
 /// Returns the number of connections at which `conn` is refused.
-fn client_limit(config: &Config, conn: &ConnInfo) -> usize {
+pub(super) fn client_limit(config: &Config, conn: &ConnInfo) -> usize {
     let limit = if conn.is_service { service_client_limit(config) } else { config.maxclients as usize };
     let subnets = &config.priority_subnets;
     let has_priority = |addr: SocketAddr| subnets.iter().any(|subnet| subnet.contains(addr.ip()));

@@ -34,6 +34,7 @@ const JOBS: &[CronJob] = &[
     (100, |server| server.with_persistence(Persistence::maybe_start_bgsave)),
     (100, |server| server.with_persistence(Persistence::aof_cron)),
     (100, |server| server.with_persistence(Persistence::lock_cron)),
+    (100, Server::report_node_saves),
     (100, Server::promotion_cron),
     (100, |server| server.notifier().limit_tracking_table()),
     (100, Server::expire_local_keys),
@@ -52,7 +53,7 @@ const JOBS: &[CronJob] = &[
     (1000, |server| server.if_node(|node, ctx| node.replica_migration_cron(ctx))),
     (1000, |server| server.if_node(|node, ctx| node.stray_keys_cron(ctx.keyspace))),
     (1000, |_| aikv_sys::logging::rate_limit::tick()),
-    (1000, Server::log_relay_refusals),
+    (1000, Server::record_relay_refusals),
     (1000, Server::service_cron),
     (1000, Server::observers_cron),
     (200, |server| server.memory.big_keys.schedule(&server.config, server.time.now.mono_ms())),
@@ -62,6 +63,7 @@ const JOBS: &[CronJob] = &[
     (100, Server::search_cron),
     (1000, |server| server.time.clock.recalibrate()),
     (1000, |server| server.env.maybe_reload_certificates(&server.config, server.time.now)),
+    (1000, Server::update_warnings),
     (10_000, super::crash_report::refresh_info),
     (10_000, Server::log_long_operations),
     (1000, |server| server.env.migrate_conns.close_unused(server.time.now.mono())),
@@ -116,6 +118,12 @@ impl Server {
             }
         }
         self.stats.counters.cron_us += (self.time.clock.mono_ns() - start_ns) / 1000;
+    }
+
+    pub(super) fn report_node_saves(&mut self) {
+        if self.cluster.is_enabled() {
+            self.persistence.report_node_saves(self.time.now.unix().as_secs());
+        }
     }
 
     pub(super) fn measure_resources(&mut self) {

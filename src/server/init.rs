@@ -74,6 +74,7 @@ impl Server {
             env: Environment::default(),
             active_checks: AdmissionFlags::empty(),
             slow_threshold_ns: u64::MAX,
+            warnings: Default::default(),
             cron: CronState::default(),
             batch: Vec::new(),
         };

@@ -4,7 +4,6 @@ use super::Server;
 use super::commands::cluster;
 use super::commands::diagnostics::info;
 use super::exec::auth::can_run;
-use super::readiness::replication_failure;
 use crate::server::exec::call_stats::slow_threshold_ns;
 use aikv_clients::acl::Acl;
 use aikv_config::Choice;
@@ -59,18 +58,15 @@ impl Server {
         let mut info = info::all_sections(self, access.show_keys);
         info.begin_section("Cluster");
         cluster::add_info_fields(self, &mut info);
-        let relay = self.cluster.service().relay_status();
         MetricsSnapshot {
             info,
-            unready_reason: self.unready_reason().or_else(|| relay.port_failure()),
-            warning: relay.warning(MonoMs::from_ms(self.time.clock.boot_time_us() / 1000)),
-            capacity_failure: self.capacity_failure(),
-            cluster_failure: self.cluster.cluster_failure(&self.config),
+            health: self.health(),
+            is_script_busy: self.scripting.scripts.is_busy(),
+            started_at: self.env.process.started_unix,
             is_primary: self
                 .cluster
                 .node()
                 .map_or(!self.lifecycle.is_replica(), |cluster| cluster.is_primary()),
-            replication_failure: replication_failure(&self.cluster, &self.lifecycle, &self.repl_stream),
             raft: self.cluster.node().map(|cluster| RaftDurations {
                 commits: cluster.stats.commits.clone(),
                 wal_fsyncs: cluster.stats.wal_fsyncs.clone(),

@@ -12,6 +12,7 @@ mod derived_state;
 mod effects;
 pub(crate) mod ending;
 pub(crate) mod exec;
+mod health;
 mod init;
 mod memory;
 mod memory_guard;
@@ -19,7 +20,6 @@ mod metrics;
 mod notify;
 mod persistence;
 mod process;
-mod readiness;
 pub(crate) mod replication;
 mod resources;
 mod scheduler;
@@ -150,6 +150,7 @@ pub struct Server {
     /// tracking.
     slow_threshold_ns: u64,
     resources: resources::Resources,
+    warnings: health::warnings::Warnings,
     cron: CronState,
     batch: Vec<ResolvedCommand>,
 }
@@ -160,6 +161,7 @@ impl Server {
         self.time.begin_iteration();
         self.cron.scheduler.begin_iteration(self.time.now.mono_ns);
         self.clients.limits.now = self.time.now.mono();
+        self.advance_wait_meters();
     }
 
     /// Returns the Unix time in µs as seen by commands. It is constant within an execution unit, except while
@@ -171,6 +173,7 @@ impl Server {
     /// Updates the statistics for an event-loop iteration that started at the monotonic time `start_ns`.
     pub fn end_iteration(&mut self, start_ns: u64) {
         self.time.refresh();
+        self.advance_wait_meters();
         let us = (self.time.now.mono_ns - start_ns) / 1000;
         self.cron.scheduler.record_iteration(us * 1000);
         let commands = std::mem::take(&mut self.unit.commands);

@@ -68,6 +68,11 @@ impl Resources {
         self.disk.space
     }
 
+    #[cfg(test)]
+    pub(super) fn set_disk_space(&mut self, space: DiskSpace) {
+        self.disk.space = Some(space);
+    }
+
     pub(crate) fn history(&self) -> HistoryStatus {
         self.disk.history
     }

@@ -171,6 +171,19 @@ fn full_server_stays_ready_but_is_not_healthy() {
 }
 
 #[test]
+fn warning_is_listed_and_logged_once_without_a_metrics_port() {
+    let dir = TempDir::new().expect("a directory");
+    let server = ServerProcess::aikv(dir.path(), &[]);
+    let mut client = server.connect();
+    for (option, name) in [("maxclients", "clients_near_limit"), ("maxmemory", "maxmemory_near_limit")] {
+        client.line(&format!("CONFIG SET {option} 1"));
+        wait_until("the log line", || server.log().contains(&format!("Warning {name}: ")));
+        assert!(client.line("INFO health").text().contains(name));
+    }
+    assert_eq!(server.log().matches("clients_near_limit").count(), 1);
+}
+
+#[test]
 fn malformed_and_idle_requests_do_not_block_others() {
     let _serial = serial_guard();
     let fixture = MetricsServer::start(&[]);
@@ -261,7 +274,7 @@ fn dashboard_renders_and_recovers_after_restart() {
     client.line(&format!("CLIENT SETNAME <img/src=x>{}", "long".repeat(12)));
     let profile = TempDir::new().expect("a directory");
     let mut page = Browser::open(&format!("http://127.0.0.1:{}/", fixture.port), profile.path());
-    page.wait_for("document.getElementById('state').textContent === 'ready'");
+    page.wait_for("document.getElementById('state').textContent.startsWith('ready')");
     page.wait_for("document.querySelectorAll('.plot path').length >= 15");
     // An open dashboard enables hot key sampling. Key names must be rendered as text, not as HTML.
     let start = Instant::now();
@@ -294,7 +307,7 @@ fn dashboard_renders_and_recovers_after_restart() {
     fixture.server.kill();
     page.wait_for("document.getElementById('state').textContent.startsWith('disconnected')");
     fixture.server = MetricsServer::serve(&fixture.dir, fixture.port, &[]);
-    page.wait_for("document.getElementById('state').textContent === 'ready'");
+    page.wait_for("document.getElementById('state').textContent.startsWith('ready')");
     page.wait_for("rows.length > 3 && rows[rows.length - 1].timestamp_ms > Date.now() - 4000");
 }
 

@@ -11,7 +11,7 @@ const ROWS_MAX: usize = 600;
 /// Number of rows that [`MetricsHistory::recent_max`] scans: one minute.
 const RECENT_ROWS: usize = 60;
 /// The error codes that report the state of the server, as opposed to a mistake in the request.
-const REFUSAL_CODES: [&str; 7] =
+pub(crate) const REFUSAL_CODES: [&str; 7] =
     ["BUSY", "CLUSTERDOWN", "LOADING", "MASTERDOWN", "MISCONF", "NOREPLICAS", "OOM"];
 /// How long the dashboard keeps reporting that the server refused a client. This gives an operator time to
 /// read about a failure that ended between two snapshots.
@@ -58,6 +58,8 @@ row! {
     p999_us: f64,
     /// Latency of the fsyncs of the AOF or the Raft WAL. 0 if there were none.
     fsync_p99_us: f64,
+    /// Age of the fsync that is running. 0 if there is none.
+    running_fsync_us: u64,
     /// Latency of Raft commits. 0 if there were none.
     commit_p99_us: f64,
     /// `used_memory` from INFO.
@@ -149,10 +151,6 @@ struct ObservedRefusal {
 }
 
 impl Totals {
-    fn refusal_count(&self) -> u64 {
-        self.refusals.iter().sum::<u64>() + self.rejected_connections + self.relay_refusals
-    }
-
     fn refusal_since(&self, before: &Totals) -> Option<Refusal> {
         let index = self.refusals.iter().zip(&before.refusals).position(|(now, then)| now > then);
         let connection =
@@ -181,7 +179,11 @@ impl MetricsHistory {
             let rate = |now: u64, then: u64| exact_rate(now, then) as u64;
             // Keep the fractional part of these rates, so that a single error is not rounded down to zero.
             row.errors = exact_rate(totals.errors, before.errors);
-            row.refusals = exact_rate(totals.refusal_count(), before.refusal_count());
+            // Both counters include the connections that the relay has refused at `maxclients`.
+            let connections = exact_rate(totals.rejected_connections, before.rejected_connections)
+                .max(exact_rate(totals.relay_refusals, before.relay_refusals));
+            row.refusals =
+                exact_rate(totals.refusals.iter().sum(), before.refusals.iter().sum()) + connections;
             row.redirects = exact_rate(totals.redirects, before.redirects);
             row.commands = rate(totals.commands, before.commands);
             row.hits = rate(totals.hits, before.hits);
@@ -257,6 +259,7 @@ fn read_snapshot(snapshot: &MetricsSnapshot) -> (Row, Totals) {
             // INFO lists this field after `used_memory`.
             "mem_not_counted_for_evict" => row.counted_bytes = row.used_memory_bytes.saturating_sub(number()),
             "used_memory_rss" => row.rss_bytes = number(),
+            "current_fsync_usec" => row.running_fsync_us = number(),
             "cold_keys" => row.cold_keys = number(),
             "cold_saved_bytes" => row.cold_saved_bytes = number(),
             "cold_memory_bytes" => row.cold_memory_bytes = number(),

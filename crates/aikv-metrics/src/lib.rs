@@ -5,6 +5,7 @@
 #![warn(unreachable_pub)]
 
 pub mod dashboard;
+pub mod health;
 mod history;
 pub mod info;
 mod info_metrics;
@@ -22,18 +23,14 @@ use aikv_sys::clock::UnixMs;
 pub struct MetricsSnapshot {
     /// All INFO sections, and the fields of CLUSTER INFO.
     pub info: info::Info,
-    /// Why the server is not ready for clients, or `None` if it is ready.
-    pub unready_reason: Option<String>,
-    /// A recent problem that `/health` mentions without failing.
-    pub warning: Option<String>,
-    /// Why the server has no room for new data, or `None` if it has room.
-    pub capacity_failure: Option<&'static str>,
-    /// Why `cluster_state` is `fail`, or `None` if it is `ok` or the server is standalone.
-    pub cluster_failure: Option<String>,
+    /// The failures and the warnings.
+    pub health: health::Health,
+    /// True while a script has exceeded `busy-reply-threshold`.
+    pub is_script_busy: bool,
+    /// When the server started.
+    pub started_at: UnixMs,
     /// True if the server accepts writes as a primary.
     pub is_primary: bool,
-    /// Why this replica, or every follower of this leader, lacks writes.
-    pub replication_failure: Option<String>,
     /// `None` on a standalone server.
     pub raft: Option<RaftDurations>,
     /// Who may read the metrics, and whether they show keys.
@@ -71,6 +68,8 @@ pub struct MetricsSnapshot {
 
 /// The main thread counts as stalled if the latest snapshot is older than this.
 const STALL_THRESHOLD_NS: u64 = 3_000_000_000;
+/// The default timeout of redis_exporter.
+const EXPORTER_TIMEOUT_NS: u64 = 15_000_000_000;
 
 impl MetricsSnapshot {
     /// Returns a failure message for a health check if the main thread has taken no snapshot for more than
@@ -83,25 +82,23 @@ impl MetricsSnapshot {
     /// Returns why this server cannot serve clients at `now_ns`, or `None` if it can. A server without room
     /// for new data stays ready, because clients must reach it to read and delete.
     fn service_failure(&self, now_ns: u64) -> Option<String> {
-        self.stall(now_ns, STALL_THRESHOLD_NS).or_else(|| self.unready_reason.clone())
+        self.stall(now_ns, STALL_THRESHOLD_NS).or_else(|| self.health.unready_reason.clone())
     }
 
-    /// Fails if this server rejects any requests, or if any part of the cluster is down.
-    fn request_failure(&self, now_ns: u64) -> Option<String> {
-        self.service_failure(now_ns)
-            .or_else(|| self.cluster_failure.clone())
-            .or_else(|| self.capacity_failure.map(str::to_owned))
-    }
-
-    /// Like [`MetricsSnapshot::request_failure`], but also fails if a replica lacks writes of its primary.
+    /// Returns why `/health` fails at `now_ns`.
     fn health_failure(&self, now_ns: u64) -> Option<String> {
-        self.request_failure(now_ns).or_else(|| self.replication_failure.clone())
+        self.stall(now_ns, STALL_THRESHOLD_NS).or_else(|| self.health.failure().map(str::to_owned))
+    }
+
+    /// Returns true if redis_exporter would get a reply to INFO.
+    fn is_up(&self, now_ns: u64) -> bool {
+        !self.is_script_busy && self.stall(now_ns, EXPORTER_TIMEOUT_NS).is_none()
     }
 
     /// Fails unless the server is a primary that serves at least reads and deletions.
     fn primary_failure(&self, now_ns: u64) -> Option<String> {
         self.service_failure(now_ns)
-            .or_else(|| self.cluster_failure.clone())
+            .or_else(|| self.health.cluster_failure.clone())
             .or_else(|| (!self.is_primary).then(|| "this server is a replica".to_owned()))
     }
 }

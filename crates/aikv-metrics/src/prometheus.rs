@@ -1,7 +1,7 @@
 //! Renders `/metrics` in the Prometheus text format. INFO fields use the metric names of redis_exporter.
 //! Metrics that only AiKv has use the prefix `aikv_`.
 
-use super::history::MetricsHistory;
+use super::history::{MetricsHistory, REFUSAL_CODES};
 use super::info::{Info, InfoField, InfoValue};
 use super::info_metrics::INFO_METRICS;
 use super::raft_metrics::add_raft_field;
@@ -147,8 +147,8 @@ impl MetricsWriter {
     }
 }
 
-/// Number of histogram buckets. Their bounds are the powers of two from 1 µs to about 1 second.
-const BUCKETS: u32 = 21;
+/// Number of histogram buckets. Their bounds are the powers of two from 1 µs to about a minute.
+const BUCKETS: u32 = 27;
 
 /// Whether the page has the metrics that are labeled with the name of a search index.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -167,6 +167,7 @@ pub(crate) fn render(
     let mut text = MetricsWriter::default();
     add_info(&mut text, &snapshot.info);
     add_resources(&mut text, &snapshot.info);
+    add_waits(&mut text, &snapshot.info);
     if names == IndexNames::Shown {
         for index in snapshot.info.section("Indexes") {
             add_index(&mut text, &index.value);
@@ -198,6 +199,10 @@ fn add_info(text: &mut MetricsWriter, info: &Info) {
         for InfoField { name, value } in info.section(section) {
             add(text, name, value);
         }
+    }
+    // `increase` misses the first errors of a series that does not start at 0. The writer skips duplicates.
+    for code in REFUSAL_CODES {
+        add_error_count(text, code, Some(&InfoValue::from(0)));
     }
     // Some fields exist only in some modes, such as those of the AOF.
     for metric in INFO_METRICS {
@@ -344,8 +349,37 @@ fn add_command_stats(text: &mut MetricsWriter, name: &str, value: &InfoValue) {
 
 fn add_error_stats(text: &mut MetricsWriter, name: &str, value: &InfoValue) {
     let Some(code) = name.strip_prefix("errorstat_") else { return };
+    add_error_count(text, code, value.part("count"));
+}
+
+fn add_error_count(text: &mut MetricsWriter, code: &str, count: Option<&InfoValue>) {
     let help = "Number of error replies per error code.";
-    text.add_value("redis_errors_total", MetricType::Counter, help, &[("err", code)], value.part("count"));
+    text.add_value("redis_errors_total", MetricType::Counter, help, &[("err", code)], count);
+}
+
+/// Adds the delays that are not part of a command's execution time.
+fn add_waits(text: &mut MetricsWriter, info: &Info) {
+    let causes = |field| info.get(field).into_iter().flat_map(InfoValue::parts);
+    for InfoField { name, value } in causes("total_waits_by_cause") {
+        let help = "Number of requests and replies that have waited, per cause.";
+        text.add_value("aikv_waits_total", MetricType::Counter, help, &[("cause", name)], Some(value));
+    }
+    for InfoField { name, value } in causes("total_wait_usec_by_cause") {
+        let help = "Time that requests and replies have waited, per cause, in seconds.";
+        let time = seconds(Some(value), 1e6);
+        text.add_value(
+            "aikv_wait_seconds_total",
+            MetricType::Counter,
+            help,
+            &[("cause", name)],
+            time.as_ref(),
+        );
+    }
+    let help = "Number of replies that are held until a write is durable.";
+    text.add_value("aikv_held_replies", MetricType::Gauge, help, &[], info.get("held_replies"));
+    let help = "Age of the running fsync of the AOF or the Raft log in seconds, or 0 if none is running.";
+    let age = seconds(info.get("current_fsync_usec"), 1e6);
+    text.add_value("aikv_current_fsync_seconds", MetricType::Gauge, help, &[], age.as_ref());
 }
 
 fn add_database_evictions(text: &mut MetricsWriter, name: &str, value: &InfoValue) {
@@ -417,24 +451,15 @@ fn add_instance(text: &mut MetricsWriter, snapshot: &MetricsSnapshot) {
             1,
         );
     }
-    let up_s = snapshot.info.get("uptime_in_seconds").and_then(InfoValue::number);
-    let start = up_s.map(|up_s| InfoValue::from(snapshot.timestamp.as_secs() - up_s as i64));
+    let start = InfoValue::from(snapshot.started_at.as_secs());
     let fork = seconds(snapshot.info.get("latest_fork_usec"), 1e6);
     let mut gauge = |name, help, value| text.add_value(name, MetricType::Gauge, help, &[], value);
-    gauge("redis_start_time_seconds", "Unix time at which the server started, in seconds.", start.as_ref());
+    gauge("redis_start_time_seconds", "Unix time at which the server started, in seconds.", Some(&start));
     gauge("redis_latest_fork_seconds", "Duration of the last fork call, in seconds.", fork.as_ref());
-    text.gauge("redis_up", "Always 1. See aikv_ready for the server's health.", 1);
     text.gauge(
         "redis_exporter_last_scrape_duration_seconds",
         "Time spent collecting the latest metrics, in seconds.",
         snapshot.collection_ns as f64 / 1e9,
-    );
-    text.add(
-        "redis_exporter_last_scrape_error",
-        MetricType::Gauge,
-        "Always 0: the server exports its own metrics.",
-        &[("err", "")],
-        0,
     );
 }
 
@@ -587,6 +612,10 @@ fn add_certificate_expiry(text: &mut MetricsWriter, name: &str, value: &InfoValu
 }
 
 fn add_health(text: &mut MetricsWriter, snapshot: &MetricsSnapshot, now_ns: u64) {
+    let is_up = snapshot.is_up(now_ns);
+    text.gauge("redis_up", "0 during a long stall or a busy script, otherwise 1.", u8::from(is_up));
+    let help = "1 while redis_up is 0, otherwise 0.";
+    text.add("redis_exporter_last_scrape_error", MetricType::Gauge, help, &[("err", "")], u8::from(!is_up));
     let is_healthy = snapshot.health_failure(now_ns).is_none();
     text.gauge("aikv_ready", "1 if /health reports the server as ready, otherwise 0.", u8::from(is_healthy));
     let age_s = now_ns.saturating_sub(snapshot.mono_ns) as f64 / 1e9;

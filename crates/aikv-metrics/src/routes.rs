@@ -3,6 +3,7 @@
 //! read-only, and every response closes its connection.
 
 use super::dashboard;
+use super::health::WarningKind;
 use super::history::MetricsHistory;
 use super::prometheus::{IndexNames, render};
 use super::{HttpAccess, MetricsSnapshot};
@@ -217,7 +218,10 @@ fn health(snapshot: &MetricsSnapshot, query: &str, now_ns: u64) -> Response {
     match query.split('&').find_map(|part| part.strip_prefix("role=")) {
         None => {
             let mut response = Response::probe("ready", snapshot.health_failure(now_ns));
-            response.body.extend(snapshot.warning.iter().map(|warning| format!("warning: {warning}\n")));
+            // This page needs no password, and other warnings can name a weakness, such as an open node.
+            let warnings = snapshot.health.warnings.iter();
+            let public = warnings.filter(|warning| warning.kind == WarningKind::RelayFailing);
+            response.body.extend(public.map(|warning| format!("warning: {}\n", warning.text)));
             response
         }
         Some("primary") => Response::probe("primary", snapshot.primary_failure(now_ns)),

@@ -248,6 +248,9 @@ fn set_error(error: &SetError) -> CmdError {
 
 fn config_resetstat(ctx: &mut ServerCtx<'_>) -> CmdResult {
     ctx.server.stats.reset();
+    for meter in ctx.server.wait_meters() {
+        meter.reset();
+    }
     ctx.server.replication.stats = Default::default();
     ctx.server.clients.limit_stats = Default::default();
     ctx.server.memory.reset_stats(ctx.server.time.now.mono_ns);

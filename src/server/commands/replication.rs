@@ -4,6 +4,7 @@
 use super::persistence::last_backup;
 use crate::cluster::private_record::PrivateRecord;
 use crate::cluster::shard_replicas::ShardReplica;
+use crate::cluster::shard_replicas::unknown_primary;
 use crate::lifecycle::PauseReason;
 use crate::server::cluster::settings::adopt_options;
 use crate::server::exec::blocking::deadline_after;
@@ -223,11 +224,10 @@ fn role(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let (server, reply) = (&*ctx.server, &mut ctx.client.reply);
     // A cluster node that has stepped down as primary reports itself as a replica, even before a new primary
     // is known.
-    let unknown = || PrimaryAddress { host: "?".to_owned(), port: 0 };
     let has_no_primary =
         server.cluster.is_halted() || server.cluster.node().is_some_and(|cluster| cluster.is_stale());
     if let Some(PrimaryAddress { host, port }) =
-        server.cluster.shard_primary(&server.config).or_else(|| has_no_primary.then(unknown))
+        server.cluster.shard_primary(&server.config).or_else(|| has_no_primary.then(unknown_primary))
     {
         reply.array(5);
         reply.bulk_str("slave");

@@ -4,6 +4,7 @@ use super::request::RequestResult;
 use super::tasks::TaskQueue;
 use crate::server::Server;
 use crate::server::scheduler::Due;
+use aikv_clients::client::wait_meter::WaitMeter;
 use aikv_clients::client::waiting::WaitCause;
 use aikv_clients::client::{BlockedClients, Client, Clients};
 use aikv_db::client_id::{ClientId, ClientIndex};
@@ -18,6 +19,18 @@ pub(crate) struct Waits<'a> {
 impl Server {
     pub(crate) fn waits(&mut self) -> Waits<'_> {
         Waits { clients: &mut self.clients, blocked: &mut self.blocked, tasks: &mut self.tasks }
+    }
+
+    pub(in crate::server) fn wait_meters(&mut self) -> impl Iterator<Item = &mut WaitMeter> {
+        self.blocked.wait_meters_mut().iter_mut().chain([&mut self.clients.held_replies])
+    }
+
+    #[inline]
+    pub(in crate::server) fn advance_wait_meters(&mut self) {
+        let now_us = self.time.now.mono_ns / 1000;
+        for meter in self.wait_meters() {
+            meter.advance(now_us);
+        }
     }
 
     /// Leaves the client's next request in its query buffer, or suspends its task, until `cause` is woken.

@@ -61,7 +61,7 @@ fn big_keys_have_the_length_of_their_type() {
     assert_eq!(["len=300,", "len="].map(|part| info.matches(part).count()), [3, 4], "{info}");
 }
 
-fn http_get(snapshot: MetricsSnapshot, path: &str) -> String {
+pub(super) fn http_get(snapshot: MetricsSnapshot, path: &str) -> String {
     let (mut router, now_ns) = (Router::default(), snapshot.mono_ns);
     router.update(snapshot);
     let request = format!("GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n");

@@ -13,6 +13,51 @@ fn has_risk(idx: usize, text: &str) -> bool {
     call(idx, &["CLUSTER", "RAFT"]).is_ok_and(|raft| raft.text().lines().any(is_risk))
 }
 
+/// Waits until node 0 has exactly these warnings about the cluster.
+fn expect_warnings(expected: &[&str]) -> Result<(), String> {
+    let names = ["node_impaired", "critical_failure_domain", "unfit_node", "setting_differs"];
+    let is_expected = |info: String| names.iter().all(|name| info.contains(name) == expected.contains(name));
+    expect_within(10_000, "warnings", || {
+        call(0, &["INFO", "health"]).is_ok_and(|info| is_expected(info.text()))
+    })
+}
+
+#[test]
+fn warnings_about_other_nodes_begin_and_end() {
+    run_seeds(1, 100, |seed| {
+        run_in_trio(seed, || {
+            skew_node_1()?;
+            expect_warnings(&["unfit_node"])?;
+            world(|world| world.nodes[1].jump_clock(-7_200_000));
+            expect_warnings(&[])?;
+            world(|world| world.kill(2));
+            expect_warnings(&["node_impaired"])?;
+            world(|world| world.boot(2));
+            expect_warnings(&[])?;
+            for (zones, expected) in [(["a", "a"], &["critical_failure_domain"][..]), (["a", "b"], &[])] {
+                for (idx, zone) in zones.into_iter().enumerate() {
+                    call(idx, &["CONFIG", "SET", "cluster-zone", zone])?;
+                }
+                expect_warnings(expected)?;
+            }
+            Ok(())
+        })
+    });
+}
+
+#[test]
+fn node_that_cannot_write_its_wal_reports_a_failed_aof_write() {
+    run_seeds(1, 100, |seed| {
+        run_in_trio(seed, || {
+            begin_outage(2, Outage::FullDisk);
+            call(0, &["SET", "key", "value"])?;
+            expect_within(20_000, "status", || {
+                call(2, &["INFO"]).is_ok_and(|info| info.text().contains("aof_last_write_status:err"))
+            })
+        })
+    });
+}
+
 /// Sets node 1 two hours ahead, which would expire the key `session`.
 fn skew_node_1() -> Result<(), String> {
     call(0, &["SET", "session", "1", "EX", "3600"])?;
@@ -133,10 +178,12 @@ fn settings_that_differ_for_minutes_are_reported_without_their_values() {
                 "raft_difference2:node=10.0.0.3:7000,setting=users",
             ];
             assert_eq!(reported, expected);
+            expect_warnings(&["setting_differs"])?;
             assert!(has_risk(2, "'users' differs between the nodes 10.0.0.3:7000 and 10.0.0.1:7000"));
             call(2, &["CONFIG", "SET", "maxmemory-policy", "noeviction", "protected-mode", "yes"])?;
             call(2, &["ACL", "DELUSER", "app"])?;
-            expect_within(35_000, "agreement", || !has_risk(0, "differs") && !has_risk(2, "differs"))
+            expect_within(35_000, "agreement", || !has_risk(0, "differs") && !has_risk(2, "differs"))?;
+            expect_warnings(&[])
         })
     });
 }

@@ -26,6 +26,22 @@ pub(super) fn write_until_snapshot(client: &mut Client, node: &ServerProcess) {
     }
 }
 
+#[test]
+fn raft_snapshot_counts_as_a_save_in_info_but_not_in_lastsave() {
+    let cluster = Cluster::start(1, &["--cluster-enabled", "yes"]);
+    cluster.assign_slots(1);
+    let (node, mut client) = (&cluster.nodes[0], cluster.nodes[0].connect());
+    wait_until("the primary", || !matches!(client.line("SET a 1"), Reply::Error(_)));
+    let (lastsave, before_s) = (client.line("LASTSAVE"), number(node, "rdb_last_save_time"));
+    client.call(&[b"EVAL", b"for i = 1, 5000 do redis.call('incr', KEYS[1]) end", b"1", b"a"]);
+    wait_until("the next second", || number(node, "server_time_usec") / 1_000_000 > before_s);
+    write_until_snapshot(&mut client, node);
+    wait_until("the save", || {
+        number(node, "rdb_last_save_time") > before_s && number(node, "rdb_changes_since_last_save") < 5000
+    });
+    assert_eq!(client.line("LASTSAVE"), lastsave);
+}
+
 struct Transaction {
     sent_ms: i64,
     acknowledged_ms: i64,

@@ -109,7 +109,9 @@ fn page_follows_failover_links_to_other_nodes_and_reports_lost_quorum() {
     };
     let profile = tempfile::tempdir().unwrap();
     let mut page = Browser::open(&format!("http://127.0.0.1:{}/", ports[0]), profile.path());
-    page.wait_for(&badge("good", "ready"));
+    let warning = |text: &str| format!("document.getElementById('warnings').innerText.includes('{text}')");
+    page.wait_for(&badge("warning", "ready"));
+    page.wait_for(&warning("loss of host 127.0.0.1"));
     page.wait_for(&format!("{}.innerText.includes('<i>1')", rows[1]));
     page.wait_for(&format!("{}.querySelector('a').port === '{}'", rows[1], ports[1]));
     page.wait_for("document.getElementById('cluster').innerText.includes('0–16383')");
@@ -126,7 +128,7 @@ fn page_follows_failover_links_to_other_nodes_and_reports_lost_quorum() {
     page.evaluate(&format!("{}.querySelector('a').click()", rows[1]));
     page.wait_for(&format!("location.port === '{}'", ports[1]));
     page.wait_for(&format!("[{}, {}].some(row => row.innerText.includes('primary'))", rows[1], rows[2]));
-    page.wait_for(&badge("warning", &format!("{} is unreachable", address(&cluster, 0))));
+    page.wait_for(&warning(&format!("{} is unreachable", address(&cluster, 0))));
 
     cluster.nodes[2].kill();
     page.wait_for(&badge("bad", "waiting for a quorum, with 1 of 3 voters available"));

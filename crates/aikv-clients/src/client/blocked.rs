@@ -2,7 +2,8 @@
 //! commands and WATCH share one index of keys. Removing a client costs O(log n) per key, where n is the
 //! number of clients on that key.
 
-use super::waiting::{WaitCause, WaitQueue, Waiter};
+use super::wait_meter::WaitMeter;
+use super::waiting::{WaitCause, WaitQueue};
 use super::{BlockReason, BlockedOnKeys, Client};
 use aikv_db::client_id::ClientId;
 use aikv_db::keyspace::change_log::{ChangeKind, KeyspaceChange};
@@ -194,10 +195,15 @@ impl BlockedClients {
         &self.waiting
     }
 
+    /// Returns the statistics of all causes of waiting requests.
+    #[inline]
+    pub fn wait_meters_mut(&mut self) -> &mut [WaitMeter] {
+        &mut self.waiting.meters
+    }
+
     /// Adds a client's next request to the queue of waiting requests, or its task if it has one.
     pub fn wait(&mut self, client: &mut Client, cause: WaitCause, now: MonoMs) {
-        let since = client.record_wait(cause, now);
-        let ticket = self.waiting.push(cause, Waiter { client_id: client.id, since });
+        let ticket = self.waiting.push(client, cause, now);
         match client.blocked.as_deref_mut() {
             None => self.block(client, BlockReason::Waiting(ticket)),
             Some(BlockReason::Task(task)) => assert!(task.ticket.replace(ticket).is_none()),

@@ -308,6 +308,7 @@ impl Clients {
     pub fn cron(&mut self, tracking: &Tracking, blocked: &BlockedClients) {
         self.peaks.rotate(self.limits.now);
         self.spared_output_bytes = 0;
+        self.recount_held_replies();
         let count = (self.len() / 10).max(5);
         for index in self.next_indexes(self.cron_cursor, count) {
             self.cron_cursor = index.position() + 1;

@@ -17,6 +17,7 @@ pub mod push;
 pub mod registry;
 mod sample;
 pub mod session;
+pub mod wait_meter;
 pub mod waiting;
 
 pub use admission_flags::AdmissionFlags;

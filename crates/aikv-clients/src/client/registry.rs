@@ -7,6 +7,7 @@ use super::backpressure::ReadProgress;
 use super::input::AnonymousInput;
 use super::limits::{BufferPeaks, ClientLimitStats, ClientLimits, ClientMemory};
 use super::push::{EncodedPush, PendingPush};
+use super::wait_meter::WaitMeter;
 use super::{Client, ClientRole, CloseMode, ConnInfo, HeldReply};
 use crate::acl::User;
 use aikv_collections::prefetch;
@@ -44,6 +45,8 @@ pub struct Clients {
     push_overflows: Vec<ClientIndex>,
     /// Clients with held output.
     held: BTreeSet<ClientIndex>,
+    /// Counts the held ranges. A reply that only queues behind a held one has no range of its own.
+    pub held_replies: WaitMeter,
     /// The candidates for [`Clients::take_lingering`].
     lingering: BTreeSet<ClientIndex>,
     monitors: BTreeSet<ClientIndex>,
@@ -388,7 +391,18 @@ impl Clients {
         if client.held.is_empty() {
             self.held.insert(client.index);
         }
+        let ranges_before = client.held.len();
         client.hold(held);
+        if client.held.len() > ranges_before {
+            self.held_replies.begin();
+        }
+    }
+
+    /// Also runs periodically, because a range can end without a release, as when its client is closed.
+    pub(super) fn recount_held_replies(&mut self) {
+        let clients = self.held.iter().filter_map(|index| self.get(*index));
+        let remaining = clients.map(|client| client.held.len() as u64).sum();
+        self.held_replies.set_current(remaining);
     }
 
     /// Returns the number of clients with held output.
@@ -413,6 +427,7 @@ impl Clients {
             still_held
         });
         self.held = held;
+        self.recount_held_replies();
     }
 
     /// Returns the indexes of the clients with held output.

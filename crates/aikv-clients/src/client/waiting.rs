@@ -2,6 +2,7 @@
 //! its cause, and `Waits::wake` retries the entries of one cause in their order. See "Waiting" in
 //! `docs/design/request-handling.md`.
 
+use super::wait_meter::WaitMeter;
 use super::{Client, ReplyMode, RequestId};
 use aikv_db::client_id::ClientId;
 use aikv_db::command::spec::Flags;
@@ -75,6 +76,7 @@ pub(super) struct WaitHistory {
     since: MonoMs,
     /// The highest cause so far.
     cause: WaitCause,
+    last_cause: WaitCause,
 }
 
 /// Whether a client has closed its connection, and how long its remaining requests have waited. A request
@@ -131,11 +133,19 @@ impl Client {
         command.has_flag(Flags::TAKES_DATA | Flags::BLOCKING) && self.multi.is_none()
     }
 
+    /// Returns the cause of the current request's latest wait.
+    fn last_wait_cause(&self) -> Option<WaitCause> {
+        let history = self.wait_history.filter(|history| history.request == self.current_request())?;
+        Some(history.last_cause)
+    }
+
     /// Returns the start of the current request's first wait.
-    pub(super) fn record_wait(&mut self, cause: WaitCause, now: MonoMs) -> MonoMs {
+    fn record_wait(&mut self, cause: WaitCause, now: MonoMs) -> MonoMs {
         let request = self.current_request();
         self.wait_history.take_if(|history| history.request != request);
-        let history = self.wait_history.get_or_insert(WaitHistory { request, since: now, cause });
+        let history =
+            self.wait_history.get_or_insert(WaitHistory { request, since: now, cause, last_cause: cause });
+        history.last_cause = cause;
         history.cause = history.cause.max(cause);
         history.since
     }
@@ -177,10 +187,19 @@ pub struct Waiter {
 pub struct WaitQueue {
     entries: BTreeMap<Ticket, Waiter>,
     last_number: u64,
+    /// Indexed by cause.
+    pub(super) meters: [WaitMeter; WaitCause::ALL.len()],
 }
 
 impl WaitQueue {
-    pub(super) fn push(&mut self, cause: WaitCause, waiter: Waiter) -> Ticket {
+    pub(super) fn push(&mut self, client: &mut Client, cause: WaitCause, now: MonoMs) -> Ticket {
+        // Some causes retry their requests periodically, which is still one wait.
+        if client.last_wait_cause() == Some(cause) {
+            self.meters[cause as usize].resume();
+        } else {
+            self.meters[cause as usize].begin();
+        }
+        let waiter = Waiter { client_id: client.id, since: client.record_wait(cause, now) };
         self.last_number += 1;
         let ticket = Ticket { cause, number: self.last_number };
         self.entries.insert(ticket, waiter);
@@ -189,6 +208,13 @@ impl WaitQueue {
 
     pub(super) fn remove(&mut self, ticket: Ticket) {
         assert!(self.entries.remove(&ticket).is_some(), "a waiting client is in the queue");
+        let meter = &mut self.meters[ticket.cause as usize];
+        meter.set_current(meter.current() - 1);
+    }
+
+    /// Returns the statistics of the waits for `cause`.
+    pub fn meter(&self, cause: WaitCause) -> &WaitMeter {
+        &self.meters[cause as usize]
     }
 
     /// Returns the clients that wait for `cause`, in the order of their arrival.

@@ -42,7 +42,7 @@ mod replay;
 mod tests;
 
 pub use durability::{SnapshotJob, SyncTarget, WalPosition, sync_or_exit};
-pub use fsync_times::{latest_fsync_time_us, take_fsync_times_us};
+pub use fsync_times::{latest_fsync_time_us, running_fsync_time_us, take_fsync_times_us};
 pub use kept::{ReplacedLog, keep_member};
 pub use opened::{OpenedMember, is_sharded_node, member_kind};
 

@@ -104,13 +104,3 @@ function drawCluster(cluster) {
   addElement("p", content, notes.join(" "), "note");
   patchChildren(card, content);
 }
-
-/** Returns a problem that does not make requests fail yet, or undefined. */
-function clusterWarning(cluster) {
-  const members = [...cluster?.shards || [], cluster?.metadata].flatMap(group => group?.members || []);
-  const impaired = members.find(member => member.state !== "online");
-  if (!impaired) return undefined;
-  const { hostname, address, state } = impaired;
-  return `${hostname ? hostname + " at " : ""}${address} is ${state}`;
-}
-

@@ -10,6 +10,7 @@ pub use cluster::ClusterSnapshot;
 pub use memory::{KeyGroup, KeyUsage, MemoryBreakdown, UsageRow, UsageTable};
 
 use super::MetricsSnapshot;
+use super::health::Warning;
 use super::history::{MetricsHistory, Row};
 use super::info::Info;
 use aikv_db::stats::slowlog::SlowLogEntry;
@@ -55,6 +56,7 @@ struct DashboardData<'a> {
     show_keys: bool,
     /// The text of the red status badge.
     unhealthy_reason: Option<String>,
+    warnings: &'a [Warning],
     cluster: Option<ClusterView<'a>>,
     clients: Option<&'a [ClientRow]>,
     memory: Option<&'a MemoryBreakdown>,
@@ -115,6 +117,7 @@ pub(super) fn render_data(
         rows: history.rows_since(since_ms).collect(),
         show_keys: snapshot.access.show_keys,
         unhealthy_reason: status::failure(snapshot, cluster.as_ref(), history, now_ns),
+        warnings: &snapshot.health.warnings,
         cluster,
         clients: snapshot.dashboard.clients.as_deref(),
         memory: snapshot.dashboard.memory.as_ref(),

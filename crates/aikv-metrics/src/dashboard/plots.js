@@ -31,9 +31,11 @@ const PLOTS = [
   { title: "CPU", unit: percent, minTop: 10, headline: r => [percent(r.cpu_percent), "of one core"],
     series: [["cpu_percent", "all threads"]] },
   { title: "Durability", unit: duration, log: true, note: "p99",
-    headline: r => r.commit_p99_us ? [duration(r.commit_p99_us), "to commit"]
+    headline: r => r.running_fsync_us > Math.max(r.fsync_p99_us, r.commit_p99_us)
+      ? [duration(r.running_fsync_us), "in a running fsync"]
+      : r.commit_p99_us ? [duration(r.commit_p99_us), "to commit"]
       : r.fsync_p99_us ? [duration(r.fsync_p99_us), "to fsync"] : ["–", "no fsyncs"],
-    series: [["fsync_p99_us", "fsync"], ["commit_p99_us", "Raft commit"]] },
+    series: [["fsync_p99_us", "fsync"], ["commit_p99_us", "Raft commit"], ["running_fsync_us", "running"]] },
   { title: "Event loop", unit: duration, log: true, note: "all clients wait for it",
     headline: r => [duration(r.longest_iteration_us), "at most"],
     series: [["longest_iteration_us", "longest iteration"]] },

@@ -15,11 +15,18 @@ function drawHeader(data) {
     "times in " + timeZone(data.timestamp_ms)];
   document.title = `${data.hostname}:${info.tcp_port} · AiKv`;
   document.getElementById("about").textContent = parts.filter(Boolean).join(" · ");
-  const warning = isMemoryLow() ? `resident memory is at ${percent(residentPercent())} of the limit`
-    : clusterWarning(data.cluster);
+  const warningCount = data.warnings.length;
   if (data.unhealthy_reason) setState("bad", data.unhealthy_reason);
-  else if (warning) setState("warning", "ready, but " + warning);
+  else if (warningCount) setState("warning", "ready, with " + plural(warningCount, "warning"));
   else setState("good", "ready");
+}
+
+function drawWarnings(warnings) {
+  const card = document.getElementById("warnings"), content = document.createElement("div");
+  card.hidden = !warnings.length;
+  addElement("h2", content, "Warnings", "is-warning");
+  for (const { kind, text } of warnings) addElement("small", addElement("p", content, text + "."), kind);
+  patchChildren(card, content);
 }
 
 /** Returns the body of `/data`, or throws an error whose message suits the status badge. */
@@ -47,6 +54,7 @@ async function poll() {
     rows = rows.filter(r => r.timestamp_ms > data.timestamp_ms - HISTORY_MS);
     lastPollMs = data.timestamp_ms;
     drawHeader(data);
+    drawWarnings(data.warnings);
     drawCluster(data.cluster);
     drawPlots();
     drawTables(data);

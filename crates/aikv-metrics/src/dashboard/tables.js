@@ -92,14 +92,15 @@ function indexRows(data) {
   });
 }
 
-/** Equals the threshold of the alert AiKvBackupOverdue. */
-const BACKUP_OVERDUE_SECONDS = 26 * 3600;
+const warningCss = (data, kind) => data.warnings.some(warning => warning.kind === kind) && "is-warning";
 
 function persistenceRows(data) {
   const failed = { text: "failed; see the server log", css: "is-bad" };
   const ago = uptime(Math.max(0, Math.round(data.timestamp_ms / 1000 - info.rdb_last_save_time)));
   const save = info.rdb_bgsave_in_progress === "1" ? `running, ${percent(+info.current_fork_perc)} done`
-    : info.rdb_last_bgsave_status === "err" ? failed : +info.rdb_saves ? ago + " ago" : "none since the start";
+    : info.rdb_last_bgsave_status === "err" ? failed
+    : data.cluster ? { text: ago + " ago", detail: "RDB file, Raft snapshot, backup or start" }
+    : +info.rdb_saves ? ago + " ago" : "none since the start";
   const found = data.cluster ? [
     ["Raft log", info.raft_disk_stalled === "1" ? { text: "the disk is full or hangs", css: "is-bad" }
       : +info.raft_halted_index ? { text: `cannot apply entry ${info.raft_halted_index}`, css: "is-bad" }
@@ -117,29 +118,25 @@ function persistenceRows(data) {
   if (info.loading === "1") found.unshift(["Loading", percent(+info.loading_loaded_perc || 0) + " done"]);
   const backupAge = +info.last_backup_age_seconds;
   const backup = backupAge < 0 ? "none recorded"
-    : { text: uptime(backupAge) + " ago", css: backupAge > BACKUP_OVERDUE_SECONDS && "is-warning" };
+    : { text: uptime(backupAge) + " ago", css: warningCss(data, "backup_overdue") };
   const oldest = +info.oldest_recoverable_time;
   const recoverable = oldest ? utcTime(oldest) : "no history";
   const flush = !+info.last_flush_time ? "none since the start" : { text: utcTime(+info.last_flush_time),
     detail: 'To undo it, see "Keys were deleted by mistake" in docs/TROUBLESHOOTING.md' };
-  return [...found, ["Last save (RDB)", save], ["Changes since", count(+info.rdb_changes_since_last_save)],
+  return [...found, ["Last save", save], ["Changes since", count(+info.rdb_changes_since_last_save)],
     ["Last backup", backup], ["Recoverable since", recoverable], ["Last flush", flush]];
 }
 
-/** Equals the threshold of the server's log warning and of the alert AiKvOutOfMemorySoon. */
-const MEMORY_WARNING_PERCENT = 90;
-const residentPercent = () => 100 * info.used_memory_rss / info.process_memory_limit;
-const isMemoryLow = () => residentPercent() > MEMORY_WARNING_PERCENT;
-
-function resourceRows() {
+function resourceRows(data) {
+  const residentPercent = 100 * info.used_memory_rss / info.process_memory_limit;
   const [part, partBytes] = Object.entries(subfields(info.mem_uncovered)).sort((a, b) => b[1] - a[1])[0];
-  const resident = `${bytes(+info.used_memory_rss)}, ${percent(residentPercent())} of the limit`;
+  const resident = `${bytes(+info.used_memory_rss)}, ${percent(residentPercent)} of the limit`;
   return [
     ["Memory limit", bytes(+info.process_memory_limit)],
-    ["Resident (RSS)", { text: resident, css: isMemoryLow() && "is-warning" }],
+    ["Resident (RSS)", { text: resident, css: warningCss(data, "memory_near_limit") }],
     ["Outside maxmemory", `largest part: ${part.replace("_", " ")}, ${bytes(+partBytes)}`],
-    ["Data directory", info.data_dir_total_bytes
-      ? `${bytes(+info.data_dir_free_bytes)} free of ${bytes(+info.data_dir_total_bytes)}` : "–"],
+    ["Data directory", !info.data_dir_total_bytes ? "–" : { css: warningCss(data, "disk_filling"),
+      text: `${bytes(+info.data_dir_free_bytes)} free of ${bytes(+info.data_dir_total_bytes)}` }],
   ];
 }
 

@@ -381,9 +381,7 @@ impl Persistence {
         match child.kind {
             ChildKind::Rdb => self.on_bgsave_exit(ctx, &child, end),
             ChildKind::RdbToReplicas => self.on_transfer_exit(&child, end),
-            ChildKind::RaftSnapshot => {
-                self.events.push(PersistEvent::RaftSnapshotSaved { success: end == ChildExit::Exited(0) })
-            }
+            ChildKind::RaftSnapshot => self.on_raft_snapshot_exit(ctx, end),
             ChildKind::AofRewrite => self.on_rewrite_child_exit(ctx, &child, end),
         }
         self.update_durability(ctx);

@@ -3,9 +3,10 @@
 use super::cluster_state;
 use crate::cluster::state::ClusterState;
 use crate::server::ServerCtx;
+use crate::server::health::risks::{node_risks, placement_risks};
 use aikv_cluster::health::{ClusterHealth, GroupHealth, MemberHealth, MemberState, RaftRole, node_name};
 use aikv_cluster::ids::GroupId;
-use aikv_cluster::topology::{FailureRisk, Topology};
+use aikv_cluster::topology::Topology;
 use aikv_cluster::version::NodeVersions;
 use aikv_db::command::Outcome;
 use aikv_db::command::error::CmdResult;
@@ -19,7 +20,7 @@ fn groups(health: &ClusterHealth) -> impl Iterator<Item = (GroupId, &GroupHealth
     of_kind(true).chain(of_kind(false)).map(|(id, group)| (*id, group))
 }
 
-fn group_label(id: GroupId) -> String {
+pub(crate) fn group_label(id: GroupId) -> String {
     id.shard_id().map_or_else(|| "metadata".to_owned(), |shard_id| format!("{shard_id:x}"))
 }
 
@@ -54,24 +55,6 @@ fn member_line(topology: &Topology, member: &MemberHealth) -> String {
     format!("  {} {address} {kind} {state}{progress}\n", member.node_id)
 }
 
-/// Returns one line for each zone or host whose loss would stop a group. Adds another line if some nodes have
-/// no `cluster-zone`.
-fn risk_lines(topology: &Topology) -> Vec<String> {
-    let line = |risk: FailureRisk| {
-        let meta = risk.stops_meta_group.then_some(GroupId::INITIAL_META);
-        let ids = meta.into_iter().chain(risk.shards.iter().map(|id| id.group_id()));
-        let labels: Vec<String> = ids.map(group_label).collect();
-        format!("risk: the loss of {} would stop {}\n", risk.domain, labels.join(", "))
-    };
-    let mut lines: Vec<String> = topology.failure_risks().into_iter().map(line).collect();
-    if let count @ 1.. = topology.nodes_without_zone() {
-        lines.push(format!(
-            "risk: cluster-zone is not set on {count} nodes, so zones are not checked for them\n"
-        ));
-    }
-    lines
-}
-
 /// Returns the cluster version, and during an upgrade the last reported versions of each node.
 fn version_lines(topology: &Topology, health: &ClusterHealth) -> String {
     let current = topology.cluster_version();
@@ -103,12 +86,12 @@ pub(super) fn raft(ctx: &mut ServerCtx<'_>) -> CmdResult {
         text.extend(group.members.iter().map(|member| member_line(topology, member)));
     }
     text += &version_lines(topology, &health);
-    text.extend(risk_lines(topology));
-    for (node_id, reason) in &health.unfit_nodes {
-        text += &format!("risk: node {} is unfit to lead, because {reason}\n", node_name(topology, node_id));
+    for risk in placement_risks(topology).into_iter().chain(node_risks(cluster)) {
+        text += &format!("risk: {}\n", risk.text);
     }
-    for difference in cluster.setting_differences() {
-        text += &format!("risk: {}\n", cluster.describe_difference(difference));
+    if let count @ 1.. = topology.nodes_without_zone() {
+        text +=
+            &format!("risk: cluster-zone is not set on {count} nodes, so zones are not checked for them\n");
     }
     ctx.client.reply.verbatim("txt", text.as_bytes());
     Ok(Outcome::Done)
@@ -135,7 +118,7 @@ pub(crate) fn info_fields(cluster: &ClusterState, info: &mut Info) {
         info.add("raft_apply_lag", data.commit_index.entries_since(applied));
         info.add("raft_recovering", u8::from(data.is_recovering));
         info.add("raft_halted_index", cluster.shard.halted_index().unwrap_or_default().0);
-        info.add("raft_disk_stalled", u8::from(members.iter().any(|member| member.is_disk_stalled)));
+        info.add("raft_disk_stalled", u8::from(cluster.is_disk_stalled()));
         info.add("raft_disk_full", u8::from(data.is_disk_full));
         info.add("raft_witness_of_shards", witnesses.len());
         info.add("raft_meta_role", role(meta.role));

@@ -1,13 +1,14 @@
 //! The INFO command, with one function per section. Field names follow Redis. A field for which AiKv has no
 //! meaningful value is omitted or reported as a constant.
 
-use crate::cluster::shard_replicas::ShardReplica;
+use crate::cluster::shard_replicas::{ShardReplica, unknown_primary};
 use crate::server::persistence::state::LoadingInfo;
 use crate::server::process::mode;
 use crate::server::resources::uncovered_memory;
 use crate::server::{Server, ServerCtx, ServerHandler};
 use aikv_clients::client::Client;
 use aikv_clients::client::limits::BufferSizes;
+use aikv_clients::client::wait_meter::WaitMeter;
 use aikv_clients::client::waiting::WaitCause;
 use aikv_clients::pubsub::SubscriptionKind;
 use aikv_config::{Choice, MaxmemoryPolicy, PrimaryAddress};
@@ -80,6 +81,7 @@ const SECTIONS: &[Section] = &[
     ("Latencystats", Inclusion::WithAll, latencystats),
     ("Cluster", Inclusion::ByDefault, cluster),
     ("Raft", Inclusion::InCluster, raft),
+    ("Health", Inclusion::WhenNamed, |s, f| s.health().add_info_fields(&mut f.info)),
     ("Debug", Inclusion::WhenNamed, debug),
     ("Hotkeys", Inclusion::WhenNamed, hot_keys),
     ("Bigkeys", Inclusion::WhenNamed, big_keys),
@@ -238,6 +240,14 @@ fn clients(s: &Server, f: &mut Fields) {
     f.add("waiting_requests_by_cause", by_cause.join(","));
     let oldest = WaitCause::ALL.into_iter().flat_map(|cause| waiting.of(cause)).map(|waiter| waiter.since);
     f.add("oldest_waiting_request_ms", oldest.min().map_or(0, |since| s.time.now.mono().ms_since(since)));
+    f.add("held_replies", s.clients.held_replies.current());
+    let totals = |read: fn(&WaitMeter) -> u64| {
+        let requests = WaitCause::ALL.map(|cause| field(cause.properties().name, read(waiting.meter(cause))));
+        let replies = field("durability", read(&s.clients.held_replies));
+        InfoValue::Parts(requests.into_iter().chain([replies]).collect())
+    };
+    f.add("total_waits_by_cause", totals(WaitMeter::count));
+    f.add("total_wait_usec_by_cause", totals(WaitMeter::total_us));
 }
 
 fn memory(s: &Server, f: &mut Fields) {
@@ -378,9 +388,9 @@ fn persistence(s: &Server, f: &mut Fields) {
     let seconds = |seconds: Option<u64>| seconds.map_or(-1, |seconds| seconds as i64);
     let current = s.persistence.child.as_ref().filter(|child| child.kind == ChildKind::Rdb);
     let current = current.map(|child| s.time.now.mono().ms_since(child.started_at) / 1000);
-    f.add("rdb_changes_since_last_save", s.persistence.unsaved_changes(&s.keyspace));
+    f.add("rdb_changes_since_last_save", s.persistence.reported_unsaved_changes(&s.keyspace));
     f.add("rdb_bgsave_in_progress", u8::from(matches!(job, Some(ChildKind::Rdb | ChildKind::RdbToReplicas))));
-    f.add("rdb_last_save_time", saved.last_save_s);
+    f.add("rdb_last_save_time", s.persistence.reported_save_time_s());
     f.add("rdb_last_bgsave_status", status(saved.failures == 0));
     f.add("rdb_last_bgsave_time_sec", seconds(saved.last_duration_s));
     f.add("rdb_current_bgsave_time_sec", seconds(current));
@@ -406,6 +416,7 @@ fn persistence(s: &Server, f: &mut Fields) {
         f.add("data_dir_free_bytes", space.available_bytes);
         f.add("data_dir_total_bytes", space.total_bytes);
     }
+    f.add("current_fsync_usec", s.running_fsync_us());
     aof(s, f);
     snapshot(s, f);
     loading(s, f);
@@ -472,7 +483,8 @@ fn aof(s: &Server, f: &mut Fields) {
     f.add("aof_last_bgrewrite_status", status(rewrite.last_ok));
     f.add("aof_rewrites", rewrite.count);
     f.add("aof_rewrites_consecutive_failures", rewrite.failures());
-    f.add("aof_last_write_status", status(aof.failure().is_none()));
+    let is_wal_failing = s.cluster.node().is_some_and(|node| node.is_disk_stalled());
+    f.add("aof_last_write_status", status(aof.failure().is_none() && !is_wal_failing));
     f.add("aof_last_cow_size", rewrite.last_cow_bytes);
     f.add("module_fork_in_progress", 0);
     f.add("module_fork_last_cow_size", 0);
@@ -659,6 +671,7 @@ fn debug(s: &Server, f: &mut Fields) {
 fn replication(s: &Server, f: &mut Fields) {
     let (stream, end) = (&s.repl_stream, s.repl_stream.end_offset());
     f.add("role", if s.lifecycle.is_replica() { "slave" } else { "master" });
+    shard_link(s, f);
     primary_link(s, f);
     if s.lifecycle.is_replica() {
         f.add("replica_skipped_writes", stream.skipped_writes());
@@ -682,20 +695,29 @@ fn replication(s: &Server, f: &mut Fields) {
     f.add("repl_backlog_histlen", if active { end - start } else { 0 });
 }
 
-/// Adds the state of the link to the primary, if this server is a replica.
-fn primary_link(s: &Server, f: &mut Fields) {
-    if let Some(PrimaryAddress { host, port }) = s.cluster.shard_primary(&s.config) {
-        f.add("master_host", host);
-        f.add("master_port", port);
-        let link = s.cluster.shard_link_state(&s.lifecycle);
-        f.add("master_link_status", InfoValue::state(link == "connected", "up", "down"));
-        f.add("master_last_io_seconds_ago", 0);
-        f.add("master_sync_in_progress", u8::from(link == "sync"));
-        f.add("slave_repl_offset", s.repl_stream.end_offset().0);
-        f.add("slave_priority", s.config.replica_priority);
-        f.add("slave_read_only", 1);
-        return;
+/// Adds the state of the link to the shard's primary, if this server is a node and a replica.
+fn shard_link(s: &Server, f: &mut Fields) {
+    let Some(node) = s.cluster.node() else { return };
+    let primary =
+        s.cluster.shard_primary(&s.config).or_else(|| s.lifecycle.is_replica().then(unknown_primary));
+    let Some(PrimaryAddress { host, port }) = primary else { return };
+    f.add("master_host", host);
+    f.add("master_port", port);
+    let is_up = s.cluster.is_shard_link_up(&s.config, &s.lifecycle);
+    f.add("master_link_status", InfoValue::state(is_up, "up", "down"));
+    // The link goes down within seconds of the leader's last heartbeat.
+    f.add("master_last_io_seconds_ago", if is_up { 0 } else { -1 });
+    f.add("master_sync_in_progress", u8::from(s.cluster.shard_link_state(&s.lifecycle) == "sync"));
+    f.add("slave_repl_offset", s.repl_stream.end_offset().0);
+    if !is_up {
+        f.add("master_link_down_since_seconds", node.link_down_ms(s.time.now.mono()) / 1000);
     }
+    f.add("slave_priority", s.config.replica_priority);
+    f.add("slave_read_only", 1);
+}
+
+/// Adds the state of the link to the primary, if this server is a standalone replica.
+fn primary_link(s: &Server, f: &mut Fields) {
     let (Some(primary), Some(link)) = (&s.config.replicaof, &s.replication.link) else { return };
     let now = s.time.now;
     f.add("master_host", subfield(&primary.host));

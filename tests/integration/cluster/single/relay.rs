@@ -143,6 +143,7 @@ fn relayed_connections_count_toward_maxclients_and_appear_in_metrics() {
     for refused in ["Refused 1 connections on the service port", "Refused a connection from 127.0.0.1:"] {
         wait_until("the log line", || service.cluster.nodes[follower].log().contains(refused));
     }
+    assert_eq!(operator.info("rejected_connections"), "2");
     // The leader's limit applies to relayed clients too.
     service.cluster.run_ok(leader, "CONFIG SET maxclients 1");
     let mut client =

@@ -15,16 +15,30 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 impl Aof {
-    /// Registers a job for the open file, and returns its token and the file. The caller submits the work.
-    fn register_job(
+    /// Registers a job, and lets the fsync thread run `work` on the open file.
+    fn submit_job(
         &mut self,
+        ctx: &PersistCtx<'_>,
         kind: JobKind,
         end_offset: ReplOffset,
-        started_ns: u64,
         batch: Option<SubmittedBatch>,
-    ) -> (u64, Arc<AofWriter>) {
+        work: impl FnOnce(&AofWriter) -> io::Result<()> + Send + 'static,
+    ) {
         let file = Arc::clone(self.files.writer().expect("an incr file is open"));
-        (self.fsync.register(FsyncJob { kind, end_offset, file: Arc::clone(&file), batch, started_ns }), file)
+        let (clock, started_ns) = (ctx.clock.clone(), ctx.clock.mono_ns());
+        let job = FsyncJob { kind, end_offset, file, batch, started_ns, ended_ns: Arc::default() };
+        let (file, ended_ns) = (Arc::clone(&job.file), Arc::clone(&job.ended_ns));
+        let timed_work = move || {
+            let result = work(&file);
+            ended_ns.get_or_init(|| clock.mono_ns());
+            result
+        };
+        ctx.background.submit_io(Box::new(timed_work), self.fsync.register(job));
+    }
+
+    /// Returns the age of the running fsync at the monotonic time `now_ns`, or 0 if none is running.
+    pub fn running_fsync_us(&self, now_ns: u64) -> u64 {
+        self.fsync.running_since_ns().map_or(0, |since_ns| now_ns.saturating_sub(since_ns) / 1000)
     }
 }
 
@@ -59,18 +73,16 @@ impl Persistence {
         let bytes = buffer.len();
         let shared =
             Arc::new(Mutex::new(SharedBatch { batch: WriteBatch { file, buffer, delay }, outcome: None }));
-        let started_ns = ctx.clock.mono_ns();
         let end_offset = aof.buffered_offset(ctx.repl_stream);
         let batch = SubmittedBatch { shared: Arc::clone(&shared), bytes, writers: aof.queue.take_writers() };
-        let (token, _) = aof.register_job(JobKind::Fsync, end_offset, started_ns, Some(batch));
-        ctx.repl_stream.set_aof_write_deferred(aof.fsync.has_write_in_flight());
-        let work = move || {
+        let work = move |_: &AofWriter| {
             let mut shared = shared.lock().unwrap_or_else(PoisonError::into_inner);
             let (outcome, result) = shared.batch.write_and_fsync();
             shared.outcome = Some(outcome);
             result
         };
-        ctx.background.submit_io(Box::new(work), token);
+        aof.submit_job(ctx, JobKind::Fsync, end_offset, Some(batch), work);
+        ctx.repl_stream.set_aof_write_deferred(aof.fsync.has_write_in_flight());
         if ctx.background.pending_syncs() == 0 {
             self.handle_completions(ctx);
         }
@@ -108,12 +120,11 @@ impl Persistence {
         let Some(sink) = self.aof.sink else { return };
         let end_offset = ctx.repl_stream.written_offset(sink);
         self.aof.queue.take_writers();
-        let (token, file) = self.aof.register_job(JobKind::Fsync, end_offset, ctx.clock.mono_ns(), None);
-        let work = move || {
+        let work = |file: &AofWriter| {
             file.reserve_ahead();
             file.fsync()
         };
-        ctx.background.submit_io(Box::new(work), token);
+        self.aof.submit_job(ctx, JobKind::Fsync, end_offset, None, work);
     }
 
     /// Handles a job completed by the fsync thread.
@@ -122,8 +133,10 @@ impl Persistence {
             return self.on_rewrite_job_done(ctx, completion.token, completion.result);
         };
         let took_ns = ctx.clock.mono_ns().saturating_sub(job.started_ns);
-        if job.kind == JobKind::Fsync {
-            self.aof.stats.fsync_durations.record(took_ns);
+        if job.kind == JobKind::Fsync
+            && let Some(ended_ns) = job.ended_ns.get()
+        {
+            self.aof.stats.fsync_durations.record(ended_ns.saturating_sub(job.started_ns));
         }
         if job.batch.is_some() {
             // Record the latency, because clients waited for this job.
@@ -170,12 +183,11 @@ impl Persistence {
         self.aof.fsync.on_path_check_scheduled(now);
         let Some(sink) = self.aof.sink else { return };
         let synced = ctx.repl_stream.fsynced_offset(sink);
-        let (token, file) = self.aof.register_job(JobKind::PathCheck, synced, ctx.clock.mono_ns(), None);
         // Compare the manifests only while no rewrite is running. During a rewrite, the manifest on disk can
         // be ahead of the one in memory.
         let is_stable = self.aof.state == AofState::On && !self.aof.rewrite.is_running();
         let (aof_dir, manifest) = (self.aof.files.dir().clone(), self.aof.files.manifest().clone());
-        let work = move || {
+        let work = move |file: &AofWriter| {
             file.check_path()?;
             let has_lost_file = is_stable
                 && (StoredManifest::compare(&aof_dir, &manifest) != StoredManifest::Own
@@ -186,7 +198,7 @@ impl Persistence {
             }
             Ok(())
         };
-        ctx.background.submit_io(Box::new(work), token);
+        self.aof.submit_job(ctx, JobKind::PathCheck, synced, None, work);
     }
 
     pub(super) fn wait_for_aof_jobs(&mut self, ctx: &mut PersistCtx<'_>) {

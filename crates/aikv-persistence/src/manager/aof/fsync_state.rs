@@ -6,7 +6,7 @@ use aikv_config::Appendfsync;
 use aikv_db::propagation::ReplOffset;
 use aikv_sys::clock::MonoMs;
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 
 /// Interval between fsyncs under `everysec`.
 const FSYNC_INTERVAL_MS: u64 = 1000;
@@ -35,6 +35,8 @@ pub(super) struct FsyncJob {
     pub(crate) batch: Option<SubmittedBatch>,
     /// Submission time in monotonic nanoseconds.
     pub(crate) started_ns: u64,
+    /// Set by the fsync thread, because a slow command can keep the main thread from noticing the end.
+    pub(crate) ended_ns: Arc<OnceLock<u64>>,
 }
 
 /// The data that a job writes before it fsyncs.
@@ -100,6 +102,12 @@ impl FsyncState {
 
     pub(super) fn fsync_count(&self) -> usize {
         self.jobs.iter().filter(|(_, job)| job.kind == JobKind::Fsync).count()
+    }
+
+    /// Returns when the oldest fsync that the thread has not finished was submitted.
+    pub(super) fn running_since_ns(&self) -> Option<u64> {
+        let is_running = |job: &&FsyncJob| job.kind == JobKind::Fsync && job.ended_ns.get().is_none();
+        self.jobs.iter().map(|(_, job)| job).find(is_running).map(|job| job.started_ns)
     }
 
     /// Returns the end offset of the newest unfinished job.

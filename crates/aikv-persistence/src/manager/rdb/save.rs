@@ -33,6 +33,15 @@ use std::sync::Arc;
 /// Delay after a failed `BGSAVE` before the next automatic attempt (`CONFIG_BGSAVE_RETRY_DELAY` in Redis).
 const BGSAVE_RETRY_INTERVAL_S: u64 = 5;
 
+/// A save other than that of the RDB file.
+#[derive(Clone, Copy, Default)]
+struct NodeSave {
+    /// The Unix time of its end.
+    time_s: i64,
+    /// The keyspace's dirty counter at its start.
+    dirty: u64,
+}
+
 /// The scheduling state and statistics of RDB saves.
 #[derive(Default)]
 pub struct RdbState {
@@ -68,6 +77,9 @@ pub struct RdbState {
     saved_dirty: u64,
     /// The dirty counter when the current child started.
     child_dirty: u64,
+    raft_snapshot: NodeSave,
+    /// The result of [`Persistence::report_node_saves`].
+    reported: NodeSave,
     /// Unix time of the last `BGSAVE` attempt.
     last_try_s: i64,
     /// True if the next flush is part of a reload and must not trigger the save that `FLUSHALL` does.
@@ -218,7 +230,37 @@ impl Persistence {
         signals::set_temp_file_to_unlink(&temp_rdb_path(process::pid() as Pid));
     }
 
-    /// Returns `rdb_changes_since_last_save`.
+    pub(crate) fn on_raft_snapshot_exit(&mut self, ctx: &PersistCtx<'_>, end: ChildExit) {
+        let success = end == ChildExit::Exited(0);
+        if success {
+            self.rdb.raft_snapshot = NodeSave { time_s: ctx.now.wall_ms / 1000, dirty: self.rdb.child_dirty };
+        }
+        self.events.push(PersistEvent::RaftSnapshotSaved { success });
+    }
+
+    /// Lets INFO count the last Raft snapshot and backup as saves, because a node has no save points. A
+    /// script that has sent BGSAVE copies the RDB file once the time changes, so the time stands still then.
+    pub fn report_node_saves(&mut self, now_s: i64) {
+        if self.rdb.scheduled || self.child.as_ref().is_some_and(|child| child.kind == ChildKind::Rdb) {
+            return;
+        }
+        // A backup has the time of the leader's clock. A time in the future would hide the next BGSAVE.
+        let backup_s = self.last_backup.time().map(|time| time.as_secs()).filter(|time_s| *time_s <= now_s);
+        let snapshot = self.rdb.raft_snapshot;
+        self.rdb.reported = NodeSave { time_s: snapshot.time_s.max(backup_s.unwrap_or(0)), ..snapshot };
+    }
+
+    /// Returns `rdb_last_save_time`.
+    pub fn reported_save_time_s(&self) -> i64 {
+        self.rdb.last_save_s.max(self.rdb.reported.time_s)
+    }
+
+    /// Returns `rdb_changes_since_last_save`. A backup does not lower it, because its start is unknown.
+    pub fn reported_unsaved_changes(&self, keyspace: &Keyspace) -> u64 {
+        self.unsaved_changes(keyspace).min(keyspace.changes.dirty() - self.rdb.reported.dirty)
+    }
+
+    /// Returns the number of changes that the RDB file lacks.
     pub fn unsaved_changes(&self, keyspace: &Keyspace) -> u64 {
         keyspace.changes.dirty() - self.rdb.saved_dirty
     }
@@ -328,6 +370,7 @@ impl Persistence {
             reporter.write_temp_file(&contents, dataset)?;
             reporter.control().unless_canceled(|| rename_durably(reporter.temp_file(), &path))
         });
+        self.rdb.child_dirty = ctx.keyspace.changes.dirty();
         self.start_child(ctx, ChildKind::RaftSnapshot, |_| temp.clone(), &[], work)
     }
 

@@ -1,4 +1,8 @@
-//! Decides whether the server is ready for clients. The health checks and the dashboard report the result.
+//! Decides whether the server is healthy. `INFO health`, the health checks and the dashboard report the
+//! result. See `docs/design/monitoring.md`.
+
+pub(super) mod risks;
+pub(super) mod warnings;
 
 use super::Server;
 use crate::cluster::Cluster;
@@ -6,10 +10,31 @@ use crate::lifecycle::Lifecycle;
 use crate::memory::guard::Growth;
 use aikv_clients::client::AdmissionFlags;
 use aikv_db::propagation::ReplStream;
+use aikv_metrics::health::Health;
 
 impl Server {
+    /// Returns the current failures, and the warnings of the last second.
+    pub(super) fn health(&self) -> Health {
+        let relay = self.cluster.service().relay_status();
+        Health {
+            unready_reason: self.unready_reason().or_else(|| relay.port_failure()),
+            cluster_failure: self.cluster.cluster_failure(&self.config),
+            capacity_failure: self.capacity_failure(),
+            replication_failure: replication_failure(&self.cluster, &self.lifecycle, &self.repl_stream),
+            warnings: self.warnings.current().to_vec(),
+        }
+    }
+
+    /// Returns the age of the running fsync of the Raft log or the AOF, or 0 if none is running.
+    pub(super) fn running_fsync_us(&self) -> u64 {
+        if self.cluster.is_enabled() {
+            return aikv_cluster::wal::running_fsync_time_us();
+        }
+        self.persistence.aof.running_fsync_us(self.time.now.mono_ns)
+    }
+
     /// Returns why this server has no room for new data. Reads and deletions still work in that state.
-    pub(super) fn capacity_failure(&self) -> Option<&'static str> {
+    fn capacity_failure(&self) -> Option<&'static str> {
         if self.search.lacks_memory() {
             return Some("a search index needs more memory than maxmemory or the container allows");
         }
@@ -53,11 +78,7 @@ impl Server {
 }
 
 /// Returns why a copy of the data is incomplete, although this server serves its clients.
-pub(super) fn replication_failure(
-    cluster: &Cluster,
-    lifecycle: &Lifecycle,
-    stream: &ReplStream,
-) -> Option<String> {
+fn replication_failure(cluster: &Cluster, lifecycle: &Lifecycle, stream: &ReplStream) -> Option<String> {
     if cluster.lacks_applying_follower() {
         return Some("no follower can apply this leader's writes; see their server logs".to_owned());
     }

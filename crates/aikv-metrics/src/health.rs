@@ -1,0 +1,112 @@
+//! The verdict of the health checks, and the warnings. `INFO health` and the HTTP port both render these.
+
+use crate::info::{Info, InfoValue};
+use serde::{Serialize, Serializer};
+
+/// The main thread's assessment of the server.
+pub struct Health {
+    /// Why the server is not ready for clients, or `None` if it is ready.
+    pub unready_reason: Option<String>,
+    /// Why `cluster_state` is `fail`, or `None` if it is `ok` or the server is standalone.
+    pub cluster_failure: Option<String>,
+    /// Why the server has no room for new data, or `None` if it has room.
+    pub capacity_failure: Option<&'static str>,
+    /// Why this replica, or every follower of this leader, lacks writes.
+    pub replication_failure: Option<String>,
+    /// The problems that fail no health check.
+    pub warnings: Vec<Warning>,
+}
+
+impl Health {
+    /// Returns why `/health` fails, unless the main thread is stalled.
+    pub(crate) fn failure(&self) -> Option<&str> {
+        let service_failure = self.unready_reason.as_deref().or(self.cluster_failure.as_deref());
+        service_failure.or(self.capacity_failure).or(self.replication_failure.as_deref())
+    }
+
+    /// Adds the fields of `INFO health`. A warning has no `name=value` parts, because clients split those at
+    /// each comma.
+    pub fn add_info_fields(&self, info: &mut Info) {
+        info.add("health_status", InfoValue::state(self.failure().is_none(), "ok", "fail"));
+        if let Some(reason) = self.failure() {
+            info.add("health_reason", reason);
+        }
+        info.add("health_ready", u8::from(self.unready_reason.is_none()));
+        info.add("health_warnings", self.warnings.len());
+        for (index, Warning { kind, text }) in self.warnings.iter().enumerate() {
+            info.add(format!("health_warning{index}"), format!("{} {text}", kind.name()));
+        }
+    }
+}
+
+/// A problem that needs an operator's attention.
+#[derive(Clone, Serialize)]
+pub struct Warning {
+    /// Several warnings can have the same kind, such as one for each node.
+    pub kind: WarningKind,
+    /// One sentence with the next step. Contains no user data.
+    pub text: String,
+}
+
+/// The subject of a [`Warning`].
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum WarningKind {
+    /// Clients got errors for lack of memory, a working disk or replicas.
+    WritesRefused,
+    /// The disk of the data directory is nearly full.
+    DiskFilling,
+    /// The process nearly fills its machine or container.
+    MemoryNearLimit,
+    /// Data that cannot be evicted nearly fills `maxmemory`.
+    MaxmemoryNearLimit,
+    /// The connections approach `maxclients`.
+    ClientsNearLimit,
+    /// The fsyncs of the AOF or the Raft log are slow.
+    SlowFsync,
+    /// A TLS certificate expires soon, or has expired.
+    CertificateExpiring,
+    /// The last recorded backup is old.
+    BackupOverdue,
+    /// The relay cannot reach the leader, or cannot open the Sentinel port.
+    RelayFailing,
+    /// A member of a Raft group is not online.
+    NodeImpaired,
+    /// The loss of one zone or host would stop a Raft group.
+    CriticalFailureDomain,
+    /// A node should not lead.
+    UnfitNode,
+    /// Two nodes differ in a setting.
+    SettingDiffers,
+}
+
+impl WarningKind {
+    /// Returns the name that operators see. Scripts match it, so it must not change.
+    pub fn name(self) -> &'static str {
+        match self {
+            WarningKind::WritesRefused => "writes_refused",
+            WarningKind::DiskFilling => "disk_filling",
+            WarningKind::MemoryNearLimit => "memory_near_limit",
+            WarningKind::MaxmemoryNearLimit => "maxmemory_near_limit",
+            WarningKind::ClientsNearLimit => "clients_near_limit",
+            WarningKind::SlowFsync => "slow_fsync",
+            WarningKind::CertificateExpiring => "certificate_expiring",
+            WarningKind::BackupOverdue => "backup_overdue",
+            WarningKind::RelayFailing => "relay_failing",
+            WarningKind::NodeImpaired => "node_impaired",
+            WarningKind::CriticalFailureDomain => "critical_failure_domain",
+            WarningKind::UnfitNode => "unfit_node",
+            WarningKind::SettingDiffers => "setting_differs",
+        }
+    }
+
+    /// Creates a warning of this kind.
+    pub fn warn(self, text: String) -> Warning {
+        Warning { kind: self, text }
+    }
+}
+
+impl Serialize for WarningKind {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(self.name())
+    }
+}

@@ -1,0 +1,224 @@
+//! The list of warnings. A periodic job derives it from figures that the server keeps anyway, so a request
+//! pays nothing for it. The thresholds equal those of the alerts in `packaging/prometheus/alerts.yaml`.
+
+use super::risks::{impaired_nodes, node_risks, placement_risks};
+use crate::memory::eviction::unevictable_percent;
+use crate::server::Server;
+use crate::server::connections::client_limit;
+use aikv_clients::client::ConnInfo;
+use aikv_cluster::multi_raft::disk_reserve_bytes;
+use aikv_cluster::topology::Topology;
+use aikv_config::Config;
+use aikv_db::keyspace::Keyspace;
+use aikv_db::stats::ErrorStats;
+use aikv_db::stats::histogram::Durations;
+use aikv_metrics::health::{Warning, WarningKind};
+use aikv_sys::alloc::thresholds::WARNING_PERCENT;
+use aikv_sys::clock::{MonoMs, UnixMs};
+use aikv_sys::file::DiskSpace;
+use aikv_sys::log;
+use aikv_sys::util::memsize::human_bytes;
+use aikv_tls::CertificateExpiry;
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+/// Refusals and fsyncs count for this long. A warning that returns within this time is not logged again.
+const RECENT_MS: u64 = 60_000;
+const MIN_FREE_DISK_PERCENT: u64 = 10;
+const MAX_CLIENTS_PERCENT: usize = 80;
+const MAX_MEAN_FSYNC_MS: u64 = 250;
+const MAX_RUNNING_FSYNC_MS: u64 = 2000;
+const MIN_CERTIFICATE_DAYS: i64 = 14;
+/// Suits a daily backup.
+const MAX_BACKUP_AGE_HOURS: i64 = 26;
+
+/// An error code with which the server refuses a valid write.
+struct Refusal {
+    code: &'static str,
+    advice: &'static str,
+}
+
+const REFUSALS: [Refusal; 3] = [
+    Refusal { code: "OOM", advice: "delete keys, raise maxmemory or add memory" },
+    Refusal { code: "MISCONF", advice: "check the disk and the server log" },
+    Refusal { code: "NOREPLICAS", advice: "check the replicas" },
+];
+
+#[derive(Default)]
+struct RefusalHistory {
+    count: u64,
+    shown_until: MonoMs,
+}
+
+/// The fsyncs from the start of the server until `at`.
+#[derive(Clone, Copy)]
+struct FsyncTotals {
+    at: MonoMs,
+    count: u64,
+    sum_ms: u64,
+}
+
+/// The result of [`placement_risks`], which changes only with the topology.
+struct Placement {
+    topology: Arc<Topology>,
+    risks: Vec<Warning>,
+}
+
+/// The current warnings, and the history from which some of them follow.
+#[derive(Default)]
+pub(in crate::server) struct Warnings {
+    current: Vec<Warning>,
+    last_seen: BTreeMap<WarningKind, MonoMs>,
+    /// Indexed like [`REFUSALS`].
+    refusals: [RefusalHistory; REFUSALS.len()],
+    /// One entry for each update within [`RECENT_MS`], oldest first.
+    fsyncs: VecDeque<FsyncTotals>,
+    placement: Option<Placement>,
+}
+
+impl Server {
+    /// Replaces the list of warnings. Runs once per second.
+    pub(in crate::server) fn update_warnings(&mut self) {
+        let (now, node, service) = (self.time.now, self.cluster.node(), self.cluster.service());
+        let fsyncs = node.map_or(&self.persistence.aof.stats.fsync_durations, |node| &node.stats.wal_fsyncs);
+        let running_fsync_ms = self.running_fsync_us() / 1000;
+        let mut found = self.warnings.check_refusals(&self.stats.errors, now.mono());
+        found.extend(self.resources.disk_space().and_then(|space| check_disk(space, &self.config)));
+        found.extend(check_resident_memory(self.stats.memory.rss, self.resources.memory_limit_bytes()));
+        found.extend(check_maxmemory(&mut self.keyspace, &self.config));
+        found.extend(check_clients(self.clients.len() + service.relay_connections(), &self.config));
+        found.extend(self.warnings.check_fsyncs(fsyncs, running_fsync_ms, now.mono()));
+        found.extend(self.env.tls_expiries.iter().filter_map(|expiry| check_certificate(expiry, now.unix())));
+        found.extend(self.persistence.last_backup.time().and_then(|time| check_backup(time, now.unix())));
+        if let Some(node) = node.filter(|_| !self.cluster.is_waiting_for_cluster()) {
+            let boot_time = MonoMs::from_ms(self.time.clock.boot_time_us() / 1000);
+            let relay_failure = service.relay_status().warning(boot_time);
+            found.extend(relay_failure.map(|text| WarningKind::RelayFailing.warn(text)));
+            found.extend(impaired_nodes(node));
+            found.extend_from_slice(self.warnings.check_placement(node.topology()));
+            found.extend(node_risks(node));
+        }
+        self.warnings.replace(found, &self.config, now.mono());
+    }
+}
+
+impl Warnings {
+    pub(super) fn current(&self) -> &[Warning] {
+        &self.current
+    }
+
+    fn replace(&mut self, found: Vec<Warning>, config: &Config, now: MonoMs) {
+        self.last_seen.retain(|_, seen| now.ms_since(*seen) < RECENT_MS);
+        for Warning { kind, text } in &found {
+            if !self.last_seen.contains_key(kind) && !has_own_log_line(*kind, config) {
+                log::warn!("Warning {}: {text}", kind.name());
+            }
+        }
+        self.last_seen.extend(found.iter().map(|warning| (warning.kind, now)));
+        self.current = found;
+    }
+
+    fn check_refusals(&mut self, errors: &ErrorStats, now: MonoMs) -> Vec<Warning> {
+        let mut found = Vec::new();
+        for (Refusal { code, advice }, history) in REFUSALS.iter().zip(&mut self.refusals) {
+            let count = errors.iter().find(|(name, _)| *name == code.as_bytes()).map_or(0, |(_, n)| n);
+            // CONFIG RESETSTAT lowers the count.
+            if count != history.count && count > 0 {
+                history.shown_until = now.plus_ms(RECENT_MS);
+            }
+            history.count = count;
+            if now < history.shown_until {
+                let text = format!("writes were refused with {code} in the last minute; {advice}");
+                found.push(WarningKind::WritesRefused.warn(text));
+            }
+        }
+        found
+    }
+
+    fn check_fsyncs(&mut self, fsyncs: &Durations, running_ms: u64, now: MonoMs) -> Option<Warning> {
+        let newest = FsyncTotals { at: now, count: fsyncs.counts.count(), sum_ms: fsyncs.sum_ns / 1_000_000 };
+        self.fsyncs.retain(|totals| now.ms_since(totals.at) < RECENT_MS);
+        self.fsyncs.push_back(newest);
+        let oldest = self.fsyncs[0];
+        // The totals start again when a standalone server becomes a node.
+        let count = newest.count.saturating_sub(oldest.count);
+        let mean_ms = newest.sum_ms.saturating_sub(oldest.sum_ms).checked_div(count).unwrap_or(0);
+        let finding = if running_ms > MAX_RUNNING_FSYNC_MS {
+            format!("an fsync has been running for {running_ms} ms")
+        } else if mean_ms > MAX_MEAN_FSYNC_MS {
+            format!("the fsyncs of the last minute took {mean_ms} ms on average")
+        } else {
+            return None;
+        };
+        Some(WarningKind::SlowFsync.warn(format!("{finding}; check the disk's load and its IOPS limit")))
+    }
+
+    fn check_placement(&mut self, topology: &Arc<Topology>) -> &[Warning] {
+        self.placement.take_if(|placement| !Arc::ptr_eq(&placement.topology, topology));
+        let assess = || Placement { topology: Arc::clone(topology), risks: placement_risks(topology) };
+        &self.placement.get_or_insert_with(assess).risks
+    }
+}
+
+/// Returns true if the code that detects the problem logs it, sooner or in more detail.
+fn has_own_log_line(kind: WarningKind, config: &Config) -> bool {
+    use WarningKind::{MemoryNearLimit, RelayFailing, SettingDiffers, SlowFsync, UnfitNode};
+    matches!(kind, MemoryNearLimit | RelayFailing | UnfitNode | SettingDiffers)
+        || (kind == SlowFsync && config.cluster_enabled)
+}
+
+fn check_disk(DiskSpace { available_bytes, total_bytes }: DiskSpace, config: &Config) -> Option<Warning> {
+    let mut min_bytes = total_bytes / 100 * MIN_FREE_DISK_PERCENT;
+    if config.cluster_enabled {
+        // A node refuses writes at its reserve, and the warning must come first.
+        min_bytes = min_bytes.saturating_add(disk_reserve_bytes(config.cluster_disk_reserve, total_bytes));
+    }
+    (available_bytes < min_bytes).then(|| {
+        let [free, total] = [available_bytes, total_bytes].map(human_bytes);
+        WarningKind::DiskFilling
+            .warn(format!("the disk has {free} of {total} free; free some space, or enlarge the disk"))
+    })
+}
+
+fn check_resident_memory(rss_bytes: u64, limit_bytes: u64) -> Option<Warning> {
+    let percent = rss_bytes * 100 / limit_bytes.max(1);
+    (percent >= WARNING_PERCENT).then(|| {
+        WarningKind::MemoryNearLimit.warn(format!(
+            "the server fills {percent}% of its machine or container; set a lower maxmemory, or add memory"
+        ))
+    })
+}
+
+fn check_maxmemory(keyspace: &mut Keyspace, config: &Config) -> Option<Warning> {
+    let percent = unevictable_percent(keyspace, config, WARNING_PERCENT)?;
+    Some(WarningKind::MaxmemoryNearLimit.warn(format!(
+        "data that cannot be evicted fills {percent}% of maxmemory; delete keys, or raise maxmemory"
+    )))
+}
+
+fn check_clients(count: usize, config: &Config) -> Option<Warning> {
+    let limit = client_limit(config, &ConnInfo::default());
+    (count * 100 > limit * MAX_CLIENTS_PERCENT).then(|| {
+        WarningKind::ClientsNearLimit.warn(format!(
+            "{count} of {limit} connections are in use; look for leaks with CLIENT LIST, or raise maxclients"
+        ))
+    })
+}
+
+fn check_certificate(expiry: &CertificateExpiry, now: UnixMs) -> Option<Warning> {
+    let state = match (expiry.not_after_s - now.as_secs()).div_euclid(86_400) {
+        ..0 => "has expired".to_owned(),
+        0 => "expires within a day".to_owned(),
+        days @ 1..MIN_CERTIFICATE_DAYS => format!("expires within {} days", days + 1),
+        _ => return None,
+    };
+    let text = format!("the TLS {} certificate {state}; renew it, and send SIGHUP", expiry.usage);
+    Some(WarningKind::CertificateExpiring.warn(text))
+}
+
+fn check_backup(last: UnixMs, now: UnixMs) -> Option<Warning> {
+    let hours = now.ms_since(last) / 3_600_000;
+    (hours >= MAX_BACKUP_AGE_HOURS).then(|| {
+        WarningKind::BackupOverdue.warn(format!("the last backup is {hours} hours old; check the backup job"))
+    })
+}
