@@ -255,3 +255,15 @@ fn large_reply_is_dropped_only_after_ten_seconds_without_a_read() {
         assert!(test.is_closed_after(100), "{last}");
     }
 }
+
+#[test]
+fn without_memory_only_a_consumer_that_never_acknowledges_is_refused() {
+    let mut test = Fixture::with_data(2000, "r('xadd', 's', i, 'f', i)");
+    test.run("XGROUP CREATE s g 0; XREADGROUP GROUP g lazy COUNT 1001 STREAMS s >");
+    let read = |consumer: &str| format!("XREADGROUP GROUP g {consumer} COUNT 1 STREAMS s >");
+    test.run(&read("lazy"));
+    headroom::simulate(0);
+    let _excess = std::hint::black_box(vec![1_u8; 2 << 20]);
+    assert!(test.request(&read("lazy")).contains(NO_MEMORY));
+    test.run(&format!("{}; XACK s g 1 2; {}", read("other"), read("lazy")));
+}

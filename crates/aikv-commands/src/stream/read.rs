@@ -6,6 +6,7 @@
 use super::group::{CREATE_CONSUMER, create_consumer_command, set_id_command};
 use super::{STREAM, record_metadata_change, reply_claimed, reply_entry};
 use super::{claim, id};
+use aikv_db::budget::Exceeded;
 use aikv_db::command::args::{int, is_keyword, timeout_in_ms};
 use aikv_db::command::error::{self, CmdError, CmdResult};
 use aikv_db::command::large_read::{ReadCtx, ReplyKind};
@@ -16,6 +17,8 @@ use aikv_db::resp::reply::ReplyMark;
 use aikv_db::resp::{Args, OwnedArgs, Proto, Reply};
 use aikv_db::value::stream::{self, ConsumerId, DeliveryCountUpdate, Stream, StreamId};
 use aikv_db::value::{Direction, Entry, ValueType};
+use aikv_sys::alloc::headroom;
+use aikv_sys::alloc::ledger::Container;
 
 /// Returns the key spec for the first half of the arguments after STREAMS. The second half holds the IDs.
 const fn after_streams(from: i32) -> KeySpec {
@@ -505,10 +508,17 @@ fn reserve_deliveries(ctx: &Ctx<'_>, read: &ReadArgs<'_>, read_from: &[ReadFrom]
             entries = count.min(new.map_or(0, Iterator::count) + idle);
         }
         bytes += entries * bytes_each;
+        let pending = group.find_consumer(consumer).map_or(0, |id| group.consumer(id).pending_len());
+        if pending > MAX_GUARANTEED_PENDING && Container::Guarded.is_set() && !headroom::has_room_for(bytes) {
+            ctx.budget.exceed(Exceeded::Memory)?;
+        }
     }
     Ok(ctx.budget.reserve(bytes)?)
 }
 
+/// A consumer with more pending entries gets new ones only from free memory. Small requests are otherwise
+/// never refused, so one that never acknowledges would grow until the kernel kills the server.
+const MAX_GUARANTEED_PENDING: usize = 1000;
 /// Approximate memory of one pending entry, which is listed both in its group and in its consumer.
 const PENDING_ENTRY_BYTES: usize = 64;
 /// Estimated bytes of reply per byte of a stored stream. A reply spells out the IDs and field names that the
