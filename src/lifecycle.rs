@@ -2,7 +2,6 @@
 //! expired keys are treated.
 
 use aikv_clients::client::waiting::WaitCause;
-use aikv_cluster::ids::LogIndex;
 use aikv_config::{Config, ShutdownFlags};
 use aikv_db::keyspace::ExpirePolicy;
 use aikv_sys::clock::MonoMs;
@@ -71,8 +70,6 @@ pub(crate) enum ShutdownWait {
     Handover,
     /// The leader has closed the connections that this node relays.
     Drain,
-    /// This node has a Raft snapshot beyond the given entry.
-    Snapshot(LogIndex),
     /// The rewrite that replaces a broken AOF has ended. No timeout applies, because an earlier exit would
     /// lose data.
     AofRewrite,
@@ -246,9 +243,8 @@ impl Lifecycle {
 
     /// Returns true if a pending shutdown sends the clients of the service port to other nodes.
     pub(crate) fn is_draining(&self) -> bool {
-        self.pending_shutdown.is_some_and(|pending| {
-            matches!(pending.wait, ShutdownWait::Handover | ShutdownWait::Drain | ShutdownWait::Snapshot(_))
-        })
+        self.pending_shutdown
+            .is_some_and(|pending| matches!(pending.wait, ShutdownWait::Handover | ShutdownWait::Drain))
     }
 
     /// Delays a shutdown until the replicas have caught up.

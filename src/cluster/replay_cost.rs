@@ -2,17 +2,14 @@
 //! but a short command such as ZUNIONSTORE can take milliseconds.
 
 use super::state::ClusterState;
-use aikv_cluster::ids::LogIndex;
 use aikv_cluster::multi_raft::ClusterRequest;
 use aikv_collections::hash::hash_bytes;
 use aikv_sys::alloc::used_memory;
 use aikv_sys::clock::MonoMs;
 use std::sync::atomic::Ordering;
 
-/// A shorter replay causes no snapshot while the node runs.
+/// A shorter replay causes no snapshot.
 const REPLAY_MIN_MS: u64 = 10_000;
-/// A shorter replay causes no snapshot at a shutdown.
-const SHUTDOWN_REPLAY_MIN_MS: u64 = 1_000;
 /// These snapshots take at most a tenth of the time of the writes.
 const REPLAY_TO_SNAPSHOT_RATIO: u64 = 10;
 /// The members run the same writes, so each delays its snapshot by a different part of this.
@@ -71,14 +68,6 @@ impl ReplayCost {
         let limit_ms = REPLAY_MIN_MS.max(REPLAY_TO_SNAPSHOT_RATIO * self.snapshot_ms(data_bytes));
         self.replay_ms() > limit_ms + limit_ms * delay_percent / 100
     }
-
-    /// Returns how long a shutdown with `left_ms` may wait for a snapshot, or `None` if it takes none. A wait
-    /// beyond the time of the replay would gain nothing.
-    fn shutdown_wait_ms(&self, data_bytes: u64, left_ms: u64) -> Option<u64> {
-        let wait_ms = left_ms.min(self.replay_ms());
-        (self.replay_ms() > SHUTDOWN_REPLAY_MIN_MS && self.snapshot_ms(data_bytes) < wait_ms)
-            .then_some(wait_ms)
-    }
 }
 
 impl ClusterState {
@@ -92,21 +81,6 @@ impl ClusterState {
         let delay_percent = hash_bytes(self.my_id().as_bytes()) % (MAX_DELAY_PERCENT + 1);
         if self.replay_cost.is_snapshot_due(self.data_bytes(), delay_percent) {
             self.send(ClusterRequest::TakeSnapshot);
-        }
-    }
-
-    /// Requests a snapshot if it shortens the next start and fits into `left_ms`. Returns how long to wait.
-    pub(crate) fn request_final_snapshot(&mut self, left_ms: u64) -> Option<u64> {
-        let wait_ms = self.replay_cost.shutdown_wait_ms(self.data_bytes(), left_ms)?;
-        self.send(ClusterRequest::TakeSnapshot);
-        Some(wait_ms)
-    }
-
-    /// Returns the last entry of the snapshot from which this node would start, as reported a moment ago.
-    pub(crate) fn snapshot_index(&self) -> LogIndex {
-        match self.raft_status.health().nodes.get(self.my_id()).map(|node| &node.members[..]) {
-            Some([_meta, data, ..]) => data.snapshot_index,
-            _ => LogIndex::default(),
         }
     }
 }
@@ -130,16 +104,5 @@ mod tests {
         assert!(!cost.is_snapshot_due(GB, 0));
         cost.add_writes(SECOND_NS);
         assert!(cost.is_snapshot_due(GB, 0) && !cost.is_snapshot_due(2 * GB, 0));
-    }
-
-    #[test]
-    fn shutdown_takes_only_a_snapshot_that_saves_time_and_fits() {
-        let mut cost = ReplayCost::default();
-        cost.add_writes(SECOND_NS);
-        assert_eq!(cost.shutdown_wait_ms(0, 9000), None);
-        cost.add_writes(4 * SECOND_NS);
-        assert_eq!(cost.shutdown_wait_ms(GB / 5, 9000), Some(5000));
-        assert_eq!(cost.shutdown_wait_ms(GB / 5, 2000), None);
-        assert_eq!(cost.shutdown_wait_ms(GB, 60_000), None);
     }
 }

@@ -3,12 +3,11 @@
 
 use super::Server;
 use super::cluster::sessions::DRAIN_MS;
-use crate::cluster::Cluster;
 use crate::environment::NetOp;
-use crate::lifecycle::{Lifecycle, Pause, PauseReason, PendingShutdown, ShutdownWait};
+use crate::lifecycle::{Pause, PauseReason, PendingShutdown, ShutdownWait};
 use aikv_clients::client::{BlockReason, Client};
 use aikv_cluster::multi_raft::ClusterRequest;
-use aikv_config::{Config, ShutdownFlags};
+use aikv_config::ShutdownFlags;
 use aikv_db::client_id::ClientId;
 use aikv_db::command::error::CmdError;
 use aikv_persistence::manager::child::ChildKind;
@@ -30,49 +29,7 @@ pub(super) enum ShutdownResult {
     Failed,
 }
 
-/// The server view for the waits of a shutdown during which writes continue.
-struct ShutdownWaits<'a> {
-    cluster: &'a mut Cluster,
-    lifecycle: &'a mut Lifecycle,
-    config: &'a Config,
-    now: MonoMs,
-}
-
-impl ShutdownWaits<'_> {
-    /// Defers the shutdown until the leader has closed the connections that this node relays. Returns false
-    /// if there is no such connection or no time to wait.
-    fn begin_drain(&mut self, flags: ShutdownFlags) -> bool {
-        let wait_ms = DRAIN_MS.min(self.lifecycle.shutdown_wait_ms(self.config, self.now).unwrap_or(0));
-        if wait_ms == 0 || flags.contains(ShutdownFlags::NOW) || !self.cluster.is_relaying_clients() {
-            return false;
-        }
-        let until = self.now.plus_ms(wait_ms);
-        self.lifecycle.defer_shutdown(PendingShutdown { flags, wait: ShutdownWait::Drain, until });
-        log::info!("Closing the connections of the service port at quiet moments before shutting down.");
-        true
-    }
-
-    /// Defers the shutdown of a node whose next start would spend long on the log. Writes continue meanwhile.
-    /// Returns false if a snapshot would save no time or would not fit.
-    fn begin_final_snapshot(&mut self, flags: ShutdownFlags) -> bool {
-        let may_save = !flags.contains(ShutdownFlags::NOW) && !flags.contains(ShutdownFlags::NOSAVE);
-        let has_dataset = !self.lifecycle.is_loading() && !self.cluster.is_halted();
-        let Some(node) = self.cluster.node_mut().filter(|_| may_save && has_dataset) else { return false };
-        let left_ms = self.lifecycle.shutdown_wait_ms(self.config, self.now).unwrap_or(0);
-        let Some(wait_ms) = node.request_final_snapshot(left_ms) else { return false };
-        let wait = ShutdownWait::Snapshot(node.snapshot_index());
-        self.lifecycle.defer_shutdown(PendingShutdown { flags, wait, until: self.now.plus_ms(wait_ms) });
-        log::info!("Taking a snapshot before shutting down, to shorten the next start.");
-        true
-    }
-}
-
 impl Server {
-    fn shutdown_waits(&mut self) -> ShutdownWaits<'_> {
-        let Server { cluster, lifecycle, config, time, .. } = self;
-        ShutdownWaits { cluster, lifecycle, config, now: time.now.mono() }
-    }
-
     /// Records a shutdown signal. The next cron run acts on it.
     pub(crate) fn shutdown_by_signal(&mut self, signal: Signal) {
         log::warn!("Received {} scheduling shutdown...", signal_name(signal));
@@ -114,11 +71,7 @@ impl Server {
             return ShutdownResult::Waiting;
         }
         log::warn!("User requested shutdown...");
-        if self.begin_repair(flags)
-            || self.begin_failover(flags)
-            || self.shutdown_waits().begin_final_snapshot(flags)
-            || self.begin_catch_up(flags)
-        {
+        if self.begin_repair(flags) || self.begin_failover(flags) || self.begin_catch_up(flags) {
             ShutdownResult::Waiting
         } else {
             self.finish_shutdown(flags)
@@ -179,9 +132,22 @@ impl Server {
         true
     }
 
+    /// Defers the shutdown until the leader has closed the connections that this node relays. Returns false
+    /// if there is no such connection or no time to wait.
+    fn begin_drain(&mut self, flags: ShutdownFlags) -> bool {
+        let now = self.time.now.mono();
+        let wait_ms = DRAIN_MS.min(self.lifecycle.shutdown_wait_ms(&self.config, now).unwrap_or(0));
+        if wait_ms == 0 || flags.contains(ShutdownFlags::NOW) || !self.cluster.is_relaying_clients() {
+            return false;
+        }
+        let until = now.plus_ms(wait_ms);
+        self.lifecycle.defer_shutdown(PendingShutdown { flags, wait: ShutdownWait::Drain, until });
+        log::info!("Closing the connections of the service port at quiet moments before shutting down.");
+        true
+    }
+
     fn begin_failover(&mut self, flags: ShutdownFlags) -> bool {
-        flags.contains(ShutdownFlags::FAILOVER)
-            && (self.begin_handover(flags) || self.shutdown_waits().begin_drain(flags))
+        flags.contains(ShutdownFlags::FAILOVER) && (self.begin_handover(flags) || self.begin_drain(flags))
     }
 
     /// Finishes a pending shutdown once its wait is over or `shutdown-timeout` has passed.
@@ -194,9 +160,6 @@ impl Server {
             ShutdownWait::AofRewrite => false,
             ShutdownWait::Handover => self.continue_handover(),
             ShutdownWait::Drain => self.cluster.is_relaying_clients(),
-            ShutdownWait::Snapshot(old) => {
-                self.cluster.node().is_some_and(|node| node.snapshot_index() <= old)
-            }
         };
         if is_waiting && self.time.now.mono() < pending.until {
             return;
@@ -213,15 +176,9 @@ impl Server {
             ShutdownWait::Repair => self.begin_failover(flags),
             ShutdownWait::Handover => {
                 self.end_handover();
-                self.shutdown_waits().begin_drain(flags) || self.shutdown_waits().begin_final_snapshot(flags)
+                self.begin_drain(flags)
             }
-            ShutdownWait::Drain => self.shutdown_waits().begin_final_snapshot(flags),
-            ShutdownWait::Snapshot(_) if self.lifecycle.is_replica() => false,
-            // The node may have been elected meanwhile. NOSAVE rules out a second snapshot.
-            ShutdownWait::Snapshot(_) => {
-                self.begin_failover(flags.with(ShutdownFlags::NOSAVE)) || self.begin_catch_up(flags)
-            }
-            ShutdownWait::CatchUp | ShutdownWait::AofRewrite => false,
+            ShutdownWait::Drain | ShutdownWait::CatchUp | ShutdownWait::AofRewrite => false,
         };
         if !has_next_wait && self.finish_shutdown(flags) == ShutdownResult::Failed {
             log::warn!("Errors trying to shut down the server. Check the logs for more information.");

@@ -676,7 +676,7 @@ fn only_sessions_whose_scripts_or_record_are_too_large_are_closed() {
 }
 
 #[test]
-fn costly_writes_cause_a_snapshot_while_running_and_at_a_clean_stop() {
+fn costly_writes_cause_a_snapshot_while_running_but_delay_no_shutdown() {
     run_seeds(2, 10_000, |seed| {
         run_service(seed, || {
             let write_for = |seconds: u64| {
@@ -694,7 +694,9 @@ fn costly_writes_cause_a_snapshot_while_running_and_at_a_clean_stop() {
             send_command(1, &["SHUTDOWN", "FAILOVER"]);
             expect_within(3_000, "exit", || !world(|world| world.nodes[1].up))?;
             world(|world| world.boot(1));
-            expect_within(3_000, "snapshot", || has_snapshot(index))
+            expect_within(3_000, "replay", || raft_field(1, "raft_applied_index") >= index)?;
+            assert!(!has_snapshot(index));
+            Ok(())
         })
     });
 }
