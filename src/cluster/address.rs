@@ -93,10 +93,11 @@ pub(super) fn my_address(ctx: &ClusterCtx<'_>) -> NodeAddress {
     }
 }
 
-fn my_client_address(config: &Config) -> ClientAddress {
+fn my_client_address(config: &Config, default_host: &str) -> ClientAddress {
+    let or_default = |host: &str| if host.is_empty() { default_host } else { host }.to_owned();
     ClientAddress {
-        ipv4: config.cluster_announce_client_ipv4.clone(),
-        ipv6: config.cluster_announce_client_ipv6.clone(),
+        ipv4: or_default(&config.cluster_announce_client_ipv4),
+        ipv6: or_default(&config.cluster_announce_client_ipv6),
         port: config.cluster_announce_client_port,
         tls_port: config.cluster_announce_client_tls_port,
         service: PortPair { plain: config.service_port, tls: config.service_tls_port },
@@ -151,8 +152,11 @@ impl ClusterState {
             // No IP address is configured, so use the one that other nodes observed.
             address.host = observed_host.unwrap_or_else(|| myself.address.host.clone());
         }
+        // After a reset, only clients get the former host. The next cluster may be on another network.
+        let default_host = if address.host.is_empty() { self.last_host() } else { "" };
+        let client_address = my_client_address(ctx.config, default_host);
         self.announce_address(address, ctx.config.cluster_replica_no_failover);
-        self.announce_client_address(my_client_address(ctx.config));
+        self.announce_client_address(client_address);
         self.announce_zone(zone);
     }
 

@@ -63,6 +63,8 @@ pub struct ClusterState {
     pub(super) wal_fsyncs: super::wal_fsync::WalFsyncs,
     pub(super) versions: NodeVersions,
     my_id: NodeId,
+    /// The last host that a topology had for this node, or empty. Outlasts the node's removal.
+    last_host: String,
     topology: Arc<Topology>,
     /// `None` after the cluster has forgotten this node.
     shard_id: Option<ShardId>,
@@ -121,6 +123,7 @@ impl ClusterState {
                 format: topology.cluster_version(),
             },
             my_id: identity.node_id.clone(),
+            last_host: String::new(),
             shard_id: topology.nodes.get(&identity.node_id).map(|node| node.shard_id),
             topology: Arc::new(topology),
             trim: SlotTrim::default(),
@@ -134,6 +137,15 @@ impl ClusterState {
     #[inline]
     pub(crate) fn my_id(&self) -> &NodeId {
         &self.my_id
+    }
+
+    pub(super) fn last_host(&self) -> &str {
+        &self.last_host
+    }
+
+    /// Keeps the host that this server had learned as the node `former`, before `CLUSTER RESET`.
+    pub(crate) fn inherit_host(&mut self, former: &ClusterState) {
+        self.last_host.clone_from(&former.last_host);
     }
 
     /// Returns the directory that holds this node's WAL and Raft snapshots.
@@ -209,6 +221,9 @@ impl ClusterState {
         }
         self.shard_id = shard_id;
         self.routing.rebuild(&topology, shard_id);
+        if let Some(myself) = topology.nodes.get(&self.my_id).filter(|node| !node.address.host.is_empty()) {
+            self.last_host.clone_from(&myself.address.host);
+        }
         self.topology = topology;
         lost_slots
     }

@@ -215,6 +215,10 @@ impl Server {
             .and_then(|()| self.restart_node(node.dir().to_owned()))
             .inspect_err(|error| self.exit_with_error(format!("CLUSTER RESET failed: {error}")))
             .map_err(|error| format!("ERR CLUSTER RESET failed, and the server is exiting: {error}"));
+        self.if_node(|new, ctx| {
+            new.inherit_host(&node);
+            new.announce(ctx);
+        });
         self.notifier().end_moved_subscriptions();
         for meet in self.cluster.meets_mut().cancel_meets() {
             self.reply_to_proposer(meet.client, &meet.result);

@@ -135,8 +135,11 @@ fn replica_of_two_node_cluster_rejoins_after_reset() {
     let cluster = Cluster::with_replicas(1);
     cluster.run_ok(0, "SET key value");
     cluster.run(1, "CLUSTER RESET SOFT now").assert_error("wrong number of arguments");
-    cluster.run_ok(1, "CLUSTER RESET SOFT");
-    assert_eq!(cluster.known_nodes(1), 1);
+    for _ in 0..2 {
+        cluster.run_ok(1, "CLUSTER RESET SOFT");
+        assert_eq!(cluster.known_nodes(1), 1);
+        assert!(text(cluster.run(1, "CLUSTER NODES")).contains(" 127.0.0.1:"), "the node keeps its host");
+    }
     cluster.meet();
     cluster.run_ok(1, &format!("CLUSTER REPLICATE {}", text(cluster.run(0, "CLUSTER MYID"))));
     cluster.run_ok(0, "SET other value");
