@@ -4,7 +4,7 @@
 
 use super::address::ShownAddress;
 use super::route_error::{DISABLED, Redirect, RouteError};
-use super::service::require_own_port;
+use super::service::{log_node_port_write, require_own_port};
 use super::state::ClusterState;
 use crate::rejection::{Rejection, queued_commands, reveals_data};
 use crate::scripting::Scripts;
@@ -255,6 +255,7 @@ impl Router<'_> {
             require_own_port(client, command.spec.name).map_err(Rejection::Error)?;
         }
         if self.node.serves_data() {
+            self.check_for_node_port_write(client, command);
             return Ok(());
         }
         if client.conn.is_service {
@@ -264,6 +265,18 @@ impl Router<'_> {
         match slot_of(request.calls()) {
             KeySlots::None => self.route_request(request, None),
             KeySlots::One(slot) | KeySlots::Multiple(slot) => self.route_request(request, Some(slot)),
+        }
+    }
+
+    /// Logs the first write to a key that bypasses the service port.
+    #[inline]
+    fn check_for_node_port_write(&mut self, client: &Client, command: &Command) {
+        if !client.conn.is_service
+            && command.has_flag(Flags::WRITE)
+            && !command.spec.keys.is_empty()
+            && !std::mem::replace(&mut self.node.has_logged_node_port_write, true)
+        {
+            log_node_port_write(self.config, client);
         }
     }
 
@@ -508,7 +521,11 @@ impl Router<'_> {
         args: &Args<'_>,
         wrote: bool,
     ) -> Result<(), RouteError<'static>> {
-        if client.role == ClientRole::Primary || (self.config.is_single_mode() && self.node.serves_data()) {
+        if client.role == ClientRole::Primary {
+            return Ok(());
+        }
+        if self.config.is_single_mode() && self.node.serves_data() {
+            self.check_for_node_port_write(client, command);
             return Ok(());
         }
         let request = RoutedRequest { client, command, args };

@@ -8,12 +8,13 @@ use super::state::ClusterState;
 use crate::lifecycle::Lifecycle;
 use aikv_clients::client::{Client, Clients};
 use aikv_cluster::ids::NodeId;
-use aikv_cluster::topology::{Topology, TopologyMode};
+use aikv_cluster::topology::{PortPair, Topology, TopologyMode};
 use aikv_config::Config;
 use aikv_db::client_id::{ClientId, ClientIndex};
 use aikv_db::command::CmdError;
 use aikv_metrics::info::{Info, InfoValue, field};
 use aikv_sys::clock::MonoMs;
+use aikv_sys::log;
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
@@ -272,6 +273,17 @@ pub(crate) fn require_own_port(client: &Client, name: &str) -> Result<(), CmdErr
         "ERR '{name}' concerns one node and is not allowed on the service port. Connect to that node's own \
          port (the option 'port') instead. For backups, use aikv --backup"
     )))
+}
+
+#[cold]
+pub(super) fn log_node_port_write(config: &Config, client: &Client) {
+    let ports = PortPair { plain: config.service_port, tls: config.service_tls_port };
+    let advice = match ports.port_for(client.conn.is_tls) {
+        0 => "Set service-port, and connect applications to that port".to_owned(),
+        port => format!("Connect applications to the service port, {port}"),
+    };
+    let address = &client.conn.addr;
+    log::warn!("Client {address} writes to the node port, which works only while this node leads. {advice}");
 }
 
 /// Returns the mode that the configuration selects.

@@ -187,14 +187,12 @@ impl Loader {
     fn finish(mut self) -> Result<(Config, Vec<ConfigWarning>), ConfigError> {
         self.check_reachable()?;
         self.config.expand_dir();
-        self.apply_single_mode_defaults();
+        self.apply_cluster_mode();
         // An explicit `appendonly no` overrides an engine that is only a default, as in the container image.
         if self.is_set("appendonly") && !self.config.appendonly && !self.is_set("storage-engine") {
             self.config.storage_engine = Engine::Memory;
         }
-        let is_given =
-            self.is_set("appendonly") || self.external_options.iter().any(|set| set.name == "appendonly");
-        self.config.aof_autodetect &= !is_given;
+        self.config.aof_autodetect &= !self.is_given("appendonly");
         self.config.cluster_enabled |= !self.config.cluster_seeds.is_empty();
         let checked = self.check_consistent().and_then(|()| self.check_seeds());
         checked.and_then(|()| self.read_cluster_secret()).map_err(|Conflict { option, reason }| {
@@ -222,13 +220,18 @@ impl Loader {
         Ok((self.config, self.warnings))
     }
 
-    /// With `cluster-mode single`, turns on `cluster-enabled` and sets `shutdown-on-sigterm` to `failover`.
-    /// An option that the user has set explicitly is left unchanged.
-    fn apply_single_mode_defaults(&mut self) {
+    /// A given `cluster-mode` turns on `cluster-enabled`, and single mode sets `shutdown-on-sigterm` to
+    /// `failover`. An option that the user has set explicitly is left unchanged.
+    fn apply_cluster_mode(&mut self) {
+        self.config.cluster_enabled |= self.is_given("cluster-mode") && !self.is_set("cluster-enabled");
         if !self.config.is_single_mode() {
             return;
         }
-        self.config.cluster_enabled |= !self.is_set("cluster-enabled");
+        if self.config.service_port == 0 && self.config.service_tls_port == 0 {
+            let text = "this node has no service port, so its clients cannot follow a failover. Set \
+                        service-port, and connect applications to that port";
+            self.warn(&self.location_of("cluster-mode"), "cluster-mode", text);
+        }
         if !self.is_set("shutdown-on-sigterm") {
             self.config.shutdown_on_sigterm = ShutdownFlags::FAILOVER;
         }
@@ -319,6 +322,11 @@ impl Loader {
 
     pub(super) fn is_set(&self, name: &str) -> bool {
         self.seen.iter().any(|(option, _)| option.name == name)
+    }
+
+    /// Like [`Loader::is_set`], but includes the variables that a file can override.
+    fn is_given(&self, name: &str) -> bool {
+        self.is_set(name) || self.external_options.iter().any(|option| option.name == name)
     }
 
     /// Rejects `port = 0` in a TOML file if there is no Unix socket or TLS port either. Port 0 disables TCP,

@@ -731,7 +731,7 @@ options_with_ignored! {
         "cluster-enabled" cluster_enabled: bool = false, YesNo, IMMUTABLE;
         /// How the cluster divides its data.
         /// `sharded` distributes hash slots over shards. `single` keeps all databases in one replicated
-        /// shard, for clients without cluster support, and implies `cluster-enabled`.
+        /// shard, for clients without cluster support. Setting either value implies `cluster-enabled`.
         "cluster-mode" cluster_mode: ClusterMode = ClusterMode::Sharded, OneOf, IMMUTABLE | ALLOW_SAME_VALUE;
         /// TCP port on which a node with `cluster-mode single` acts as a standalone server. 0 disables it.
         /// The leader serves this port, and a follower relays each connection to the leader.

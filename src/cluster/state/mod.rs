@@ -38,6 +38,8 @@ pub struct ClusterState {
     pub routing: RoutingCache,
     /// True if the server started as a node because it found a node directory, without `cluster-enabled`.
     is_resumed_implicitly: bool,
+    /// A client of the node port has written a key in single mode, and the log has said so.
+    pub(super) has_logged_node_port_write: bool,
     pub shard: ShardState,
     pub proposals: PendingProposals,
     pub(crate) transactions: Transactions,
@@ -101,6 +103,7 @@ impl ClusterState {
         ClusterState {
             routing: RoutingCache::new(),
             is_resumed_implicitly: false,
+            has_logged_node_port_write: false,
             shard: ShardState::new(member_id),
             proposals: PendingProposals::default(),
             transactions: Transactions::default(),

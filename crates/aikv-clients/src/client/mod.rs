@@ -582,6 +582,7 @@ impl Client {
         self.write_offset = caller.write_offset;
         // The server log must name the calling client.
         self.conn.addr.clone_from(&caller.conn.addr);
+        self.conn.is_service = caller.conn.is_service;
         let is_restricted = caller.active_checks.contains(AdmissionFlags::ACL);
         if is_restricted || self.active_checks.contains(AdmissionFlags::ACL) {
             self.set_check(AdmissionFlags::ACL, is_restricted);

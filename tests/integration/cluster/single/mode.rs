@@ -2,7 +2,7 @@
 
 use super::{Cluster, ServiceCluster, text};
 use crate::AIKV;
-use aikv_testkit::Reply;
+use aikv_testkit::{Reply, wait_until};
 use std::path::Path;
 use std::process::Command;
 
@@ -89,4 +89,35 @@ fn directory_of_another_mode_is_refused_and_keeps_its_data() {
     let mut client = service.connect(0);
     client.line("SELECT 9");
     assert_eq!(client.line("GET key"), Reply::Text("value".into()));
+}
+
+#[test]
+fn explicit_mode_enables_the_cluster_and_a_missing_service_port_is_logged() {
+    let cases = [
+        ("--cluster-mode sharded", "1", false),
+        ("--cluster-mode sharded --cluster-enabled no", "0", false),
+        ("--cluster-mode single", "1", true),
+    ];
+    for (line, enabled, has_warning) in cases {
+        let cluster = Cluster::start(1, &Vec::from_iter(line.split(' ')));
+        assert_eq!(cluster.nodes[0].connect().info("cluster_enabled"), enabled, "{line}");
+        assert_eq!(cluster.nodes[0].log().contains("has no service port"), has_warning, "{line}");
+    }
+}
+
+#[test]
+fn first_write_on_the_node_port_logs_the_service_port() {
+    for write in ["SET key 1", "EVAL return(redis.call('SET','key',1)) 0"] {
+        let mut service = ServiceCluster::empty();
+        service.add_node(Vec::new());
+        service.cluster.run_ok(0, "CLUSTER ADDSLOTSRANGE 0 16383");
+        let advice = format!("Connect applications to the service port, {}", service.service_ports[0]);
+        let count = || service.cluster.nodes[0].log().matches(&advice).count();
+        service.connect(0).line(write);
+        assert_eq!(text(service.cluster.run(0, "GET key")), "1");
+        assert_eq!(count(), 0);
+        service.cluster.run_ok(0, write);
+        service.cluster.run_ok(0, write);
+        wait_until("one warning", || count() == 1);
+    }
 }
