@@ -5,7 +5,11 @@ use aikv_cluster::topology::TopologyError;
 use aikv_db::command::error::CmdError;
 use std::fmt;
 
-pub(crate) const DISABLED: CmdError = CmdError::new("ERR This instance has cluster support disabled");
+pub(crate) const DISABLED_TEXT: &str = "ERR This instance has cluster support disabled";
+pub(crate) const DISABLED: CmdError = CmdError::new(DISABLED_TEXT);
+/// The reply to the other ways of asking for a leader change in single mode.
+pub(crate) const USE_FAILOVER: &str =
+    "ERR To change the leader, run FAILOVER [TO host port] on the service port";
 
 pub(crate) fn topology_error(error: TopologyError) -> CmdError {
     CmdError::text(error.to_string())

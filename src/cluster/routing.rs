@@ -3,7 +3,7 @@
 //! The check is inactive outside cluster mode.
 
 use super::address::ShownAddress;
-use super::route_error::{DISABLED, Redirect, RouteError};
+use super::route_error::{Redirect, RouteError};
 use super::service::{log_node_port_write, require_own_port};
 use super::state::ClusterState;
 use crate::rejection::{Rejection, queued_commands, reveals_data};
@@ -15,6 +15,7 @@ use aikv_clients::pubsub::SubscriptionKind;
 use aikv_cluster::ids::NodeId;
 use aikv_cluster::multi_raft::ClusterRequest;
 use aikv_config::Config;
+use aikv_db::command::CmdError;
 use aikv_db::command::key_specs::{KeyRef, effective_access, find_keys, single_key_index};
 use aikv_db::command::spec::access::{NOT_KEY, RO};
 use aikv_db::command::spec::{Flags, Scope, Spec};
@@ -248,8 +249,10 @@ impl Router<'_> {
         let RoutedRequest { client, command, .. } = request;
         // The service port imitates a standalone server, so reject cluster commands. Client libraries use
         // this error to detect standalone mode.
-        if client.conn.is_service && command.spec.reveals_cluster_mode {
-            return Err(Rejection::Error(DISABLED));
+        if client.conn.is_service
+            && let Some(error) = command.spec.service_port_error
+        {
+            return Err(Rejection::Error(CmdError::new(error)));
         }
         if command.spec.scope == Some(Scope::Node) {
             require_own_port(client, command.spec.name).map_err(Rejection::Error)?;

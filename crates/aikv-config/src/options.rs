@@ -848,8 +848,8 @@ options_with_ignored! {
         "cluster-replica-no-failover" cluster_replica_no_failover: bool = false,
             YesNoOr(&["if-empty"], false), MODIFIABLE,
             aliases: &["cluster-slave-no-failover"], apply: ApplyHook::Cluster;
-        /// Time in milliseconds after which CLUSTER FAILOVER gives up and returns an error. The time grows
-        /// in proportion to `cluster-election-timeout`.
+        /// Time in milliseconds after which CLUSTER FAILOVER, or FAILOVER on the service port, gives up.
+        /// The time grows in proportion to `cluster-election-timeout`.
         "cluster-manual-failover-timeout" cluster_manual_failover_timeout: u32 = 5000, int(1, INT_MAX),
             MODIFIABLE;
         /// Name of the zone or rack that can fail together with this node.

@@ -2,6 +2,7 @@
 //! and proposals, and the queue of requests for the Raft thread.
 
 mod history;
+mod leader_change;
 mod proposals;
 mod replica_migration;
 mod routing_cache;
@@ -38,6 +39,8 @@ pub struct ClusterState {
     pub routing: RoutingCache,
     /// True if the server started as a node because it found a node directory, without `cluster-enabled`.
     is_resumed_implicitly: bool,
+    /// The Raft thread is running a `FAILOVER` of the service port.
+    is_changing_leader: bool,
     /// A client of the node port has written a key in single mode, and the log has said so.
     pub(super) has_logged_node_port_write: bool,
     pub shard: ShardState,
@@ -103,6 +106,7 @@ impl ClusterState {
         ClusterState {
             routing: RoutingCache::new(),
             is_resumed_implicitly: false,
+            is_changing_leader: false,
             has_logged_node_port_write: false,
             shard: ShardState::new(member_id),
             proposals: PendingProposals::default(),

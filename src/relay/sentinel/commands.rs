@@ -4,6 +4,7 @@
 use super::directory::{Directory, Member};
 use super::{AskerId, Settings};
 use crate::cluster::address::ShownAddress;
+use crate::cluster::route_error::USE_FAILOVER;
 use aikv_clients::client::ConnInfo;
 use aikv_cluster::topology::{ClusterNode, PortPair};
 use aikv_config::EndpointType;
@@ -22,8 +23,7 @@ const NEW_REPLICA: &str = "+slave";
 
 const NO_SUCH_MASTER: CmdError = CmdError::new("ERR No such master with that name");
 const NO_QUORUM: CmdError = CmdError::new("NOQUORUM This node knows no leader");
-const NO_FAILOVER: CmdError =
-    CmdError::new("ERR Run CLUSTER FAILOVER on the own port of the node that should lead instead");
+const NO_FAILOVER: CmdError = CmdError::new(USE_FAILOVER);
 const SUBSCRIPTION_LIMIT: CmdError = CmdError::new("ERR Too many subscriptions, or a name that is too long");
 
 type Handler = fn(&mut Asker, Facts<'_>, Args<'_>) -> Result<(), CmdError>;

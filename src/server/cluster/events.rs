@@ -56,6 +56,7 @@ impl Server {
                 node.is_out_of_space = is_out_of_space;
                 self.refresh_derived_state();
             }
+            ClusterEvent::LeaderChangeEnded => node.on_leader_change_ended(),
             ClusterEvent::RaiseFormat(format) => node.raise_format(format),
             ClusterEvent::Fatal(error) => self.exit_with_error(error),
             ClusterEvent::ApplyTask { member_id, task } => self.on_apply_task(member_id, task),

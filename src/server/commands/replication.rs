@@ -3,6 +3,7 @@
 
 use super::persistence::last_backup;
 use crate::cluster::private_record::PrivateRecord;
+use crate::cluster::route_error::USE_FAILOVER;
 use crate::cluster::shard_replicas::ShardReplica;
 use crate::cluster::shard_replicas::unknown_primary;
 use crate::lifecycle::PauseReason;
@@ -19,6 +20,7 @@ use aikv_db::command::spec::{Acl, Deprecated, Flags, SPEC, Scope, Spec};
 use aikv_db::command::{Outcome, Propagate};
 use aikv_db::propagation::ReplOffset;
 use aikv_persistence::replication::AckRequest;
+use aikv_persistence::replication::failover::ReplicaAddress;
 use aikv_persistence::replication::primary_link::PrimaryLink;
 use aikv_persistence::replication::replicas::SyncFilter;
 use aikv_sys::clock::MonoMs;
@@ -189,7 +191,35 @@ fn replicaof(ctx: &mut ServerCtx<'_>) -> CmdResult {
     Ok(Outcome::Done)
 }
 
+fn parse_failover_target(host: &[u8], port: &[u8]) -> Result<ReplicaAddress, CmdError> {
+    let port = num::parse_i64(port).ok_or(error::NOT_INTEGER)?;
+    // Map an invalid port to 0, on which no replica listens.
+    Ok((String::from_utf8_lossy(host).into_owned(), u16::try_from(port).unwrap_or(0)))
+}
+
+/// FAILOVER in single mode. The reply comes at once, because a blocked command would move with its session,
+/// and run again on the new leader.
+fn change_leader(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    let Some(node) = ctx.server.cluster.node_mut().filter(|_| ctx.client.conn.is_service) else {
+        return Err(CmdError::new(USE_FAILOVER));
+    };
+    let target = match ctx.args.len() {
+        1 => None,
+        4 if is_keyword(ctx.args.get(1), "to") => {
+            Some(parse_failover_target(ctx.args.get(2), ctx.args.get(3))?)
+        }
+        _ => return Err(CmdError::new("ERR The service port supports only FAILOVER [TO host port]")),
+    };
+    node.start_leader_change(&ctx.server.config, target.as_ref())?;
+    ctx.log_change(&[]);
+    ctx.client.reply.ok();
+    Ok(Outcome::Done)
+}
+
 fn failover_command(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    if ctx.server.config.is_single_mode() {
+        return change_leader(ctx);
+    }
     if ctx.server.cluster.is_enabled() {
         return Err(CmdError::new("ERR FAILOVER not allowed in cluster mode."));
     }
@@ -206,10 +236,7 @@ fn failover_command(ctx: &mut ServerCtx<'_>) -> CmdResult {
                 timeout_ms = failover::parse_timeout(cursor.take()?)?;
             }
             arg if is_keyword(arg, "to") && target.is_none() && cursor.remaining() > 1 => {
-                let host = String::from_utf8_lossy(cursor.take()?).into_owned();
-                let port = num::parse_i64(cursor.take()?).ok_or(error::NOT_INTEGER)?;
-                // Map an invalid port to 0, on which no replica listens.
-                target = Some((host, u16::try_from(port).unwrap_or(0)));
+                target = Some(parse_failover_target(cursor.take()?, cursor.take()?)?);
             }
             arg if is_keyword(arg, "force") && !force => force = true,
             _ => return Err(error::SYNTAX),

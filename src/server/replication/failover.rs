@@ -5,7 +5,7 @@ use crate::lifecycle::{Pause, PauseReason};
 use crate::server::Server;
 use aikv_config::PrimaryAddress;
 use aikv_db::command::error::{self, CmdError};
-use aikv_persistence::replication::failover::ReplicaAddress;
+use aikv_persistence::replication::failover::{IN_PROGRESS, NO_REPLICAS, ReplicaAddress, UNKNOWN_TARGET};
 use aikv_persistence::replication::replicas::Replica;
 use aikv_persistence::replication::{AckRequest, Failover};
 use aikv_sys::clock::MonoMs;
@@ -20,12 +20,9 @@ impl Server {
         timeout_ms: u64,
         force: bool,
     ) -> Result<(), CmdError> {
-        const IN_PROGRESS: CmdError = CmdError::new("ERR FAILOVER already in progress.");
         const IS_REPLICA: CmdError = CmdError::new("ERR FAILOVER is not valid when server is a replica.");
-        const NO_REPLICAS: CmdError = CmdError::new("ERR FAILOVER requires connected replicas.");
         const FORCE: CmdError =
             CmdError::new("ERR FAILOVER with force option requires both a timeout and target HOST and IP.");
-        const UNKNOWN: CmdError = CmdError::new("ERR FAILOVER target HOST and PORT is not a replica.");
         const NOT_ONLINE: CmdError = CmdError::new("ERR FAILOVER target replica is not online.");
         let replicas = &self.replication.replicas;
         let rejection = match &target {
@@ -35,7 +32,7 @@ impl Server {
             None if force => Some(FORCE),
             Some(_) if force && timeout_ms == 0 => Some(FORCE),
             Some((host, port)) => match replicas.find_by_address(host, *port) {
-                None => Some(UNKNOWN),
+                None => Some(UNKNOWN_TARGET),
                 Some((_, replica)) => (!replica.is_online()).then_some(NOT_ONLINE),
             },
             None => None,

@@ -7,6 +7,7 @@ use super::operator::{call, make_cluster, send_command, shard_primary_of, wait_f
 use super::promises::expect_error;
 use super::run_in_world;
 use crate::client::{RespReply, numbers};
+use crate::node::{PORT, host};
 use crate::run_seeds;
 use crate::world::tcp::TcpLink;
 use crate::world::{SimStats, World, step_until, world};
@@ -345,6 +346,61 @@ fn sessions_survive_a_failed_handover_and_the_new_term_after_it() {
                 client.send(&["EXEC"]);
                 client.expect(&["Array([Int(1)])"]);
             }
+            Ok(())
+        })
+    });
+}
+
+fn has_failover_ended(operator: &mut Connection) -> bool {
+    operator.send(&["INFO", "replication"]);
+    operator.receive(5_000).expect("the connection stays open").text().contains(":no-failover")
+}
+
+#[test]
+fn each_failover_command_changes_the_leader_once_and_closes_no_connection() {
+    run_seeds(2, 1_000, |seed| {
+        run_service(seed, || {
+            call(0, &["RPUSH", "page", &"x".repeat(PAGE_BYTES)])?;
+            let mut clients = Clients::default();
+            clients.libraries.resize_with(4, Library::default);
+            clients.run_for(1_000)?;
+            let first_term = raft_field(0, "raft_term").expect("a term");
+            for round in 0..9 {
+                let old = leader();
+                let mut operator = Connection::with(round % 3, "FAILOVER, FAILOVER");
+                clients.run_for(random(100))?;
+                operator.expect(&["OK"]);
+                assert!(operator.receive(5_000).expect("a reply").text().contains("already in progress"));
+                while !has_failover_ended(&mut operator) {
+                    clients.run_for(1)?;
+                }
+                assert_ne!(leader(), old);
+            }
+            clients.run_for(1_000)?;
+            assert_eq!(raft_field(0, "raft_term"), Some(first_term + 9));
+            assert!(clients.dropped.is_empty());
+            clients.is_stopping = true;
+            clients
+                .run_until("replies", |all| all.libraries.iter().all(|library| library.awaited.is_empty()))?;
+            clients.check()
+        })
+    });
+}
+
+#[test]
+fn failover_command_that_has_ended_is_not_completed_by_a_slow_follower() {
+    run_seeds(2, 1_000, |seed| {
+        run_service(seed, || {
+            sleep_ms(1_000);
+            call(0, &["CONFIG", "SET", "cluster-manual-failover-timeout", "200"])?;
+            let (_subscriber, other) = subscribe_on_stopped_follower();
+            let mut operator = Connection::with(0, &format!("FAILOVER TO {} {PORT}", host(3 - other)));
+            operator.expect(&["OK"]);
+            assert!(!has_failover_ended(&mut operator));
+            sleep_ms(400);
+            assert!(has_failover_ended(&mut operator));
+            sleep_ms(2_000);
+            assert_eq!((leader(), moved_sessions()), (0, 0));
             Ok(())
         })
     });

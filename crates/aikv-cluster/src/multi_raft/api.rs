@@ -87,6 +87,14 @@ pub enum ClusterRequest {
     Failover(FailoverMode),
     /// Invites the replicas to take over from this primary, which is about to shut down.
     HandOver,
+    /// Hands over on behalf of `FAILOVER`. Exactly one [`ClusterEvent::LeaderChangeEnded`] follows, and the
+    /// request must not be repeated before that event.
+    ChangeLeader {
+        /// `None` invites the replicas that have caught up.
+        to: Option<MemberId>,
+        /// How long the replicas are invited.
+        timeout_us: u64,
+    },
     /// Sends the halted followers a snapshot of all submitted writes, so that they can take over.
     RepairFollowers,
     /// Takes a snapshot as soon as possible, unless one is in progress.
@@ -198,6 +206,8 @@ pub enum ClusterEvent {
     WalFsynced(crate::raft_group::FsyncedOffsets),
     /// Client writes must pause (`true`) or may resume (`false`). See `RaftGroup::should_stall_writes`.
     WriteStall(bool),
+    /// A [`ClusterRequest::ChangeLeader`] has succeeded or failed.
+    LeaderChangeEnded,
     /// This leader must reject new data for lack of disk space (`true`), or may accept it again (`false`).
     OutOfSpace(bool),
     /// The node directory must get this format. Repeated until [`ClusterRequest::SetVersions`] confirms it.

@@ -61,12 +61,13 @@ impl MultiRaft {
 
     /// Invites replicas to take over if this primary's disk is stalled or much slower than theirs. All
     /// suitable replicas are invited, because some may still be loading their data.
-    pub(super) fn invite_faster_successors(&self, ready: &mut MultiRaftReady) {
+    pub(super) fn invite_faster_successors(&mut self, ready: &mut MultiRaftReady) {
         self.invite(self.groups.data().faster_successors(), ready);
     }
 
     /// Invites members of this shard to take over. The first one that accepts becomes the primary.
-    pub(super) fn invite(&self, members: Vec<MemberId>, ready: &mut MultiRaftReady) {
+    pub(super) fn invite(&mut self, members: Vec<MemberId>, ready: &mut MultiRaftReady) {
+        self.groups.data_mut().record_invitations(&members);
         let shard_id = self.groups.shard_id();
         let node_of = |member| self.groups.meta().topology().shards.get(&shard_id)?.node_of(member);
         let targets = members.into_iter().filter_map(|member| Some((node_of(member)?.clone(), member)));
@@ -80,10 +81,7 @@ impl MultiRaft {
         let (shard_id, group) = (self.groups.shard_id(), self.groups.data_mut());
         if group.is_ready_to_lead() {
             group.accept_leadership();
-            ready.log_lines.push(
-                "Requesting a failover because the primary is shutting down or has a slow or full disk"
-                    .to_owned(),
-            );
+            ready.log_lines.push("Requesting a failover at the primary's invitation".to_owned());
             ready.messages.push((
                 primary.clone(),
                 ClusterMessage::TransferLeadership { shard_id, member_id: group.id(), failover: None },

@@ -12,6 +12,7 @@
 //! - `status`: refreshes the shared status.
 //! - `health`: exchanges the reports from which the health of all groups is derived.
 //! - `failover`: `CLUSTER FAILOVER`.
+//! - `leader_change`: `FAILOVER` on the service port.
 //! - `takeover`: forced recovery after the permanent loss of a quorum.
 //! - `failure_detector`: node liveness and the metadata leader's periodic checks.
 //! - `backpressure`: write stalls and failover from a slow disk.
@@ -27,6 +28,7 @@ mod failure_detector;
 mod forgotten;
 mod groups;
 mod health;
+mod leader_change;
 mod merge;
 mod meta_group;
 mod proposals;
@@ -59,6 +61,7 @@ use bytes::Bytes;
 use failover::PendingFailover;
 use failure_detector::FailureDetector;
 use groups::Groups;
+use leader_change::PendingLeaderChange;
 use meta_group::MetaGroup;
 pub use meta_group::{bootstrap_members, recover_topology};
 use proposals::Proposals;
@@ -155,6 +158,7 @@ pub struct MultiRaft {
     /// When a pending merge may be requested again.
     next_merge_request_us: u64,
     pending_failover: Option<PendingFailover>,
+    pending_leader_change: Option<PendingLeaderChange>,
     pending_takeover: Option<PendingTakeover>,
     /// The term of the last [`ClusterMessage::HandoverStarted`], and when that message arrived.
     announced_handover: Option<(Term, u64)>,
@@ -226,6 +230,7 @@ impl MultiRaft {
             announced_term: Term::default(),
             next_merge_request_us: 0,
             pending_failover: None,
+            pending_leader_change: None,
             pending_takeover: None,
             announced_handover: None,
             is_restored,
@@ -326,6 +331,7 @@ impl MultiRaft {
         self.proposals.expire(applied_seq, cutoff_us, ready);
         self.send_merge_request(ready);
         self.advance_failover(ready);
+        self.advance_leader_change(ready);
         self.advance_takeover(ready);
         self.send_leader_probe(ready);
         if now_us >= self.last_cron_us + CRON_INTERVAL_US {
@@ -347,7 +353,9 @@ impl MultiRaft {
     /// Returns the number of ticks for which the caller may sleep, which is 1 unless all groups are idle. The
     /// caller must make up for the skipped ticks before it passes in anything else.
     pub fn ticks_until_due(&self) -> u64 {
-        let is_busy = self.pending_failover.is_some() || self.pending_takeover.is_some();
+        let is_busy = self.pending_failover.is_some()
+            || self.pending_leader_change.is_some()
+            || self.pending_takeover.is_some();
         self.groups
             .current()
             .map(|(_, group)| group.ticks_until_due().min(MAX_SLEEP_TICKS))
@@ -396,7 +404,7 @@ impl MultiRaft {
                 for id in local.map(|local| local.group.id()).collect::<Vec<_>>() {
                     self.with_member(id, ready, |group, out| match failover {
                         Some(failover) => group.transfer_manually(member_id, failover, out),
-                        None => group.transfer_leadership(member_id, out),
+                        None => group.transfer_if_invited(member_id, out),
                     });
                 }
                 let has_failed =
@@ -532,6 +540,9 @@ impl MultiRaft {
             ClusterRequest::HandOver => {
                 let successors = self.groups.data_mut().successors_to_invite();
                 self.invite(successors, ready);
+            }
+            ClusterRequest::ChangeLeader { to, timeout_us } => {
+                self.start_leader_change(to, timeout_us, ready)
             }
             ClusterRequest::TakeSnapshot => self.groups.data_mut().schedule_snapshot(),
             ClusterRequest::RepairFollowers => self.groups.data_mut().repair_halted_members(),

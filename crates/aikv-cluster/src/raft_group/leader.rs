@@ -18,7 +18,7 @@ use crate::ids::{LogIndex, MemberId, Term};
 use aikv_sys::util::sort::DynSort;
 use raft::StateRole;
 use raft::eraftpb::{Message, MessageType};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use transfer::LeaderTransfer;
 pub use transfer::ManualFailover;
 
@@ -55,6 +55,8 @@ pub(crate) struct LeaderState {
     pub(crate) previous_heartbeat_commit: Option<LogIndex>,
     /// The leadership transfer in progress.
     transfer: Option<LeaderTransfer>,
+    /// The members that this leader has invited to take over.
+    invited: BTreeSet<MemberId>,
     /// After a failed transfer, clients are not paused for another one before this tick.
     next_pause_tick: u64,
     /// Number of automatic transfers attempted, used to rotate through the candidates.
@@ -122,6 +124,7 @@ impl RaftGroup {
                 latest_heartbeat_commit: None,
                 previous_heartbeat_commit: None,
                 transfer: None,
+                invited: BTreeSet::new(),
                 next_pause_tick: 0,
                 transfer_attempts: 0,
                 failover_candidates: Vec::new(),

@@ -52,6 +52,17 @@ impl ClientAddress {
 }
 
 impl ClusterNode {
+    /// Returns true if the node announces `host`, and `port` as a node port or a service port.
+    pub fn has_address(&self, host: &str, port: u16) -> bool {
+        let (own, client) = (&self.address, &self.client_address);
+        let hosts = [&own.host, &own.hostname, &client.ipv4, &client.ipv6];
+        let ports =
+            [own.port, own.tls_port, client.port, client.tls_port, client.service.plain, client.service.tls];
+        port != 0
+            && ports.contains(&port)
+            && hosts.iter().any(|known| !known.is_empty() && known.eq_ignore_ascii_case(host))
+    }
+
     /// Returns the node's IP address for a client with the given kind of connection.
     pub fn client_host(&self, is_ipv6: bool) -> &str {
         let host = if is_ipv6 { &self.client_address.ipv6 } else { &self.client_address.ipv4 };

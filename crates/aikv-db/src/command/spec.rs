@@ -19,8 +19,8 @@ pub struct Spec {
     pub flags: Flags,
     /// The reach of the command. The command table requires a scope for the category `@admin`.
     pub scope: Option<Scope>,
-    /// True if clients take a reply other than an error as a sign of cluster mode.
-    pub reveals_cluster_mode: bool,
+    /// The reply on the service port, for a command that a standalone server would refuse.
+    pub service_port_error: Option<&'static str>,
     /// ACL categories in addition to those implied by the flags.
     pub acl: Acl,
     /// Where the keys are among the arguments, and how they are accessed.
@@ -67,7 +67,7 @@ pub const SPEC: Spec = Spec {
     arity: 0,
     flags: Flags(0),
     scope: None,
-    reveals_cluster_mode: false,
+    service_port_error: None,
     acl: Acl(0),
     keys: &[],
     member: 0,

@@ -2,7 +2,15 @@
 //! servers then swap roles: the old primary becomes a replica of the other server, and promotes that server
 //! with `PSYNC ... FAILOVER`.
 
+use aikv_db::command::CmdError;
 use aikv_sys::clock::MonoMs;
+
+/// The error for a second `FAILOVER`.
+pub const IN_PROGRESS: CmdError = CmdError::new("ERR FAILOVER already in progress.");
+/// The error of a primary without replicas.
+pub const NO_REPLICAS: CmdError = CmdError::new("ERR FAILOVER requires connected replicas.");
+/// The error for an address after `TO` that no replica has.
+pub const UNKNOWN_TARGET: CmdError = CmdError::new("ERR FAILOVER target HOST and PORT is not a replica.");
 
 /// A replica's host and listening port.
 pub type ReplicaAddress = (String, u16);

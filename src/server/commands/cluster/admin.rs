@@ -383,8 +383,7 @@ pub(super) fn failover(ctx: &mut ServerCtx<'_>) -> CmdResult {
         return Err(CmdError::new("ERR CLUSTER FAILOVER is not allowed inside a transaction"));
     }
     let proposal_id = cluster.proposals.add(ctx.client.id);
-    let timing = cluster.raft_status.timing();
-    let timeout_us = timing.scale(u64::from(ctx.server.config.cluster_manual_failover_timeout) * 1000);
+    let timeout_us = cluster.manual_failover_timeout_us(&ctx.server.config);
     let overrides = if is_forced {
         FailoverOverride::RunningCommand
     } else if ctx.server.config.cluster_ignore_replicated_acl {

@@ -18,6 +18,7 @@ mod slot_stats;
 pub(crate) use info::{add_info_fields, parse_slot};
 
 use crate::cluster::route_error::{DISABLED, topology_error};
+use crate::cluster::route_error::{DISABLED_TEXT, USE_FAILOVER};
 use crate::cluster::state::ClusterState;
 use crate::server::{ServerCtx, ServerHandler};
 use aikv_clients::client::AdmissionFlags;
@@ -35,8 +36,13 @@ const CLIENT: Flags = Flags::FAST.with(Flags::LOADING).with(Flags::STALE);
 const NONDETERMINISTIC: &[&str] = &["nondeterministic_output"];
 
 /// Defaults shared by all specs in this file.
-const CLUSTER: Spec =
-    Spec { scope: Some(Scope::Node), reveals_cluster_mode: true, group: "cluster", since: "3.0.0", ..SPEC };
+const CLUSTER: Spec = Spec {
+    scope: Some(Scope::Node),
+    service_port_error: Some(DISABLED_TEXT),
+    group: "cluster",
+    since: "3.0.0",
+    ..SPEC
+};
 
 const O_SLOTS: &str = "O(N) where N is the number of slots specified.";
 const O_NODES: &str = "O(N) where N is the number of nodes.";
@@ -192,6 +198,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "cluster|failover",
+            service_port_error: Some(USE_FAILOVER),
             arity: -2,
             flags: TOPOLOGY_WRITE,
             usage: "[FORCE | TAKEOVER]",
@@ -308,7 +315,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
         Spec {
             name: "cluster|keyslot",
             scope: None,
-            reveals_cluster_mode: false,
+            service_port_error: None,
             arity: 3,
             flags: TOPOLOGY_READ,
             usage: "key",
@@ -413,7 +420,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
         Spec {
             name: "cluster|raft",
             scope: Some(Scope::Leader),
-            reveals_cluster_mode: false,
+            service_port_error: None,
             arity: 2,
             flags: TOPOLOGY_READ,
             summary: "Returns the voters, witnesses and state of each Raft group. Specific to AiKv.",

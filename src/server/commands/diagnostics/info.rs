@@ -681,7 +681,11 @@ fn replication(s: &Server, f: &mut Fields) {
         f.add("min_slaves_good_slaves", s.acks().good_replicas());
     }
     replicas(s, f);
-    f.add("master_failover_state", Failover::state_name(s.replication.failover.as_ref()));
+    let leader_change = s.cluster.node().and_then(|node| node.leader_change_state());
+    f.add(
+        "master_failover_state",
+        leader_change.unwrap_or(Failover::state_name(s.replication.failover.as_ref())),
+    );
     let previous = stream.repl_ids().previous.as_ref();
     f.add("master_replid", &stream.repl_ids().replid);
     f.add("master_replid2", previous.map_or_else(|| "0".repeat(40), |(id, _)| id.clone()));

@@ -438,3 +438,30 @@ fn endless_script_does_not_keep_a_stopping_leader_beyond_the_shutdown_timeout() 
     assert!(service.cluster.nodes[old].wait_for_exit().success());
     assert_eq!(service.connect((old + 1) % 3).line("EXISTS count"), Reply::Int(0));
 }
+
+#[test]
+fn failover_command_takes_either_port_of_a_working_follower() {
+    let mut service = start_service("");
+    let (first, mut client) = (service.leader(&[0, 1, 2]), service.connect(0));
+    let to = |port: u16| format!("FAILOVER TO 127.0.0.1 {port}");
+    for line in ["FAILOVER ABORT", "FAILOVER TIMEOUT 5", "FAILOVER TO a 1 FORCE", "CLUSTER FAILOVER"] {
+        client.line(line).assert_error("FAILOVER [TO host port]");
+    }
+    service.cluster.run(first, "FAILOVER").assert_error("on the service port");
+    for port in [0, service.service_ports[first]] {
+        client.line(&to(port)).assert_error("is not a replica");
+    }
+    let [second, third] = [(first + 1) % 3, (first + 2) % 3];
+    for (node, port) in [(second, service.service_ports[second]), (third, service.cluster.nodes[third].port)]
+    {
+        wait_until("the start", || client.line(&to(port)) == ok());
+        wait_until("the end", || client.info("master_failover_state") == "no-failover");
+        assert_eq!(service.info(node, "service_state"), "serving");
+    }
+    service.cluster.nodes[first].kill();
+    let mut client = service.connect(third);
+    wait_until("the report", || {
+        client.line("CLUSTER RAFT").text().matches(" voter unreachable").count() == 2
+    });
+    client.line(&to(service.service_ports[first])).assert_error("its state is unreachable");
+}

@@ -70,6 +70,8 @@ fn password_is_added_rotated_and_removed_with_rolling_restarts() {
     assert_eq!(nodes.leader(), first);
     assert!(nodes.0.cluster.nodes.iter().all(|node| node.log().contains(WARNING)));
     nodes.run(third, "CLUSTER FAILOVER").assert_error("ERR Failover rejected: this node is unfit to lead");
+    let line = format!("FAILOVER TO 127.0.0.1 {}", nodes.0.service_ports[third]);
+    run_at(nodes.0.service_ports[first], &line).expect("the leader replies").assert_error(WARNING);
 
     nodes.restart(first, &PASSWORD);
     assert_eq!(nodes.leader(), second);

@@ -35,7 +35,7 @@ fn port_follows_the_leader_closes_without_one_and_reports_a_conflict() {
     let mut service = start(ports, metrics_port);
     let mut client = connect(ports[0]);
     assert_eq!(client.line("AUTH unlogged"), ok());
-    client.line("SENTINEL FAILOVER mymaster").assert_error("CLUSTER FAILOVER");
+    client.line("SENTINEL FAILOVER mymaster").assert_error("run FAILOVER");
     client.line("SENTINEL MASTER other").assert_error("No such master");
     wait_until("the hint", || service.cluster.nodes[0].log().contains("'other', but the name is 'mymaster'"));
     client.line("SUBSCRIBE +switch-master");

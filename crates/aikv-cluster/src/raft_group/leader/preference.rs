@@ -43,7 +43,7 @@ impl RaftGroup {
         self.preference.ranks.halted.contains(&id)
     }
 
-    pub(in crate::raft_group) fn is_last_choice(&self, id: MemberId) -> bool {
+    pub(crate) fn is_last_choice(&self, id: MemberId) -> bool {
         self.preference.ranks.unfit.contains(&id) || self.preference.ranks.unavailable.contains(&id)
     }
 

@@ -79,6 +79,26 @@ impl RaftGroup {
         }
     }
 
+    pub(crate) fn record_invitations(&mut self, members: &[MemberId]) {
+        if let Some(state) = &mut self.leader_state {
+            state.invited.extend(members);
+        }
+    }
+
+    pub(crate) fn withdraw_invitations(&mut self) {
+        if let Some(state) = &mut self.leader_state {
+            state.invited.clear();
+        }
+    }
+
+    /// Handles an accepted invitation. A slow member may accept one that was withdrawn, or that dates from an
+    /// earlier term, and must not cause another leader change then.
+    pub(crate) fn transfer_if_invited(&mut self, to: MemberId, out: &mut GroupReady) {
+        if self.leader_state.as_ref().is_some_and(|state| state.invited.contains(&to)) {
+            self.transfer_leadership(to, out);
+        }
+    }
+
     fn can_transfer_to(&self, to: MemberId) -> bool {
         let needs_stalled_disk = self.is_disk_stalled() && !self.has_quorum_without_self();
         !needs_stalled_disk && to != self.id && self.membership.is_voter(to)
