@@ -37,6 +37,8 @@ pub struct MainThreadState {
     pub(super) endpoint_type: Option<EndpointType>,
     /// Protected mode rejects the remote clients of the Sentinel port.
     pub(super) is_protected: bool,
+    /// The value of `maxclients`. `None` before the first update.
+    pub(super) maxclients: Option<usize>,
 }
 
 impl MainThreadState {
@@ -53,6 +55,7 @@ impl MainThreadState {
             is_draining: server.lifecycle.is_draining(),
             exit_within_ms: server.lifecycle.exit_within_ms(&server.config, server.time.now.mono()),
             moved_bytes_max: moved_bytes_max(&server.config),
+            maxclients: Some(server.config.maxclients as usize),
             keepalive_s: server.config.tcp_keepalive,
             endpoint_type: Some(server.config.cluster_preferred_endpoint_type),
             is_protected: server.config.has_sentinel_port() && is_protected(&server.config, &server.acl),

@@ -39,8 +39,11 @@ struct Command {
 const MANY: usize = usize::MAX;
 const COMMANDS: &[Command] = &[
     Command { name: "auth", words: 2..=3, run: Asker::ok },
-    Command { name: "client|setinfo", words: 4..=4, run: Asker::ok },
-    Command { name: "client|setname", words: 3..=3, run: Asker::ok },
+    Command { name: "client|no-evict", words: 3..=3, run: Asker::ok },
+    Command { name: "client|no-touch", words: 3..=3, run: Asker::ok },
+    Command { name: "client|setinfo", words: 4..=4, run: Asker::set_name },
+    Command { name: "client|setname", words: 3..=3, run: Asker::set_name },
+    Command { name: "client|tracking", words: 3..=MANY, run: Asker::ok },
     Command { name: "hello", words: 1..=7, run: Asker::hello },
     Command { name: "info", words: 1..=MANY, run: Asker::info },
     Command { name: "ping", words: 1..=2, run: Asker::ping },
@@ -145,6 +148,12 @@ impl Asker {
         &mut self.reply
     }
 
+    /// Returns the memory of the output and the subscriptions.
+    pub(super) fn buffer_bytes(&self) -> usize {
+        let names: usize = self.subscriptions.iter().map(|it| it.name.capacity()).sum();
+        self.reply.memory_bytes() + self.subscriptions.capacity() * size_of::<Subscription>() + names
+    }
+
     /// Returns true if the connection must be closed after its output.
     pub(super) fn has_ended(&self) -> bool {
         self.has_ended
@@ -176,13 +185,34 @@ impl Asker {
         Ok(())
     }
 
+    fn set_name(&mut self, facts: Facts<'_>, args: Args<'_>) -> Result<(), CmdError> {
+        self.check_library(args.get(args.len() - 1));
+        self.ok(facts, args)
+    }
+
+    /// StackExchange.Redis has `SE.Redis` in its library name and in its default client name.
+    fn check_library(&self, name: &[u8]) {
+        if glob::matches(b"*SE.Redis*", name, Case::Sensitive) {
+            log::limited!(
+                Warn,
+                "StackExchange.Redis on the Sentinel port",
+                "Client {} uses StackExchange.Redis on the Sentinel port, where it leaks connections and \
+                 gets messages several times. Connect it to the service ports through a load balancer",
+                self.conn.addr
+            );
+        }
+    }
+
     fn quit(&mut self, _: Facts<'_>, _: Args<'_>) -> Result<(), CmdError> {
         self.end_with(b"+OK\r\n");
         Ok(())
     }
 
-    /// Ignores the options AUTH and SETNAME, like the commands of those names.
+    /// Treats the options AUTH and SETNAME like the commands of those names.
     fn hello(&mut self, facts: Facts<'_>, args: Args<'_>) -> Result<(), CmdError> {
+        if args.len() >= 4 && is_keyword(args.get(args.len() - 2), "setname") {
+            self.check_library(args.get(args.len() - 1));
+        }
         let reply = &mut self.reply;
         reply.proto = match args.try_get(1) {
             None => reply.proto,
@@ -309,7 +339,8 @@ impl Asker {
         self.reply.array(facts.directory.other_sentinels().count());
         for Member { id, node } in facts.directory.other_sentinels() {
             let at = self.endpoint(facts, node, node.client_address.sentinel);
-            self.write_entry(id, at, id, &["flags", "sentinel"]);
+            let flags = if node.failed { "s_down,sentinel,disconnected" } else { "sentinel" };
+            self.write_entry(id, at, id, &["flags", flags]);
         }
         Ok(())
     }

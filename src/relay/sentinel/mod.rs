@@ -22,6 +22,7 @@ use aikv_cluster::topology::ClusterNode;
 use aikv_config::{Config, EndpointType};
 use aikv_db::resp::QueryBuffer;
 use aikv_db::resp::request::RequestLimits;
+use aikv_sys::alloc::ledger::InputMemory;
 use aikv_sys::clock::MonoMs;
 use aikv_sys::log;
 use commands::{Asker, Facts};
@@ -29,12 +30,20 @@ pub(crate) use directory::Directory;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io::{self, ErrorKind};
+use std::sync::Arc;
 
 /// How long the port names the last leader. Without an end, clients would keep asking a partitioned node.
 const LEADERLESS_MS: u64 = 2_000;
 /// Delay of `+switch-master`. ioredis stops for good if that event arrives during its own lookup.
 const EVENT_DELAY_MS: u64 = 1_000;
-const CONNECTIONS_MAX: usize = 2048;
+/// The buffers that each connection may keep between its turns, which suffice for a library's subscriptions.
+const OWN_BUFFER_BYTES: usize = 1024;
+/// Limit of what all connections together keep beyond [`OWN_BUFFER_BYTES`].
+const SHARED_BUFFER_BYTES: usize = 4 << 20;
+/// Estimate of a connection's addresses and of its entries in the tables.
+const ENTRY_BYTES: usize = 256;
+/// Estimate of the state of an idle TLS connection.
+const TLS_STATE_BYTES: usize = 4096;
 const REQUEST_BYTES_MAX: usize = 4096;
 /// Limit of the output that a client has not received, including the part in the socket.
 const OUTPUT_BYTES_MAX: usize = 16 * 1024;
@@ -73,6 +82,13 @@ struct Connection<L> {
     input: QueryBuffer,
     asker: Asker,
     is_queued: bool,
+    /// The former leader, until this connection's next turn publishes the change. Otherwise, the events of
+    /// all connections would be in memory at once.
+    unpublished: Option<Arc<ClusterNode>>,
+    /// This connection's part of [`SHARED_BUFFER_BYTES`].
+    shared_bytes: usize,
+    /// Keeps a stranger's connection from evicting keys.
+    memory: InputMemory,
 }
 
 /// The connections of the Sentinel port. Dropping a link must end its events.
@@ -83,8 +99,10 @@ pub(crate) struct Responder<L> {
     /// When the port closes. `None` while this node knows a leader.
     close_at: Option<MonoMs>,
     switch: Option<Switch>,
-    connections: BTreeMap<AskerId, Connection<L>>,
+    connections: BTreeMap<AskerId, Box<Connection<L>>>,
     connections_max: usize,
+    /// The sum of [`Connection::shared_bytes`].
+    shared_bytes: usize,
     by_host: BTreeMap<String, BTreeSet<AskerId>>,
     /// The deadlines of the TLS handshakes, which are in the order of their IDs.
     handshakes: BTreeMap<AskerId, MonoMs>,
@@ -105,7 +123,8 @@ impl<L: Link> Responder<L> {
             close_at: None,
             switch: None,
             connections: BTreeMap::new(),
-            connections_max: CONNECTIONS_MAX.min(config.maxclients as usize),
+            connections_max: config.maxclients as usize,
+            shared_bytes: 0,
             by_host: BTreeMap::new(),
             handshakes: BTreeMap::new(),
             ready: VecDeque::new(),
@@ -128,6 +147,7 @@ impl<L: Link> Responder<L> {
     pub(crate) fn set_main_state(&mut self, state: MainThreadState) {
         self.settings.endpoint_type = state.endpoint_type.unwrap_or(self.settings.endpoint_type);
         self.settings.is_protected = state.is_protected;
+        self.connections_max = state.maxclients.unwrap_or(self.connections_max);
     }
 
     /// Must be called whenever the leader or the topology changes. `None` means that there is no leader.
@@ -168,8 +188,7 @@ impl<L: Link> Responder<L> {
             asker.end_with(PROTECTED_MODE);
         }
         self.by_host.entry(asker.host().to_owned()).or_default().insert(id);
-        let (socket, input) = (Socket::new(link), QueryBuffer::new());
-        self.connections.insert(id, Connection { socket, input, asker, is_queued: false });
+        self.connections.insert(id, Box::new(Connection::new(link, asker)));
         self.on_event(id);
         if self.connections.len() > self.connections_max {
             self.make_room();
@@ -186,7 +205,7 @@ impl<L: Link> Responder<L> {
             Warn,
             "the limit of the Sentinel port",
             "The Sentinel port has {} connections, so the oldest from {host} is closed. Look for leaked \
-             connections there",
+             connections there, or raise maxclients",
             self.connections_max
         );
         self.close(*ids.first().expect("a listed host has a connection"));
@@ -204,6 +223,7 @@ impl<L: Link> Responder<L> {
     pub(crate) fn run(&mut self, now: MonoMs) {
         if self.close_at.take_if(|at| now >= *at).is_some() {
             self.directory = None;
+            self.ready.clear();
             while let Some(id) = self.connections.keys().next() {
                 self.close(*id);
             }
@@ -212,7 +232,7 @@ impl<L: Link> Responder<L> {
             self.close(*id);
         }
         if let Some(switch) = self.switch.take_if(|switch| now >= switch.due) {
-            self.publish_switch(&switch.former);
+            self.publish_switch(&Arc::new(switch.former));
         }
         for _ in 0..READS_PER_RUN {
             let Some(id) = self.ready.pop_front() else { break };
@@ -224,11 +244,9 @@ impl<L: Link> Responder<L> {
         }
     }
 
-    fn publish_switch(&mut self, former: &ClusterNode) {
-        let Some(directory) = &self.directory else { return };
-        let facts = Facts { settings: &self.settings, directory, has_leader: self.close_at.is_none() };
+    fn publish_switch(&mut self, former: &Arc<ClusterNode>) {
         for connection in self.connections.values_mut() {
-            connection.asker.publish_switch(facts, former);
+            connection.unpublished = Some(Arc::clone(former));
         }
         for id in Vec::from_iter(self.connections.keys().copied()) {
             self.on_event(id);
@@ -250,11 +268,31 @@ impl<L: Link> Responder<L> {
                 }
             }
         }
-        connection.serve(Facts { settings: &self.settings, directory, has_leader: self.close_at.is_none() })
+        let progress = connection.serve(Facts {
+            settings: &self.settings,
+            directory,
+            has_leader: self.close_at.is_none(),
+        });
+        let before = connection.shared_bytes;
+        connection.count_memory();
+        self.shared_bytes = self.shared_bytes - before + connection.shared_bytes;
+        if self.shared_bytes > SHARED_BUFFER_BYTES {
+            log::limited!(
+                Warn,
+                "the buffers of the Sentinel port",
+                "The buffers of the Sentinel port are full, so a connection from {} is closed. Allow only \
+                 applications to reach that port",
+                connection.asker.host()
+            );
+            return Progress::Ended;
+        }
+        progress
     }
 
     fn close(&mut self, id: AskerId) {
-        let Some(Connection { asker, is_queued, .. }) = self.connections.remove(&id) else { return };
+        let Some(connection) = self.connections.remove(&id) else { return };
+        let Connection { asker, is_queued, shared_bytes, .. } = *connection;
+        self.shared_bytes -= shared_bytes;
         self.handshakes.remove(&id);
         if is_queued {
             self.ready.retain(|other| *other != id);
@@ -276,8 +314,35 @@ fn log_handshake_failure(host: &str, error: &io::Error) {
 }
 
 impl<L: Link> Connection<L> {
+    fn new(link: L, asker: Asker) -> Connection<L> {
+        let mut connection = Connection {
+            socket: Socket::new(link),
+            input: QueryBuffer::new(),
+            asker,
+            is_queued: false,
+            unpublished: None,
+            shared_bytes: 0,
+            memory: InputMemory::default(),
+        };
+        connection.memory.set(connection.fixed_bytes());
+        connection
+    }
+
+    fn fixed_bytes(&self) -> usize {
+        size_of::<Self>() + ENTRY_BYTES + if self.socket.link.is_tls() { TLS_STATE_BYTES } else { 0 }
+    }
+
+    fn count_memory(&mut self) {
+        let buffer_bytes = self.input.memory_bytes() + self.asker.buffer_bytes();
+        self.shared_bytes = buffer_bytes.saturating_sub(OWN_BUFFER_BYTES);
+        self.memory.set(self.fixed_bytes() + buffer_bytes);
+    }
+
     /// Reads once, and sends the replies.
     fn serve(&mut self, facts: Facts<'_>) -> Progress {
+        if let Some(former) = self.unpublished.take() {
+            self.asker.publish_switch(facts, &former);
+        }
         let mut buffer = [0; READ_BYTES];
         let progress = match self.socket.link.read(&mut buffer).map_err(|error| error.kind()) {
             Ok(len @ 1..) => {

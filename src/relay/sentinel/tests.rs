@@ -6,7 +6,6 @@ use aikv_cluster::topology::{JoiningNode, PortPair, Topology, TopologyChange};
 use aikv_sys::util::rng::{Rng, test_size};
 use std::cell::RefCell;
 use std::rc::Rc;
-use std::sync::Arc;
 
 const ADDRESS: &str = "SENTINEL GET-MASTER-ADDR-BY-NAME mymaster";
 
@@ -198,6 +197,27 @@ fn full_port_closes_the_oldest_connection_of_the_host_with_the_most() {
     let mut port = Port::new();
     let clients = ["x", "y", "y", "y", "z"].map(|host| port.connect(host));
     assert_eq!(clients.each_ref().map(Client::is_open), [true, false, true, true, true]);
+}
+
+#[test]
+fn port_holds_maxclients_subscribers_beside_strangers_whose_buffers_are_bounded_and_uncounted() {
+    aikv_sys::alloc::ledger::isolate_thread();
+    let mut port = Port::new();
+    port.responder.set_main_state(MainThreadState { maxclients: Some(4000), ..MainThreadState::default() });
+    let mut open = |count: usize, input: &str| {
+        Vec::from_iter((0..count).map(|_| {
+            let client = port.connect("x");
+            port.send(&client, input.as_bytes());
+            client
+        }))
+    };
+    let strangers = open(1000, &format!("*1000\r\n{}", "$0\r\n\r\n".repeat(670)));
+    assert!(strangers[0].is_open() && !strangers[999].is_open());
+    assert!((SHARED_BUFFER_BYTES..2 * SHARED_BUFFER_BYTES).contains(&InputMemory::total_bytes()));
+    assert!(open(3000, "SUBSCRIBE +switch-master +slave\r\n").iter().all(Client::is_open));
+    port.elect(None);
+    port.wait(LEADERLESS_MS);
+    assert_eq!((InputMemory::total_bytes(), port.responder.shared_bytes), (0, 0));
 }
 
 #[test]

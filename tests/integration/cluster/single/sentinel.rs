@@ -35,6 +35,10 @@ fn port_follows_the_leader_closes_without_one_and_reports_a_conflict() {
     let mut service = start(ports, metrics_port);
     let mut client = connect(ports[0]);
     assert_eq!(client.line("AUTH unlogged"), ok());
+    for words in ["TRACKING ON OPTIN", "NO-EVICT ON", "NO-TOUCH ON", "SETINFO lib-name SE.Redis"] {
+        assert_eq!(client.line(&format!("CLIENT {words}")), ok());
+    }
+    wait_until("the advice", || service.cluster.nodes[0].log().contains("uses StackExchange.Redis"));
     client.line("SENTINEL FAILOVER mymaster").assert_error("run FAILOVER");
     client.line("SENTINEL MASTER other").assert_error("No such master");
     wait_until("the hint", || service.cluster.nodes[0].log().contains("'other', but the name is 'mymaster'"));
@@ -45,9 +49,13 @@ fn port_follows_the_leader_closes_without_one_and_reports_a_conflict() {
         wait_for_master(port, master_port);
     }
 
-    for node in &mut service.cluster.nodes[1..] {
-        node.kill();
-    }
+    assert_eq!(service.connect(0).line("CONFIG SET cluster-node-timeout 1000"), ok());
+    service.cluster.nodes[2].kill();
+    wait_until("the flags of the stopped node", || {
+        let reply = connect(ports[0]).try_call(&[b"SENTINEL", b"SENTINELS", b"mymaster"]);
+        format!("{reply:?}").matches("s_down,sentinel,disconnected").count() == 1
+    });
+    service.cluster.nodes[1].kill();
     wait_until("the closed port", || ServerProcess::try_connect(ports[0]).is_none());
     let intruder = TcpListener::bind(("127.0.0.1", ports[0])).unwrap();
     service.restart(1, &[]);
