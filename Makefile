@@ -32,7 +32,7 @@
 #
 # Long runs, which docs/development.md describes:
 #   make stress           Run competing loads on AiKv and on Redis, and fail if AiKv is much worse
-#                         [MINUTES=10] [SEED=N] [PAIRS=none|'TAG...'] [MODE=single] [BINARY=FILE]
+#                         [MINUTES=10] [SEED=N] [PAIRS=none|'TAG...'] [MODE=ha] [BINARY=FILE]
 #   make sim              Simulate Raft groups, clusters and the event loop [SEED=N|random] [SEEDS=10000]
 #   make test-partitions  Run real clusters under network partitions [AIKV_SECONDS=90]. Needs root
 #   make test-power       Start from the states that power cuts leave on ext4 [STATES=40] [SEED=N|random]

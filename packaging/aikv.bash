@@ -66,7 +66,7 @@ _aikv() {
         --repl-diskless-load) words='disabled on-empty-db swapdb flushdb flush-before-load' ;;
         --propagation-error-behavior) words='ignore panic panic-on-replicas' ;;
         --cluster-enabled) words='yes no' ;;
-        --cluster-mode) words='sharded single' ;;
+        --cluster-mode) words='sharded ha' ;;
         --cluster-ignore-replicated-acl) words='yes no' ;;
         --cluster-bus-port-protected-mode) words='yes no' ;;
         --cluster-preferred-endpoint-type) words='ip hostname unknown-endpoint' ;;

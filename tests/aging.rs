@@ -93,7 +93,7 @@ impl Process {
 
     /// Starts the only node of a cluster. The node takes frequent snapshots, and has no WAL.
     fn node(dir: &Path) -> Process {
-        let mut node = Process::new(&[("cluster-enabled", "yes"), ("cluster-mode", "single")]);
+        let mut node = Process::new(&[("cluster-enabled", "yes"), ("cluster-mode", "ha")]);
         let (node_id, boot_id) = ("a".repeat(40).into(), String::new());
         let snapshot_threshold_bytes = test_size(16 << 10, 256 << 10);
         node.server.start_cluster_node(NodeBootstrap {

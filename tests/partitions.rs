@@ -1,7 +1,7 @@
 //! Fault test with six real servers, each in its own network namespace. Primaries are killed, paused and
 //! partitioned in one or both directions, while slots move between the shards. Clients can always reach every
 //! node, so a write that an isolated primary acknowledged would show up as lost. Requires root, `ip`, `nft`
-//! and `redis-cli`. A variant has three nodes with `cluster-mode single`, and standalone clients in several
+//! and `redis-cli`. A variant has three nodes with `cluster-mode ha`, and standalone clients in several
 //! databases behind a round-robin balancer.
 //!
 //! Run with `make test-partitions`. `AIKV_SECONDS` sets the duration of the faults. Set
@@ -524,7 +524,7 @@ fn acknowledged_writes_survive_kills_pauses_and_partitions() {
 
 #[test]
 #[ignore = "changes the network; run with make test-partitions"]
-fn standalone_clients_behind_a_balancer_lose_no_write_in_single_mode() {
+fn standalone_clients_behind_a_balancer_lose_no_write_in_ha_mode() {
     assert!(other_program().is_none(), "only AiKv has this mode");
     let dir = tempfile::tempdir().expect("create directory");
     let network = Network::new();
@@ -532,7 +532,7 @@ fn standalone_clients_behind_a_balancer_lose_no_write_in_single_mode() {
     std::fs::write(&secret, "a secret of sufficient length").expect("write the secret");
     let (seeds, secret) = ((0..SERVICE_NODES).map(host).collect::<Vec<_>>().join(","), secret.display());
     let line = format!(
-        "--cluster-mode single --service-port {SERVICE_PORT} --cluster-seeds {seeds} --cluster-initial-nodes \
+        "--cluster-mode ha --service-port {SERVICE_PORT} --cluster-seeds {seeds} --cluster-initial-nodes \
          {SERVICE_NODES} --cluster-secret-file {secret}"
     );
     let args: Vec<&str> = line.split(' ').collect();

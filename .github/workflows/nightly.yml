@@ -22,7 +22,7 @@ jobs:
           - target: sanitize
           - target: test-arm64
           - {target: stress, variables: MINUTES=60}
-          - {target: stress, variables: MINUTES=30 MODE=single}
+          - {target: stress, variables: MINUTES=30 MODE=ha}
     runs-on: ubuntu-24.04
     timeout-minutes: 240
     steps:

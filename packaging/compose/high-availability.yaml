@@ -20,7 +20,7 @@ x-node: &node
     # For Sentinel clients in this network. The port has no password, and is not published.
     AIKV_SENTINEL_PORT: "26379"
     AIKV_CLUSTER_PORT: "17000"
-    AIKV_CLUSTER_MODE: single
+    AIKV_CLUSTER_MODE: ha
     AIKV_CLUSTER_INITIAL_NODES: "3"
     AIKV_CLUSTER_SEEDS: aikv-1:7000 aikv-2:7000 aikv-3:7000
     AIKV_CLUSTER_SECRET_FILE: /run/secrets/cluster-secret

@@ -121,7 +121,7 @@ impl ClusterState {
     /// Reports the default user to the Raft thread, and exchanges the other settings when that is due.
     pub(crate) fn settings_cron(&mut self, ctx: &ClusterCtx<'_>) {
         let is_current = self.has_applied_log() && !ctx.lifecycle.is_loading();
-        if ctx.config.is_single_mode() {
+        if ctx.config.is_ha_mode() {
             let is_current = is_current && !matches!(ctx.acl.stored, StoredUsers::Recovering(_));
             let needs_password = ctx.acl.must_authenticate();
             self.raft_status.set_default_user(DefaultUser { needs_password, is_current });

@@ -15,7 +15,7 @@
 //! - `slot_migration`: `advance_slot_export` drives atomic slot migration once per event loop iteration.
 //! - `fan_out`: commands that involve all shards, such as a search.
 //! - `replica_migration`: `replica_migration_cron` moves this node to a shard that needs a replica.
-//! - `service`: the service port of `cluster-mode single`.
+//! - `service`: the service port of `cluster-mode ha`.
 //! - `session_move`: the state of that port during a planned leader change.
 //! - `shard_replicas`: reports the shard's members for INFO, ROLE and WAIT.
 //! - `health`: `cluster_state`, readiness and the Raft statistics.
@@ -79,7 +79,7 @@ use state::ClusterState;
 pub struct Cluster {
     /// `None` unless the server is a cluster node.
     node: Option<Box<ClusterState>>,
-    /// The state of the service port. With `cluster-mode single`, clients use that port as if the cluster
+    /// The state of the service port. With `cluster-mode ha`, clients use that port as if the cluster
     /// were a standalone server.
     service: ServiceState,
     options: ClusterOptions,

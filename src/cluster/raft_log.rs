@@ -97,11 +97,11 @@ impl ClusterState {
     }
 
     /// Reports to the Raft thread that clients are paused, which lets a leadership transfer proceed. In
-    /// single mode, the clients move to the next leader. The primary therefore delays the report until all
+    /// HA mode, the clients move to the next leader. The primary therefore delays the report until all
     /// its writes are committed, so that every executed request gets its reply first.
     pub(crate) fn maybe_report_pause(&mut self, ctx: &ClusterCtx<'_>) {
         let is_uncommitted = |sink| ctx.repl_stream.fsynced_offset(sink) < ctx.repl_stream.end_offset();
-        if ctx.config.is_single_mode() && self.shard.sink().is_some_and(is_uncommitted) {
+        if ctx.config.is_ha_mode() && self.shard.sink().is_some_and(is_uncommitted) {
             return;
         }
         if let Some(term) = self.shard.take_unreported_pause() {

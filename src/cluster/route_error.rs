@@ -7,7 +7,7 @@ use std::fmt;
 
 pub(crate) const DISABLED_TEXT: &str = "ERR This instance has cluster support disabled";
 pub(crate) const DISABLED: CmdError = CmdError::new(DISABLED_TEXT);
-/// The reply to the other ways of asking for a leader change in single mode.
+/// The reply to the other ways of asking for a leader change in HA mode.
 pub(crate) const USE_FAILOVER: &str =
     "ERR To change the leader, run FAILOVER [TO host port] on the service port";
 

@@ -4,7 +4,7 @@
 
 use super::address::ShownAddress;
 use super::route_error::{Redirect, RouteError};
-use super::service::{log_node_port_write, require_own_port};
+use super::service::{log_node_port_write, require_node_port};
 use super::state::ClusterState;
 use crate::rejection::{Rejection, queued_commands, reveals_data};
 use crate::scripting::Scripts;
@@ -207,8 +207,8 @@ impl Router<'_> {
             super::fan_out::check_cluster_scope(self.config, client, command).map_err(Rejection::Error)?;
         }
         let request = RoutedRequest { client, command, args };
-        if self.config.is_single_mode() {
-            return self.route_in_single_mode(request);
+        if self.config.is_ha_mode() {
+            return self.route_in_ha_mode(request);
         }
         let first_key = self.node.routing.first_key();
         if queued_commands(client, command).is_none_or(MultiQueue::is_empty)
@@ -244,8 +244,8 @@ impl Router<'_> {
         slot.map_or(Ok(()), |slot| self.route_slot(request, slot, request.access()))
     }
 
-    /// Routes a request with `cluster-mode single`, where the primary serves any combination of keys.
-    fn route_in_single_mode(&mut self, request: RoutedRequest<'_>) -> Result<(), Rejection> {
+    /// Routes a request with `cluster-mode ha`, where the primary serves any combination of keys.
+    fn route_in_ha_mode(&mut self, request: RoutedRequest<'_>) -> Result<(), Rejection> {
         let RoutedRequest { client, command, .. } = request;
         // The service port imitates a standalone server, so reject cluster commands. Client libraries use
         // this error to detect standalone mode.
@@ -255,7 +255,7 @@ impl Router<'_> {
             return Err(Rejection::Error(CmdError::new(error)));
         }
         if command.spec.scope == Some(Scope::Node) {
-            require_own_port(client, command.spec.name).map_err(Rejection::Error)?;
+            require_node_port(client, command.spec.name).map_err(Rejection::Error)?;
         }
         if self.node.serves_data() {
             self.check_for_node_port_write(client, command);
@@ -527,7 +527,7 @@ impl Router<'_> {
         if client.role == ClientRole::Primary {
             return Ok(());
         }
-        if self.config.is_single_mode() && self.node.serves_data() {
+        if self.config.is_ha_mode() && self.node.serves_data() {
             self.check_for_node_port_write(client, command);
             return Ok(());
         }
@@ -537,7 +537,7 @@ impl Router<'_> {
                 return Err(RouteError::TryAgain);
             }
             KeySlots::None => return Ok(()),
-            KeySlots::Multiple(_) if !self.config.is_single_mode() => {
+            KeySlots::Multiple(_) if !self.config.is_ha_mode() => {
                 return Err(RouteError::CrossSlotInScript);
             }
             KeySlots::One(slot) | KeySlots::Multiple(slot) => slot,
@@ -551,7 +551,7 @@ impl Router<'_> {
         {
             return Err(RouteError::NotLocalInScript);
         }
-        let run = self.scripts.run.as_mut().filter(|run| run.single_slot && !self.config.is_single_mode());
+        let run = self.scripts.run.as_mut().filter(|run| run.single_slot && !self.config.is_ha_mode());
         let script_slot = run.map_or(slot, |run| *run.slot.get_or_insert(slot));
         if script_slot == slot { Ok(()) } else { Err(RouteError::CrossSlotInScript) }
     }

@@ -1,4 +1,4 @@
-//! The server's side of `cluster-mode single`: which node serves the clients of the service port, and when
+//! The server's side of `cluster-mode ha`: which node serves the clients of the service port, and when
 //! those clients are disconnected. A follower relays the connections on its service port to the leader. The
 //! connections are in `relay`.
 
@@ -179,7 +179,7 @@ impl ServiceState {
 }
 
 impl ClusterState {
-    /// Returns true if this node belongs to the shard that holds the data of a single-mode cluster. In single
+    /// Returns true if this node belongs to the shard that holds the data of an HA cluster. In HA
     /// mode, a shard owns either all slots or none, so checking slot 0 is enough.
     pub(crate) fn is_in_data_shard(&self) -> bool {
         self.routing.is_slot_stable(0)
@@ -190,7 +190,7 @@ impl ClusterState {
         self.is_in_data_shard() && self.has_applied_log() && (self.is_primary() || !lifecycle.is_loading())
     }
 
-    /// Returns true if this node is the primary of the shard that holds the data of a single-mode cluster.
+    /// Returns true if this node is the primary of the shard that holds the data of an HA cluster.
     #[inline]
     pub(crate) fn serves_data(&self) -> bool {
         self.is_primary() && self.is_in_data_shard()
@@ -201,14 +201,14 @@ impl Cluster {
     /// Returns true if this server is a cluster node that divides its keys into hash slots.
     #[inline]
     pub(crate) fn is_sharded(&self, config: &Config) -> bool {
-        self.is_enabled() && !config.is_single_mode()
+        self.is_enabled() && !config.is_ha_mode()
     }
 
-    /// Returns true if this node is the primary of a single-mode cluster. That primary executes every
+    /// Returns true if this node is the primary of an HA cluster. That primary executes every
     /// request.
     #[inline]
     pub(crate) fn is_serving_service(&self, config: &Config) -> bool {
-        config.is_single_mode() && self.node.as_deref().is_some_and(ClusterState::serves_data)
+        config.is_ha_mode() && self.node.as_deref().is_some_and(ClusterState::serves_data)
     }
 
     /// Returns true if this node is a follower whose service port has clients.
@@ -219,7 +219,7 @@ impl Cluster {
     /// Returns why the service port can neither serve nor relay a client. Returns `None` if the port can do
     /// either, or if the cluster is sharded.
     pub(super) fn service_failure(&self, config: &Config) -> Option<String> {
-        let node = self.node.as_ref().filter(|_| config.is_single_mode())?;
+        let node = self.node.as_ref().filter(|_| config.is_ha_mode())?;
         let reason = if !node.is_in_data_shard() {
             "this node is not a member of the shard that holds the data"
         } else if !node.is_primary() && !self.service.relay_status.has_leader.load(Relaxed) {
@@ -243,7 +243,7 @@ impl Cluster {
                 "waiting",
             )
         };
-        info.add("cluster_mode", "single");
+        info.add("cluster_mode", "ha");
         info.add("service_port", config.service_port);
         info.add("service_tls_port", config.service_tls_port);
         info.add("service_state", state);
@@ -265,12 +265,12 @@ impl Cluster {
 ///
 /// # Errors
 /// Fails on the service port, even on the leader's, so that a mistake shows before the first failover.
-pub(crate) fn require_own_port(client: &Client, name: &str) -> Result<(), CmdError> {
+pub(crate) fn require_node_port(client: &Client, name: &str) -> Result<(), CmdError> {
     if !client.conn.is_service {
         return Ok(());
     }
     Err(CmdError::text(format!(
-        "ERR '{name}' concerns one node and is not allowed on the service port. Connect to that node's own \
+        "ERR '{name}' concerns one node and is not allowed on the service port. Connect to its node \
          port (the option 'port') instead. For backups, use aikv --backup"
     )))
 }
@@ -288,11 +288,7 @@ pub(super) fn log_node_port_write(config: &Config, client: &Client) {
 
 /// Returns the mode that the configuration selects.
 pub(super) fn configured_topology_mode(config: &Config) -> TopologyMode {
-    if config.is_single_mode() {
-        TopologyMode::Single { databases: config.databases }
-    } else {
-        TopologyMode::Sharded
-    }
+    if config.is_ha_mode() { TopologyMode::Ha { databases: config.databases } } else { TopologyMode::Sharded }
 }
 
 /// Checks that this server is configured for the cluster with the given topology.

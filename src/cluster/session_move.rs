@@ -1,4 +1,4 @@
-//! The state of a planned leader change in single mode, during which the sessions of the service port move to
+//! The state of a planned leader change in HA mode, during which the sessions of the service port move to
 //! the next leader. The steps are in `server::cluster::sessions`.
 
 use aikv_cluster::ids::{NodeId, Term};

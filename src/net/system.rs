@@ -36,7 +36,7 @@ const METRICS: Token = Token(RESERVED_TOKENS + 4);
 
 /// The event sources of the main thread, other than its clients.
 pub(crate) struct System {
-    /// `None` unless `cluster-mode` is `single`.
+    /// `None` unless `cluster-mode` is `ha`.
     pub(super) relay: Option<RelayHandle>,
     listeners: Listeners,
     signals: Signals,

@@ -14,7 +14,7 @@ pub(super) type RejectionReply = &'static [u8];
 
 pub(crate) const MAXCLIENTS_REACHED: &[u8] = b"-ERR max number of clients reached\r\n";
 
-/// Connections that the service port leaves to the node's own port, up to a tenth of `maxclients`.
+/// Connections that the service port leaves to the node port, up to a tenth of `maxclients`.
 const OWN_PORT_CONNECTIONS: u32 = 32;
 
 /// Sent to a remote client when `protected-mode` is on and the default user has no password.
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn service_port_leaves_connections_to_the_own_port() {
+    fn service_port_leaves_connections_to_the_node_port() {
         for (maxclients, left) in [(9, 0), (100, 10), (400, 32)] {
             let mut server = TestServer::new(Config { maxclients, ..Config::default() });
             assert_eq!(fill(&mut server, "10.0.0.1:5", true), maxclients as usize - left);

@@ -77,7 +77,7 @@ impl ProcessInfo {
 }
 
 /// Returns the mode that INFO and HELLO report. `is_service` is true for a client of the service port
-/// (`cluster-mode single`), where the server always reports `standalone`.
+/// (`cluster-mode ha`), where the server always reports `standalone`.
 pub(crate) fn mode(config: &Config, is_service: bool) -> &'static str {
     if config.cluster_enabled && !is_service { "cluster" } else { "standalone" }
 }

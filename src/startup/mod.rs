@@ -86,7 +86,7 @@ fn run_server(
     let supervised = config.supervised;
     let mut server = Server::new(config, Clock::real(), process::os_random_u64(), background)?;
     server.persistence.locks = locks;
-    if server.config.is_single_mode() {
+    if server.config.is_ha_mode() {
         server.clients.randomize_ids(process::os_random_u64());
     }
     server.env.process.tune_process(&server.config, &server.lifecycle);
@@ -122,7 +122,7 @@ fn run_server(
 /// Returns the last line of the startup log.
 fn address_line(listeners: &[String], server: &Server) -> String {
     let mut line = format!("Listening on {}", listeners.join(", "));
-    if server.config.is_single_mode() && server.config.service_port != 0 {
+    if server.config.is_ha_mode() && server.config.service_port != 0 {
         line += &format!("; applications connect to port {}", server.config.service_port);
     }
     if let Some(address) = server.env.process.metrics_address {

@@ -59,10 +59,10 @@ impl World {
         worker == WORKERS - 1
     }
 
-    /// Returns true if the connection should use the service port. In single mode, workers 0 and 1 do so.
+    /// Returns true if the connection should use the service port. In HA mode, workers 0 and 1 do so.
     pub fn prefers_service_port(&self, conn_id: u64) -> bool {
         let owner = self.connections.get(&conn_id).map(|connection| connection.owner);
-        self.is_single_mode && matches!(owner, Some(ConnOwner::Worker(0 | 1)))
+        self.is_ha_mode && matches!(owner, Some(ConnOwner::Worker(0 | 1)))
     }
 
     /// Starts a worker's next operation.
@@ -99,7 +99,7 @@ impl World {
             bytes.extend(encode_request(&["READONLY"]));
             skip += 1;
         }
-        if self.is_single_mode {
+        if self.is_ha_mode {
             bytes.extend(encode_request(&["SELECT", &self.db_of(KEYS[key as usize]).to_string()]));
             skip += 1;
         }

@@ -30,7 +30,7 @@ fn env_or(name: &str, default: u64) -> u64 {
     std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(default)
 }
 
-/// Fixes the process-wide hash function. Otherwise the first sharded node would change it, and a single-mode
+/// Fixes the process-wide hash function. Otherwise the first sharded node would change it, and an HA
 /// cluster on another thread would lose its keys.
 fn prepare_hashes() {
     aikv_collections::hash::seed_hashes(7);
@@ -73,13 +73,13 @@ fn nodes_converge_after_power_loss_everywhere() {
 }
 
 #[test]
-fn single_mode_history_is_linearizable_in_several_databases() {
-    run_seeds(4, 10_000, failures::run_single_mode);
+fn ha_mode_history_is_linearizable_in_several_databases() {
+    run_seeds(4, 10_000, failures::run_ha_mode);
 }
 
 #[test]
-fn single_mode_handover_replies_to_every_executed_write() {
-    run_seeds(1, u64::MAX, failures::run_single_mode_handovers);
+fn ha_mode_handover_replies_to_every_executed_write() {
+    run_seeds(1, u64::MAX, failures::run_ha_mode_handovers);
 }
 
 #[test]

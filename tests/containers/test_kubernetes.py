@@ -108,7 +108,7 @@ class ChartTest(unittest.TestCase):
 
     def test_upgrade_restarts_one_pod_at_a_time_and_keeps_the_mode(self):
         self.start()
-        with self.assertRaisesRegex(AssertionError, "mode=single, which cannot change"):
+        with self.assertRaisesRegex(AssertionError, "mode=ha, which cannot change"):
             self.deploy("mode=standalone")
         old, counts = self.ready_pods(), set()
         self.deploy("resources.limits.memory=512Mi", wait=False)

@@ -177,7 +177,7 @@ class LargeRequests(ComposeTest):
         client = self.check_writers_with_backlog(IMAGE)
         overwrite(client, "model", 25 * MIB)
 
-    def test_single_mode_applies_what_fits_and_loses_no_node(self):
+    def test_ha_mode_applies_what_fits_and_loses_no_node(self):
         self.use_shipped_file("high-availability.yaml", NODE_PORTS)
         for service in self.services.values():
             service.update(LIMITS, restart="no")

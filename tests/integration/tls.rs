@@ -3,7 +3,7 @@
 //! [`TlsStream`], and with Redis.
 
 use crate::AIKV;
-use crate::cluster::single::ServiceCluster;
+use crate::cluster::ha::ServiceCluster;
 use aikv_config::{Config, TlsAuthClients, TlsAuthClientsUser};
 use aikv_testkit::port::free_port;
 use aikv_testkit::{

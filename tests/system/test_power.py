@@ -136,7 +136,7 @@ class ThreeNodes(Writes):
         secret.touch(0o600)
         secret.write_text("a-secret-for-this-test-cluster-only")
         program = [*self.program, "--cluster-seeds", "127.0.0.1:7001 127.0.0.1:7002 127.0.0.1:7003"]
-        options = f"--cluster-mode single --cluster-initial-nodes 3 --cluster-secret-file {secret}"
+        options = f"--cluster-mode ha --cluster-initial-nodes 3 --cluster-secret-file {secret}"
         options += f" --appendfsync {self.policy}"
         nodes = [
             Server(self.disk.root / str(port), f"{options} --service-port {port + 100}", port, program)

@@ -1,4 +1,4 @@
-//! Writes to three nodes that share one core. AiKv runs in single mode. The other servers run as a primary
+//! Writes to three nodes that share one core. AiKv runs in HA mode. The other servers run as a primary
 //! with two replicas, each with an AOF.
 
 use crate::aof::{Completed, drive_requests};
@@ -73,7 +73,7 @@ impl Shard {
         let seeds = ports.map(|port| format!("127.0.0.1:{port}")).join(",");
         let start = |(port, service_port)| {
             let options = format!(
-                "--host 127.0.0.1 --cluster-mode single --cluster-initial-nodes 3 --cluster-seeds {seeds} \
+                "--host 127.0.0.1 --cluster-mode ha --cluster-initial-nodes 3 --cluster-seeds {seeds} \
                  --service-port {service_port} --cluster-port {} --cluster-secret-file {}",
                 free_port(),
                 secret.path().display()

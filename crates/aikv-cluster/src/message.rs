@@ -64,7 +64,7 @@ pub enum ClusterMessage {
     },
     /// The leader has tried the transfer for the [`ManualFailover`] with this ID, and will not try again.
     TransferFailed(u64),
-    /// The leader of this term of a single-mode cluster has paused, and will return the relayed sessions.
+    /// The leader of this term of an HA cluster has paused, and will return the relayed sessions.
     HandoverStarted(Term),
     /// The settings with which the sender would serve its shard.
     Settings(SettingDigests),

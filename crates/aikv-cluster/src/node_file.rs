@@ -30,7 +30,7 @@ pub(crate) const PLAN_FILE: &str = "plans";
 /// Lists the RDB files that this server has saved. A reset of the node does not delete the RDB files, because
 /// they are outside the node directory. The reset therefore keeps this list too.
 pub const RDB_LIST_FILE: &str = "rdb-files";
-/// File in which a node with `cluster-mode single` stores its latest copy of the replicated ACL users, one
+/// File in which a node with `cluster-mode ha` stores its latest copy of the replicated ACL users, one
 /// per line.
 pub const USERS_FILE: &str = "users";
 /// Marks a node that an operator has removed, so that the node does not join again through `cluster-seeds`.

@@ -310,8 +310,8 @@ AIKV_OPTION. Arguments override the environment, which overrides the file. Commo
 
 Cluster:
   --cluster-enabled yes       Start as a node of a sharded cluster
-  --cluster-mode single       Start as one of several nodes that clients use like one server
-  --service-port PORT         In single mode, the port that always leads to the leader
+  --cluster-mode ha       Start as one of several nodes that clients use like one server
+  --service-port PORT         In HA mode, the port that always leads to the leader
   --cluster-seeds ADDRESSES   HOST:PORT of the nodes, which then form the cluster by themselves
   --cluster-initial-nodes N   Number of nodes that form the cluster
   --cluster-secret-file FILE  Secret that all nodes share

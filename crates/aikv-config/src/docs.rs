@@ -46,7 +46,7 @@ Values are written as in redis.conf, without quotes around the whole value.
 
 - `CONFIG REWRITE` never saves a value that came from a variable or a secret file. It does save another
   value that you set with `CONFIG SET`, but the variable overrides that value again at the next start.
-- `AIKV_REQUIREPASS` also replaces the passwords that any file declares for the default user. In single mode,
+- `AIKV_REQUIREPASS` also replaces the passwords that any file declares for the default user. In HA mode,
   it replaces those that were set on the service port before the node started.
 - An empty variable for a secret or a size is ignored with a warning.
 - An empty or unreadable secret file is an error.

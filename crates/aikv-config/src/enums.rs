@@ -17,7 +17,8 @@ impl Choice for Encoding {
 macro_rules! choices {
     ($( $(#[doc = $doc:literal])+ $name:ident { $( $(#[doc = $vdoc:literal])+ $value:ident = $text:literal,
         )+ }
-        $( also { $( $other:literal = $same:ident ),+ $(,)? } )? )+) => { $(
+        $( also { $( $other:literal = $same:ident ),+ $(,)? } )?
+        $( unlisted { $hidden:literal = $listed:ident } )? )+) => { $(
         $(#[doc = $doc])+
         #[derive(Clone, Copy, PartialEq, Eq, Debug)]
         pub enum $name { $( $(#[doc = $vdoc])+ $value, )+ }
@@ -25,6 +26,7 @@ macro_rules! choices {
         impl Choice for $name {
             const NAMES: &'static [(&'static str, $name)] =
                 &[ $( ($text, $name::$value), )+ $( $( ($other, $name::$same), )+ )? ];
+            $( const UNLISTED_NAMES: &'static [(&'static str, $name)] = &[($hidden, $name::$listed)]; )?
         }
     )+ };
 }
@@ -273,8 +275,8 @@ choices! {
         /// Hash slots are distributed over shards, and clients use the Redis Cluster protocol.
         Sharded = "sharded",
         /// One shard holds all databases, and clients see a standalone server.
-        Single = "single",
-    }
+        Ha = "ha",
+    } unlisted { "single" = Ha }
 
     /// Controls when a cluster primary acknowledges a write (`cluster-write-acks`).
     WriteAcks {

@@ -137,10 +137,10 @@ impl Config {
         self.appendonly && !self.cluster_enabled
     }
 
-    /// Returns true for `cluster-mode single`.
+    /// Returns true for `cluster-mode ha`.
     #[inline]
-    pub fn is_single_mode(&self) -> bool {
-        self.cluster_mode == ClusterMode::Single
+    pub fn is_ha_mode(&self) -> bool {
+        self.cluster_mode == ClusterMode::Ha
     }
 
     /// Returns true if `cluster-skip-entries` includes the Raft entry at `index`.
@@ -150,13 +150,13 @@ impl Config {
 
     /// Returns true if keys are divided into hash slots.
     pub fn uses_slots(&self) -> bool {
-        self.cluster_enabled && !self.is_single_mode()
+        self.cluster_enabled && !self.is_ha_mode()
     }
 
-    /// Returns the maximum number of file descriptors per client. With `cluster-mode single`, a follower
+    /// Returns the maximum number of file descriptors per client. With `cluster-mode ha`, a follower
     /// needs a second connection to relay a client's requests to the leader. The Sentinel port takes a third.
     pub fn files_per_client(&self) -> u64 {
-        1 + u64::from(self.is_single_mode()) + u64::from(self.has_sentinel_port())
+        1 + u64::from(self.is_ha_mode()) + u64::from(self.has_sentinel_port())
     }
 
     /// Returns true if `sentinel-port` or `sentinel-tls-port` is set.
@@ -178,11 +178,11 @@ impl Config {
         ];
         for (option, port) in ports.into_iter().filter(|(_, port)| *port != 0) {
             let reason = if self.service_port == 0 && self.service_tls_port == 0 {
-                "a Sentinel port requires a service port and cluster-mode single"
-            } else if !self.is_single_mode() {
-                "a service port requires cluster-mode single"
+                "a Sentinel port requires a service port and cluster-mode ha"
+            } else if !self.is_ha_mode() {
+                "a service port requires cluster-mode ha"
             } else if in_use.contains(&port) {
-                "another option uses the same port. The own, service and Sentinel ports must differ"
+                "another option uses the same port. The node, service and Sentinel ports must differ"
             } else if port == self.service_tls_port && !self.tls_cluster {
                 "a TLS service port requires tls-cluster yes, because a follower relays its clients' data"
             } else if port == self.sentinel_tls_port && !self.tls_cluster && self.tls_port == 0 {
@@ -219,7 +219,7 @@ impl Config {
     }
 
     fn check_exempt_databases(&self) -> Result<(), data_files::Conflict> {
-        let count = if self.cluster_enabled && !self.is_single_mode() { 1 } else { self.databases as usize };
+        let count = if self.cluster_enabled && !self.is_ha_mode() { 1 } else { self.databases as usize };
         let Some(db) = self.maxmemory_exempt_databases.iter().find(|db| **db >= count) else { return Ok(()) };
         let reason = format!("the exempt database {db} does not exist. The highest number is {}", count - 1);
         Err(data_files::Conflict { option: "maxmemory-exempt-databases", reason })

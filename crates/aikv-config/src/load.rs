@@ -220,11 +220,11 @@ impl Loader {
         Ok((self.config, self.warnings))
     }
 
-    /// A given `cluster-mode` turns on `cluster-enabled`, and single mode sets `shutdown-on-sigterm` to
+    /// A given `cluster-mode` turns on `cluster-enabled`, and HA mode sets `shutdown-on-sigterm` to
     /// `failover`. An option that the user has set explicitly is left unchanged.
     fn apply_cluster_mode(&mut self) {
         self.config.cluster_enabled |= self.is_given("cluster-mode") && !self.is_set("cluster-enabled");
-        if !self.config.is_single_mode() {
+        if !self.config.is_ha_mode() {
             return;
         }
         if self.config.service_port == 0 && self.config.service_tls_port == 0 {
@@ -241,11 +241,8 @@ impl Loader {
     fn check_consistent(&self) -> Result<(), Conflict> {
         let config = &self.config;
         let reject = |option, reason: &str| Err(Conflict { option, reason: reason.to_owned() });
-        if config.is_single_mode() && !config.cluster_enabled {
-            return reject(
-                "cluster-enabled",
-                "cannot be disabled with cluster-mode single. Remove this option",
-            );
+        if config.is_ha_mode() && !config.cluster_enabled {
+            return reject("cluster-enabled", "cannot be disabled with cluster-mode ha. Remove this option");
         }
         config.check_service_ports()?;
         if config.cluster_enabled && config.replicaof.is_some() {
@@ -281,7 +278,7 @@ impl Loader {
                 "requires a port on which the nodes can probe each other. Set a nonzero 'port', or a nonzero \
                  'tls-port' if tls-cluster is enabled",
             ),
-            (shards > 1 && config.is_single_mode(), "cluster-shards", "must be 1 with cluster-mode single"),
+            (shards > 1 && config.is_ha_mode(), "cluster-shards", "must be 1 with cluster-mode ha"),
         ];
         if let Some((_, option, reason)) = conflicts.into_iter().find(|(applies, ..)| *applies) {
             return Err(Conflict { option, reason: reason.to_owned() });

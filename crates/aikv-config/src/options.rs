@@ -70,7 +70,7 @@ options_with_ignored! {
         /// SHUTDOWN modifiers to apply on SIGTERM.
         /// With `failover`, a primary first hands its role over to a replica. With `safe`, a cluster node
         /// keeps running if it is still the primary of any slot, unless `force` is given too.
-        /// With `cluster-mode single`, the default is `failover`.
+        /// With `cluster-mode ha`, the default is `failover`.
         "shutdown-on-sigterm" shutdown_on_sigterm: ShutdownFlags = ShutdownFlags::DEFAULT, OnSignal,
             MODIFIABLE | MULTI_ARG;
         /// Availability zone reported by INFO and HELLO, so that clients can prefer nearby replicas.
@@ -730,10 +730,10 @@ options_with_ignored! {
         /// Run as a cluster node.
         "cluster-enabled" cluster_enabled: bool = false, YesNo, IMMUTABLE;
         /// How the cluster divides its data.
-        /// `sharded` distributes hash slots over shards. `single` keeps all databases in one replicated
+        /// `sharded` distributes hash slots over shards. `ha` keeps all databases in one replicated
         /// shard, for clients without cluster support. Setting either value implies `cluster-enabled`.
         "cluster-mode" cluster_mode: ClusterMode = ClusterMode::Sharded, OneOf, IMMUTABLE | ALLOW_SAME_VALUE;
-        /// TCP port on which a node with `cluster-mode single` acts as a standalone server. 0 disables it.
+        /// TCP port on which a node with `cluster-mode ha` acts as a standalone server. 0 disables it.
         /// The leader serves this port, and a follower relays each connection to the leader.
         "service-port" service_port: u16 = 0, PORT, IMMUTABLE | ALLOW_SAME_VALUE;
         /// Like `service-port`, for TLS connections. Requires `tls-cluster`.

@@ -726,6 +726,8 @@ fn normalize(path: &Path) -> PathBuf {
 pub trait Choice: Copy + PartialEq + 'static {
     /// All names with their values. The first name of a value is the canonical one.
     const NAMES: &'static [(&'static str, Self)];
+    /// Synonyms that no message or page shows.
+    const UNLISTED_NAMES: &'static [(&'static str, Self)] = &[];
 
     /// Returns the canonical name.
     fn name(self) -> &'static str {
@@ -735,7 +737,8 @@ pub trait Choice: Copy + PartialEq + 'static {
 
     /// Looks up a value by name, ignoring case.
     fn by_name(arg: &[u8]) -> Option<Self> {
-        let found = Self::NAMES.iter().find(|(name, _)| arg.eq_ignore_ascii_case(name.as_bytes()));
+        let mut names = Self::NAMES.iter().chain(Self::UNLISTED_NAMES);
+        let found = names.find(|(name, _)| arg.eq_ignore_ascii_case(name.as_bytes()));
         found.map(|(_, value)| *value)
     }
 }

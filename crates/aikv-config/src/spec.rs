@@ -30,7 +30,7 @@ pub(crate) const VOLATILE: OptionFlags = 64;
 pub(crate) const ALLOW_SAME_VALUE: OptionFlags = 128;
 
 /// The reach of an option or an administrative command. The scope decides how the service port of
-/// `cluster-mode single` treats a request. A node's own port accepts every scope.
+/// `cluster-mode ha` treats a request. The node port accepts every scope.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Scope {
     /// One machine, such as its files or sockets. The service port refuses the request, because its clients

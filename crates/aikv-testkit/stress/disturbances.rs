@@ -48,8 +48,8 @@ const ANYWHERE: DisturbanceKind = DisturbanceKind {
     run: |_, _, _| {},
 };
 
-fn is_single_mode(options: &Options) -> bool {
-    options.topology == Topology::Single
+fn is_ha_mode(options: &Options) -> bool {
+    options.topology == Topology::Ha
 }
 
 pub const DISTURBANCES: &[DisturbanceKind] = &[
@@ -65,14 +65,14 @@ pub const DISTURBANCES: &[DisturbanceKind] = &[
     DisturbanceKind { name: "slow-snapshot", run: slow_primary_snapshot, ..ANYWHERE },
     DisturbanceKind {
         name: "slow-replica-snapshot",
-        fits: |options| options.has_replica() || is_single_mode(options),
+        fits: |options| options.has_replica() || is_ha_mode(options),
         run: slow_replica_snapshot,
         ..ANYWHERE
     },
     DisturbanceKind {
         name: "canceled-resync",
         millis: 20..=2_000,
-        fits: |options| !is_single_mode(options),
+        fits: |options| !is_ha_mode(options),
         run: cancel_resync,
         ..ANYWHERE
     },
@@ -91,11 +91,11 @@ pub const DISTURBANCES: &[DisturbanceKind] = &[
         run: lower_maxmemory,
         ..ANYWHERE
     },
-    DisturbanceKind { name: "handover", fits: is_single_mode, run: hand_over, ..ANYWHERE },
-    DisturbanceKind { name: "leader-restart", fits: is_single_mode, run: restart_leader, ..ANYWHERE },
-    DisturbanceKind { name: "leader-crash", fits: is_single_mode, run: crash_leader, ..ANYWHERE },
-    DisturbanceKind { name: "follower-crash", fits: is_single_mode, run: crash_follower, ..ANYWHERE },
-    DisturbanceKind { name: "lagging-follower", fits: is_single_mode, run: stop_follower, ..ANYWHERE },
+    DisturbanceKind { name: "handover", fits: is_ha_mode, run: hand_over, ..ANYWHERE },
+    DisturbanceKind { name: "leader-restart", fits: is_ha_mode, run: restart_leader, ..ANYWHERE },
+    DisturbanceKind { name: "leader-crash", fits: is_ha_mode, run: crash_leader, ..ANYWHERE },
+    DisturbanceKind { name: "follower-crash", fits: is_ha_mode, run: crash_follower, ..ANYWHERE },
+    DisturbanceKind { name: "lagging-follower", fits: is_ha_mode, run: stop_follower, ..ANYWHERE },
 ];
 
 fn stop(deployment: &Deployment<'_>, node: Node, duration: Duration) {
@@ -191,7 +191,7 @@ fn lower_maxmemory(deployment: &mut Deployment<'_>, _: Dataset, duration: Durati
     set(original);
 }
 
-// ---- single mode, whose control has nothing to disturb ----
+// ---- HA mode, whose control has nothing to disturb ----
 
 fn hand_over(deployment: &mut Deployment<'_>, _: Dataset, duration: Duration) {
     if deployment.is_cluster() {

@@ -57,8 +57,8 @@ impl Plan {
     fn from_environment() -> Result<Plan, String> {
         let topology = match variable("MODE").as_deref() {
             None | Some("standalone") => Topology::Standalone,
-            Some("single") => Topology::Single,
-            Some(other) => return Err(format!("MODE must be standalone or single, not {other}")),
+            Some("ha") => Topology::Ha,
+            Some(other) => return Err(format!("MODE must be standalone or ha, not {other}")),
         };
         let seed = number("SEED")?;
         let pairs = match variable("PAIRS").as_deref() {
@@ -74,8 +74,8 @@ impl Plan {
 fn run(build: &Path, log_dir: &Path) -> Result<bool, String> {
     let (plan, binary) = (Plan::from_environment()?, variable("BINARY"));
     let subject = Program::identify(binary.as_ref().map_or(build, Path::new))?;
-    if plan.topology == Topology::Single && subject.flavor != Flavor::AiKv {
-        return Err("only AiKv has a single mode".to_owned());
+    if plan.topology == Topology::Ha && subject.flavor != Flavor::AiKv {
+        return Err("only AiKv has HA mode".to_owned());
     }
     // The known findings are defects of AiKv, and must not hide false alarms in a comparison of two Redis.
     let known = if subject.flavor == Flavor::AiKv { include_str!("known-findings.txt") } else { "" };

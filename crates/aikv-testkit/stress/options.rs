@@ -61,8 +61,8 @@ const POLICIES: &[&str] = &[
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Topology {
     Standalone,
-    /// Three nodes with `cluster-mode single`. A control has one server instead.
-    Single,
+    /// Three nodes with `cluster-mode ha`. A control has one server instead.
+    Ha,
 }
 
 #[derive(Clone)]
@@ -123,7 +123,7 @@ impl Options {
         if let Some(limit) = self.memory_limit {
             names.extend(["maxmemory", limit.policy]);
         }
-        names.extend((self.topology == Topology::Single).then_some("single-mode"));
+        names.extend((self.topology == Topology::Ha).then_some("ha-mode"));
         names
     }
 

@@ -23,7 +23,7 @@ pub struct Disk {
 
 pub const USUAL_DISK: Disk = Disk { fsync: Duration::from_millis(3), bytes_per_second: None };
 
-const SINGLE_MODE_NODES: usize = 3;
+const HA_MODE_NODES: usize = 3;
 
 /// Polls `condition` for up to [`REPLY_TIMEOUT`], and returns whether it became true.
 pub fn eventually(mut condition: impl FnMut() -> bool) -> bool {
@@ -120,7 +120,7 @@ impl Server {
         self.process.child.id()
     }
 
-    /// Connects to the server's own port, which in single mode does not lead to the leader.
+    /// Connects to the node port, which in HA mode does not lead to the leader.
     pub fn connect(&self) -> Option<Client> {
         connect(self.port())
     }
@@ -206,14 +206,14 @@ impl<'a> Deployment<'a> {
     }
 
     fn spawn_cluster(&mut self) {
-        let ports = [(); SINGLE_MODE_NODES].map(|()| free_port());
+        let ports = [(); HA_MODE_NODES].map(|()| free_port());
         let seeds = ports.map(|port| format!("127.0.0.1:{port}")).join(",");
         fs::write(self.dir.path().join("secret"), "a secret of sufficient length").expect("write the secret");
         for port in ports {
             let service_port = free_port();
             let args = format!(
-                "--cluster-mode single --service-port {service_port} --cluster-port {} \
-                 --cluster-seeds {seeds} --cluster-initial-nodes {SINGLE_MODE_NODES} \
+                "--cluster-mode ha --service-port {service_port} --cluster-port {} \
+                 --cluster-seeds {seeds} --cluster-initial-nodes {HA_MODE_NODES} \
                  --cluster-secret-file ../secret",
                 free_port()
             );
@@ -299,7 +299,7 @@ impl<'a> Deployment<'a> {
     }
 
     pub fn is_cluster(&self) -> bool {
-        self.options.topology == Topology::Single && self.program.flavor != Flavor::Redis
+        self.options.topology == Topology::Ha && self.program.flavor != Flavor::Redis
     }
 
     pub fn program(&self) -> &Program {
@@ -334,7 +334,7 @@ impl<'a> Deployment<'a> {
         self.servers[position].endpoint.clone()
     }
 
-    /// Connects to the primary, through the service port in single mode.
+    /// Connects to the primary, through the service port in HA mode.
     pub fn data_client(&self) -> Option<Client> {
         match self.servers[0].endpoint {
             Endpoint::Tcp(port) => connect(port),

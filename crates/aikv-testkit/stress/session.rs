@@ -200,7 +200,7 @@ impl<'a> Session<'a> {
         let control = if draw.chance(0.15) { controls.last() } else { controls.first() };
         let Some(control) = control else { return };
         self.show_progress(&format!("seed {seed}"), &scenario);
-        let label = format!("SEED={seed}{}", if topology == Topology::Single { " MODE=single" } else { "" });
+        let label = format!("SEED={seed}{}", if topology == Topology::Ha { " MODE=ha" } else { "" });
         let Some((findings, theirs)) = self.run_twice(&label, &scenario, control) else { return };
         let Some(worst) = findings.iter().find(|finding| !self.has_seen(finding, &scenario)) else {
             return self.report(&label, &scenario, &findings);

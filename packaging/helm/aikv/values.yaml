@@ -36,15 +36,15 @@ image:
 
 # Cannot change after installation.
 #   standalone  One node without failover.
-#   single      Three or more nodes that clients use like one server.
+#   ha          Three or more nodes that clients use like one server.
 #   sharded     A cluster for Redis Cluster clients.
-mode: single
+mode: ha
 # The number of nodes: by default 3, or 1 in standalone mode. All of them must run for the first start. Nodes
 # that are added later join as replicas. Lowering the number deletes the volumes of the removed nodes.
 replicas: null
 # The number of shards of a sharded cluster. Each needs at least two nodes. A new shard gets its slots by itself.
 shards: 1
-# In single mode, the port for clients that are configured for Sentinel, usually 26379. It has no password, and
+# In HA mode, the port for clients that are configured for Sentinel, usually 26379. It has no password, and
 # names the leader's pod, so the clients must be inside Kubernetes. 0 disables it.
 sentinelPort: 0
 

@@ -169,7 +169,7 @@ impl ClusterState {
 
     /// Makes the catalog match the topology. This overrides any definitions that were loaded from a file.
     pub(crate) fn impose_definitions(&mut self, ctx: &mut ClusterCtx<'_>) {
-        if ctx.config.is_single_mode() {
+        if ctx.config.is_ha_mode() {
             return;
         }
         let topology = Arc::clone(self.topology());

@@ -115,7 +115,7 @@ pub(crate) fn check_cluster_scope(
 ) -> Result<(), CmdError> {
     match command.spec.cluster_scope {
         ClusterScope::Node => Ok(()),
-        _ if config.is_single_mode() => Ok(()),
+        _ if config.is_ha_mode() => Ok(()),
         ClusterScope::Unsupported => Err(UNSUPPORTED),
         _ if client.multi.is_some() || client.role == ClientRole::Script => Err(CANNOT_WAIT),
         ClusterScope::Shards(_) | ClusterScope::Definitions { .. } => Ok(()),

@@ -1,4 +1,4 @@
-//! Prepares an existing RDB file as the first snapshot of a new single-mode cluster. This step runs on a node
+//! Prepares an existing RDB file as the first snapshot of a new HA cluster. This step runs on a node
 //! that has no Raft members yet.
 //!
 //! The file is copied and verified before the node helps to create the cluster. This is necessary because a
@@ -72,7 +72,7 @@ pub(crate) fn copy_initial_data(config: &Config, bootstrap: &NodeBootstrap) -> R
     if files.is_empty() {
         return Ok(false);
     }
-    if !config.is_single_mode() {
+    if !config.is_ha_mode() {
         return Err(unloadable_files_error(config, &files));
     }
     let dir = config.dir.display();

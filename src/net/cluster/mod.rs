@@ -277,7 +277,7 @@ struct RaftThread {
     pools: [ConnPool; 2],
     discovery: Discovery,
     duplicates: Duplicates,
-    /// `None` unless `cluster-mode` is `single`.
+    /// `None` unless `cluster-mode` is `ha`.
     relay: Option<RelayFeed>,
     ticker: Ticker,
     /// The number of WAL batches that were submitted and are not completed yet.

@@ -153,7 +153,7 @@ impl RaftThread {
     /// Passes a connection to the main thread after its relay preamble has arrived.
     pub(super) fn receive_relay(&mut self, id: usize, preamble: &[u8]) -> io::Result<()> {
         let Some(feed) = &self.relay else {
-            return Err(io::Error::other("the peer relays a client, but cluster-mode is not single"));
+            return Err(io::Error::other("the peer relays a client, but cluster-mode is not ha"));
         };
         let Some(mut conn) = self.connections.remove(&id) else { return Ok(()) };
         self.poll.registry().deregister(conn.stream.source())?;

@@ -127,13 +127,13 @@ pub(super) struct RelayHandle {
 
 impl RelayHandle {
     /// Starts the thread, which opens the service ports once the node is ready. Returns `None` unless
-    /// `cluster-mode` is `single`. The thread also runs on a node without a service port, because that node
+    /// `cluster-mode` is `ha`. The thread also runs on a node without a service port, because that node
     /// must serve relayed clients when it is the leader.
     ///
     /// # Errors
     /// Fails if a port is not available. The error names the address.
     pub(super) fn start(server: &Server, main_waker: Arc<Waker>) -> io::Result<Option<RelayHandle>> {
-        if !server.config.is_single_mode() {
+        if !server.config.is_ha_mode() {
             return Ok(None);
         }
         let poll = Poll::new()?;
@@ -199,7 +199,7 @@ impl RelayHandle {
     }
 }
 
-/// Returns the configuration with which listeners bind these ports instead of the node's own.
+/// Returns the configuration with which listeners bind these ports instead of the node ports.
 fn with_ports(config: &Config, port: u16, tls_port: u16) -> Config {
     Config { port, tls_port, unixsocket: String::new(), ..config.clone() }
 }

@@ -127,7 +127,7 @@ pub(super) struct RelayThread {
 }
 
 impl RelayThread {
-    /// `config` has the addresses of the service port in place of the node's own.
+    /// `config` has the addresses of the service port in place of the node port.
     pub(super) fn new(
         server: &Server,
         poll: Poll,

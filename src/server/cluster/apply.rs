@@ -99,7 +99,7 @@ impl Server {
         self.cluster.expect_node().shard.begin_transfer(term);
         // The Raft thread limits the transfer, and ends it with `StepDown` or `BecomePrimary`.
         self.begin_pause(PauseReason::Failover, Pause { all: true, until: MonoMs::MAX });
-        if self.config.is_single_mode() {
+        if self.config.is_ha_mode() {
             self.announce_handover();
         }
         self.cluster.expect_node().shard.seal_log(self.repl_stream.end_offset());

@@ -64,7 +64,7 @@ impl Server {
             return Ok(());
         }
         let has_data = copy_initial_data(&self.config, &bootstrap)?;
-        if !has_data && self.config.is_single_mode() {
+        if !has_data && self.config.is_ha_mode() {
             log_standalone_data_of_other_ports(&self.config);
         }
         self.with_cluster(|cluster, ctx| cluster.create_empty_node(ctx, bootstrap, integrity, has_data))

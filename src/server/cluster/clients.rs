@@ -20,7 +20,7 @@ impl Server {
     /// keys. If the cluster is down, every such client gets CLUSTERDOWN. Otherwise, a client gets MOVED if
     /// its slot has moved.
     pub(super) fn redirect_blocked_clients(&mut self) {
-        if self.config.is_single_mode() {
+        if self.config.is_ha_mode() {
             return;
         }
         let node = self.cluster.expect_node();
@@ -50,7 +50,7 @@ impl Server {
     /// Disconnects the clients that this node can no longer serve or reach. Called once per second.
     pub(crate) fn service_cron(&mut self) {
         self.with_users(|users| users.update_stored_users());
-        let Some(node) = self.cluster.node().filter(|_| self.config.is_single_mode()) else { return };
+        let Some(node) = self.cluster.node().filter(|_| self.config.is_ha_mode()) else { return };
         let running_nodes = node.raft_status.health().running_nodes();
         let has_current_data = node.has_applied_acl_changes(&self.lifecycle);
         if node.shard.term().is_none() || !node.is_in_data_shard() {

@@ -60,7 +60,7 @@ impl ModeSwitch<'_> {
                 and move the keys with 'aikv --import'",
             ),
             (
-                !self.config.is_single_mode() && self.search.has_definitions(),
+                !self.config.is_ha_mode() && self.search.has_definitions(),
                 "ERR Cannot switch to cluster mode: this server has search indexes or dictionaries. Drop \
                 them, and create them again in the cluster",
             ),
@@ -91,7 +91,7 @@ impl ModeSwitch<'_> {
         *self.big_keys = BigKeys::default();
     }
 
-    /// Switches the keyspace to one database with a table per hash slot, unless `cluster-mode` is `single`.
+    /// Switches the keyspace to one database with a table per hash slot, unless `cluster-mode` is `ha`.
     pub fn prepare_keyspace(&mut self) {
         self.config.cluster_enabled = true;
         if self.config.uses_slots() {

@@ -37,7 +37,7 @@ impl UserAdmin<'_> {
     /// Applies an ACL change from the Raft log to the user `name`. A standalone server that replicates from a
     /// cluster node ignores the change, because in Redis each replica has its own users.
     pub(crate) fn apply_replicated_user(&mut self, name: &[u8], rules: &[u8]) {
-        if self.config.is_single_mode() {
+        if self.config.is_ha_mode() {
             self.acl.record_replicated(name, rules);
             self.acl.mark_stored_users_outdated();
             self.refresh_replicated_user(name);
@@ -60,7 +60,7 @@ impl UserAdmin<'_> {
     /// Loads the copy of the replicated users that this node stored in `dir` when it last ran. These users
     /// apply until the node has caught up.
     pub(super) fn recover_stored_users(&mut self, dir: &Path) {
-        if !self.config.is_single_mode() {
+        if !self.config.is_ha_mode() {
             return;
         }
         let path = dir.join(USERS_FILE);
@@ -147,7 +147,7 @@ impl UserAdmin<'_> {
     }
 
     /// Implements ACL LOAD. On the service port, the file replaces the users of the whole cluster. On the
-    /// node's own port, the file replaces only the users that were never changed on the service port.
+    /// node port, the file replaces only the users that were never changed on the service port.
     pub(crate) fn load_users_from_file(&mut self, users: Users, client: &mut Client) {
         // If the file does not define the default user, keep the replicated one. Rebuilding that user from
         // this node's `requirepass` could bring back an old password, or remove the password.

@@ -4,7 +4,7 @@
 use crate::cluster::data_files::{OPTIONS_FIELD, SCRIPT_FIELD, USER_FIELD, read_aux_fields};
 use crate::cluster::options::OptionValues;
 use crate::cluster::private_record::PrivateRecord;
-use crate::cluster::service::require_own_port;
+use crate::cluster::service::require_node_port;
 use crate::lifecycle::PauseReason;
 use crate::server::commands::config::set_options;
 use crate::server::commands::diagnostics::hotkeys::cpu_time;
@@ -26,7 +26,7 @@ pub(crate) fn check_scope(ctx: &ServerCtx<'_>, options: &[&OptionSpec]) -> Resul
         check_cluster_version(ctx.server.cluster.version(), option.min_cluster_version, option.name)?;
     }
     match options.iter().find(|option| option.scope == Scope::Node) {
-        Some(option) if ctx.server.cluster.node().is_some() => require_own_port(ctx.client, option.name),
+        Some(option) if ctx.server.cluster.node().is_some() => require_node_port(ctx.client, option.name),
         _ => Ok(()),
     }
 }
@@ -52,7 +52,7 @@ pub(crate) fn propagate_options(ctx: &mut ServerCtx<'_>, values: OptionValues) {
 
 /// Makes `values` the replicated options of this node. A standalone replica keeps its own options.
 pub(crate) fn adopt_options(server: &mut Server, values: OptionValues) {
-    if server.config.is_single_mode() {
+    if server.config.is_ha_mode() {
         let effective = server.cluster.options_mut().replace(values);
         put_into_effect(server, &effective);
     }
@@ -118,7 +118,7 @@ pub(super) fn restore_from_snapshot(server: &mut Server, file: &File, path: &Pat
 pub(super) fn end_temporary_modes(server: &mut Server) {
     server.stats.hot_keys.stop_session(server.time.now.mono(), cpu_time());
     // In a sharded cluster, DEBUG always addresses a particular node.
-    if server.config.is_single_mode() {
+    if server.config.is_ha_mode() {
         server.config.debug = Default::default();
         server.keyspace.list_plain_threshold = 0;
     }

@@ -403,7 +403,7 @@ fn tls_error(reason: String) -> String {
 pub(crate) fn reserved_files(config: &Config) -> u64 {
     let tier_files = if config.tier_max_size > 0 { aikv_db::keyspace::cold::SEGMENTS as u64 } else { 0 };
     // For the Raft logs, the other nodes, and connections that have not been admitted yet.
-    let node_files = if config.is_single_mode() { 128 } else { 0 };
+    let node_files = if config.is_ha_mode() { 128 } else { 0 };
     32 + 3 * u64::from(config.io_threads - 1) + tier_files + node_files
 }
 

@@ -143,7 +143,7 @@ fn replicaof(ctx: &mut ServerCtx<'_>) -> CmdResult {
     const FAILING_OVER: CmdError = CmdError::new("ERR REPLICAOF not allowed while failing over.");
     const CLIENT_IS_REPLICA: CmdError = CmdError::new("ERR Command is not valid when client is a replica.");
     let (host, port) = (ctx.args.get(1), ctx.args.get(2));
-    if ctx.server.config.is_single_mode() {
+    if ctx.server.config.is_ha_mode() {
         return Err(CmdError::new(
             "ERR REPLICAOF not allowed in cluster mode. To copy the data of another server, use aikv \
              --import with --follow",
@@ -197,7 +197,7 @@ fn parse_failover_target(host: &[u8], port: &[u8]) -> Result<ReplicaAddress, Cmd
     Ok((String::from_utf8_lossy(host).into_owned(), u16::try_from(port).unwrap_or(0)))
 }
 
-/// FAILOVER in single mode. The reply comes at once, because a blocked command would move with its session,
+/// FAILOVER in HA mode. The reply comes at once, because a blocked command would move with its session,
 /// and run again on the new leader.
 fn change_leader(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let Some(node) = ctx.server.cluster.node_mut().filter(|_| ctx.client.conn.is_service) else {
@@ -217,7 +217,7 @@ fn change_leader(ctx: &mut ServerCtx<'_>) -> CmdResult {
 }
 
 fn failover_command(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    if ctx.server.config.is_single_mode() {
+    if ctx.server.config.is_ha_mode() {
         return change_leader(ctx);
     }
     if ctx.server.cluster.is_enabled() {

@@ -51,8 +51,7 @@ impl Server {
                 is_paused || node.is_some_and(|node| node.slot_migrations.has_postponed_writers())
             }
             WaitCause::Routing => node.is_some_and(|node| {
-                let serves =
-                    if self.config.is_single_mode() { node.serves_data() } else { node.is_primary() };
+                let serves = if self.config.is_ha_mode() { node.serves_data() } else { node.is_primary() };
                 !serves || node.routing.is_in_cutover()
             }),
             WaitCause::Listing | WaitCause::LargeRead => self.large_reads_due() != Due::Never,

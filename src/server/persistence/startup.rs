@@ -245,7 +245,7 @@ impl<'a> StartupChecks<'a> {
     }
 }
 
-/// Logs a warning if this `cluster-mode single` node is empty while the directory of another port holds
+/// Logs a warning if this `cluster-mode ha` node is empty while the directory of another port holds
 /// the data of a standalone server. This can happen when a standalone server switches to that mode. The
 /// server usually gets a new `port`, and if `dir` contains `{port}`, its data directory changes too.
 pub(crate) fn log_standalone_data_of_other_ports(config: &Config) {

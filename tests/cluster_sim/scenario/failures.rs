@@ -20,12 +20,12 @@ pub fn run(seed: u64) -> Result<SimStats, String> {
     run_in_world(seed, &ScenarioConfig::from_seed(seed), &main_scenario)
 }
 
-/// Runs clients in several databases against three nodes with `cluster-mode single`, under faults and
+/// Runs clients in several databases against three nodes with `cluster-mode ha`, under faults and
 /// failovers.
-pub fn run_single_mode(seed: u64) -> Result<SimStats, String> {
+pub fn run_ha_mode(seed: u64) -> Result<SimStats, String> {
     let config = ScenarioConfig { merges: false, shards: 1, members: 3, ..ScenarioConfig::from_seed(seed) };
     run_in_world(seed, &config, &|config, size| {
-        world(|world| world.is_single_mode = true);
+        world(|world| world.is_ha_mode = true);
         make_cluster(config, size)?;
         start_workers_and_faults();
         let until = world(|world| world.now) + config.fault_duration.as_micros() as u64;
@@ -39,12 +39,12 @@ pub fn run_single_mode(seed: u64) -> Result<SimStats, String> {
     })
 }
 
-/// Transfers leadership repeatedly in single mode, without faults. Every write that takes effect must get its
+/// Transfers leadership repeatedly in HA mode, without faults. Every write that takes effect must get its
 /// reply.
-pub fn run_single_mode_handovers(seed: u64) -> Result<SimStats, String> {
+pub fn run_ha_mode_handovers(seed: u64) -> Result<SimStats, String> {
     let config = ScenarioConfig { merges: false, shards: 1, members: 3, ..ScenarioConfig::from_seed(seed) };
     run_in_world(seed, &config, &|config, size| {
-        world(|world| world.is_single_mode = true);
+        world(|world| world.is_ha_mode = true);
         make_cluster(config, size)?;
         step_until(Duration::from_secs(2), || false);
         world(|world| {

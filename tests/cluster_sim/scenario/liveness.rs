@@ -155,9 +155,9 @@ fn run(seed: u64) -> Result<SimStats, String> {
     })
 }
 
-/// A cluster of one shard uses single mode if the seed is odd.
+/// A cluster of one shard uses HA mode if the seed is odd.
 pub fn start_cluster(seed: u64, config: &ScenarioConfig, size: usize) -> Result<(), String> {
-    world(|world| world.is_single_mode = config.shards == 1 && seed % 2 == 1);
+    world(|world| world.is_ha_mode = config.shards == 1 && seed % 2 == 1);
     make_cluster(config, size)?;
     wait_for_placement()
 }

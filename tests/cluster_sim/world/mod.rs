@@ -254,8 +254,8 @@ pub struct World {
     events: BTreeMap<u64, SimEvent>,
     pub rng: Rng,
     pub everysec: bool,
-    /// The nodes start with `cluster-mode single`, and the keys are in several databases.
-    pub is_single_mode: bool,
+    /// The nodes start with `cluster-mode ha`, and the keys are in several databases.
+    pub is_ha_mode: bool,
     /// `None` unless the nodes have relays.
     pub service: Option<ServiceNetwork>,
     dir: PathBuf,
@@ -349,7 +349,7 @@ impl World {
             events: BTreeMap::new(),
             rng: Rng::from_seed(seed),
             everysec,
-            is_single_mode: false,
+            is_ha_mode: false,
             service: None,
             dir,
             file_count: 0,
@@ -438,7 +438,7 @@ impl World {
 
     /// Returns the database that holds a test key.
     pub fn db_of(&self, key: &str) -> usize {
-        if self.is_single_mode { key.len() % 4 } else { 0 }
+        if self.is_ha_mode { key.len() % 4 } else { 0 }
     }
 
     // ---- events ----

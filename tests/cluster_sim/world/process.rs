@@ -104,7 +104,7 @@ impl World {
             seed,
         };
         let clock = node.clock.clone();
-        let mode = if self.is_single_mode { ClusterMode::Single } else { ClusterMode::Sharded };
+        let mode = if self.is_ha_mode { ClusterMode::Ha } else { ClusterMode::Sharded };
         let mut server = Box::new(SimServer::start(idx, node, mode, clock, bootstrap));
         if let Some(network) = &self.service {
             server.open_service_port(seed);

@@ -126,7 +126,7 @@ impl SimRelay {
 impl World {
     /// Gives each node that starts from now on a service port.
     pub fn open_service_ports(&mut self) {
-        (self.is_single_mode, self.service) = (true, Some(ServiceNetwork::default()));
+        (self.is_ha_mode, self.service) = (true, Some(ServiceNetwork::default()));
         self.schedule(RELAY_TICK_US, SimEvent::RelayTick);
     }
 

@@ -4,7 +4,7 @@
 use super::generator::{Generator, Request, Timeouts};
 use super::snapshot::{DATABASES, call};
 use super::{COMMANDS_PER_BATCH, PRIMARY_OPTIONS, commands_with, rounds, run_ok};
-use crate::cluster::single::ServiceCluster;
+use crate::cluster::ha::ServiceCluster;
 use aikv_db::command::spec::{Flags, Spec};
 use aikv_sys::util::rng::{test_seed, test_size};
 use aikv_testkit::{Client, Reply, wait_until};

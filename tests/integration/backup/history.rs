@@ -1,8 +1,8 @@
 //! Restores to a time across rewrites, kills and failovers, and the limits of the history.
 
 use super::{Shell, run_all, send, start};
+use crate::cluster::ha::ServiceCluster;
 use crate::cluster::harness::Cluster;
-use crate::cluster::single::ServiceCluster;
 use aikv_sys::clock::Clock;
 use aikv_testkit::port::free_port;
 use aikv_testkit::{Client, Reply, ServerProcess, wait_until};

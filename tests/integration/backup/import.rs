@@ -117,7 +117,7 @@ fn rollback_of_a_full_server_checks_the_room_before_the_flush() {
     let limit = format!("CONFIG SET maxmemory {}", used - (1 << 20));
     // The variables are those of a node's container.
     let rollback = format!(
-        "export AIKV_CLUSTER_MODE=single AIKV_PORT=7000 AIKV_SERVICE_PORT=6379
+        "export AIKV_CLUSTER_MODE=ha AIKV_PORT=7000 AIKV_SERVICE_PORT=6379
          NODE=127.0.0.1:{} BACKUP=backups UNDO=undo\n{}",
         server.port,
         super::scripts::script("cluster-rollback")

@@ -1,8 +1,8 @@
 //! Backs up and restores each kind of source.
 
 use super::{OPTIONS, Shell, backup_line, digest, send, start};
+use crate::cluster::ha::ServiceCluster;
 use crate::cluster::harness::{Cluster, call, text};
-use crate::cluster::single::ServiceCluster;
 use aikv_testkit::{Reply, ServerProcess, reference, wait_until};
 use std::sync::atomic::{AtomicBool, Ordering};
 

@@ -2,8 +2,8 @@
 
 use super::scripts::script_in;
 use super::{Shell, import_line, run_all, send, start};
+use crate::cluster::ha::ServiceCluster;
 use crate::cluster::harness::Cluster;
-use crate::cluster::single::ServiceCluster;
 use aikv_cluster::ids::{GroupId, MemberId};
 use aikv_cluster::raft_group::{MemberKind, MemberLog, WalBatch};
 use aikv_cluster::wal::Wal;
@@ -57,7 +57,7 @@ fn follow_guide(mut client: Client, dir: &Path, port: u16, steps: &[&str]) {
 
 #[test]
 #[ignore = "needs redis-cli"]
-fn guide_undoes_a_flush_standalone_and_in_single_mode() {
+fn guide_undoes_a_flush_standalone_and_in_ha_mode() {
     let steps = ["undo-hold", "undo-restore", "undo-import", "undo-release"];
     let server = start("--engine aidb --aof-timestamp-enabled yes");
     follow_guide(server.connect(), server.dir(), server.port, &steps);

@@ -1,7 +1,7 @@
 //! Tests of the dashboard's cluster view, with three nodes that share one host and one `metrics-port`.
 
+use super::ha::ServiceCluster;
 use super::harness::{Cluster, call, text};
-use super::single::ServiceCluster;
 use crate::metrics::wait_for_data;
 use aikv_testkit::browser::Browser;
 use aikv_testkit::port::free_port;
@@ -137,7 +137,7 @@ fn page_follows_failover_links_to_other_nodes_and_reports_lost_quorum() {
 
 #[test]
 #[ignore = "needs chromium"]
-fn page_says_leader_and_follower_in_single_mode() {
+fn page_says_leader_and_follower_in_ha_mode() {
     let _serial = serial_guard();
     let metrics = |_| vec!["--metrics-port".to_owned(), free_port().to_string()];
     let (service, profile) = (ServiceCluster::start_with(metrics), tempfile::tempdir().unwrap());

@@ -1,7 +1,7 @@
 //! The safeguards of CLUSTER FORGET, RESET and FAILOVER TAKEOVER.
 
+use super::ha::{ServiceCluster, ok};
 use super::harness::{Cluster, text};
-use super::single::{ServiceCluster, ok};
 use crate::AIKV;
 use aikv_testkit::{Reply, ServerProcess, wait_until};
 use std::process::Command;

@@ -9,7 +9,7 @@ use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
 
-const SINGLE: &[&str] = &["--cluster-mode", "single", "--cluster-initial-nodes", "3"];
+const HA: &[&str] = &["--cluster-mode", "ha", "--cluster-initial-nodes", "3"];
 
 /// Nodes that all have the same seeds and secret file.
 struct Fleet {
@@ -153,7 +153,7 @@ impl Fleet {
 
 #[test]
 fn node_that_ran_once_on_an_empty_directory_rejoins_with_a_reset_after_any_restart() {
-    let mut fleet = Fleet::new(3, SINGLE);
+    let mut fleet = Fleet::new(3, HA);
     fleet.form(3);
     fleet.call("SET key value");
     // The node then knows that it is a voter. A learner never campaigns, so it is not told of its removal.
@@ -185,8 +185,8 @@ fn node_that_ran_once_on_an_empty_directory_rejoins_with_a_reset_after_any_resta
 }
 
 #[test]
-fn single_mode_cluster_survives_a_wiped_disk_and_new_addresses() {
-    let mut fleet = Fleet::new(3, SINGLE);
+fn ha_mode_cluster_survives_a_wiped_disk_and_new_addresses() {
+    let mut fleet = Fleet::new(3, HA);
     fleet.form(3);
     let (cluster_id, lost_id) = (fleet.cluster_info(0, "cluster_id"), fleet.text(0, "CLUSTER MYID"));
     assert_eq!(fleet.cluster_info(0, "cluster_size").as_deref(), Some("1"));
@@ -230,7 +230,7 @@ fn three_identical_command_lines_serve_a_standalone_client() {
         let (port, service_port) = (port.to_string(), service_port.to_string());
         let ports = ["--port", &port, "--service-port", &service_port, "--metrics-port", "0"];
         let seeds = ["--cluster-seeds", &seeds, "--cluster-secret-file", "secret"];
-        ServerProcess::start(AIKV, root, &[&ports[..], SINGLE, &seeds].concat(), Readiness::Serving)
+        ServerProcess::start(AIKV, root, &[&ports[..], HA, &seeds].concat(), Readiness::Serving)
     };
     let _nodes: Vec<ServerProcess> = fleet.ports.iter().zip(&service_ports).map(start).collect();
     for port in service_ports {
@@ -294,7 +294,7 @@ fn nodes_probe_each_other_with_tls_and_without_a_default_user() {
 
 #[test]
 fn waiting_node_serves_no_data_and_names_each_obstacle() {
-    let mut fleet = Fleet::new(3, SINGLE);
+    let mut fleet = Fleet::new(3, HA);
     let metrics_port = free_port();
     fleet.start(0, &["--metrics-port", &metrics_port.to_string()]);
     let missing = "3 empty nodes to found a cluster, but the seeds show 1 (127.0.0.1:";
@@ -348,19 +348,19 @@ fn extra_node_prevents_founding_and_two_clusters_are_refused() {
     wait_until("two clusters", || (0..2).all(|index| fleet.cluster_info(index, "cluster_id").is_some()));
     // Give node 2 a different `cluster-mode`. Otherwise it would join a cluster whenever only one of the two
     // clusters responds to a round of probes.
-    fleet.start(2, &["--cluster-mode", "single"]);
+    fleet.start(2, &["--cluster-mode", "ha"]);
     fleet.wait_for_reason(2, "the seeds to show only one cluster");
     fleet.start(0, &[]);
     wait_until("the warning", || fleet.node(0).log().contains("never merged automatically"));
     assert_eq!(fleet.cluster_info(0, "cluster_known_nodes").as_deref(), Some("1"));
 
-    fleet.start(2, &["--cluster-seeds", &seeds[0], "--cluster-mode", "single"]);
-    fleet.wait_for_reason(2, "cluster-mode is single here and sharded on");
+    fleet.start(2, &["--cluster-seeds", &seeds[0], "--cluster-mode", "ha"]);
+    fleet.wait_for_reason(2, "cluster-mode is ha here and sharded on");
 }
 
 #[test]
 fn rdb_file_of_one_founder_becomes_the_initial_data() {
-    let mut fleet = Fleet::new(3, SINGLE);
+    let mut fleet = Fleet::new(3, HA);
     fleet.write_rdb_file(1, "first");
     fleet.write_rdb_file(2, "second");
     let (kept, moved) = (fleet.dir(1).join("dump.rdb"), fleet.root.path().join("moved.rdb"));
@@ -401,7 +401,7 @@ fn invalid_options_and_unusable_data_files_are_startup_errors() {
         (format!("{valid}cluster-seeds 7001"), "'7001' is not host, host:port"),
         (format!("{valid}cluster-secret-file missing"), "missing: No such file or directory"),
         (format!("{valid}cluster-secret-file empty"), "the file is empty"),
-        (format!("{valid}cluster-mode single\ncluster-shards 2"), "must be 1 with cluster-mode single"),
+        (format!("{valid}cluster-mode ha\ncluster-shards 2"), "must be 1 with cluster-mode ha"),
         (format!("{valid}replicaof a 1"), "not allowed in cluster mode"),
     ] {
         fs::write(fleet.dir(0).join("test.conf"), &config).unwrap();
@@ -411,23 +411,23 @@ fn invalid_options_and_unusable_data_files_are_startup_errors() {
 
     fleet.write_rdb_file(0, "key");
     let sharded = ["--cluster-seeds", "127.0.0.1", "--cluster-secret-file", "../secret"];
-    let single = [&sharded, SINGLE].concat();
+    let ha = [&sharded, HA].concat();
     // The second start finds the node directory of the first.
     for _ in 0..2 {
         assert!(fleet.startup_error(&sharded).contains("which a cluster node does not load"));
     }
     let (path, mut rdb) = (fleet.dir(0).join("dump.rdb"), fs::read(fleet.dir(0).join("dump.rdb")).unwrap());
     fs::write(fleet.dir(0).join("appendonly.aof"), "*1\r\n$4\r\nPING\r\n").unwrap();
-    assert!(fleet.startup_error(&single).contains("can start only from an RDB file"));
+    assert!(fleet.startup_error(&ha).contains("can start only from an RDB file"));
     fs::remove_file(fleet.dir(0).join("appendonly.aof")).unwrap();
-    let few_databases = [&single[..], &["--databases", "2"]].concat();
+    let few_databases = [&ha[..], &["--databases", "2"]].concat();
     assert!(fleet.startup_error(&few_databases).contains("has database 5"));
     let with_user = [&rdb[..9], b"\xfa\x0daikv-acl-user\x01x", &rdb[9..rdb.len() - 8], &[0; 8]].concat();
     fs::write(&path, with_user).unwrap();
-    assert!(fleet.startup_error(&single).contains("defines ACL users"));
+    assert!(fleet.startup_error(&ha).contains("defines ACL users"));
     *rdb.last_mut().unwrap() ^= 1;
     fs::write(path, rdb).unwrap();
-    assert!(fleet.startup_error(&single).contains("Cannot found a cluster from dump.rdb"));
+    assert!(fleet.startup_error(&ha).contains("Cannot found a cluster from dump.rdb"));
 }
 
 #[test]
@@ -439,7 +439,7 @@ fn minority_of_the_seeds_founds_no_cluster() {
 
 #[test]
 fn standalone_server_keeps_its_data_after_a_failed_or_abandoned_switch() {
-    let mut fleet = Fleet::new(3, SINGLE);
+    let mut fleet = Fleet::new(3, HA);
     let (dir, port) = (fleet.dir(0), fleet.ports[0].to_string());
     let standalone = |appendonly: &str| {
         let args = ["--bind", "127.0.0.1", "--port", &port, "--appendonly", appendonly];
@@ -448,8 +448,8 @@ fn standalone_server_keeps_its_data_after_a_failed_or_abandoned_switch() {
     let mut server = standalone("yes");
     server.connect().line("SET key value");
     server.shut_down(b"NOSAVE");
-    let single = [&["--cluster-seeds", "127.0.0.1", "--cluster-secret-file", "../secret"], SINGLE].concat();
-    assert!(fleet.startup_error(&single).contains("the server standalone, run SAVE"));
+    let ha = [&["--cluster-seeds", "127.0.0.1", "--cluster-secret-file", "../secret"], HA].concat();
+    assert!(fleet.startup_error(&ha).contains("the server standalone, run SAVE"));
     standalone("yes").shut_down(b"SAVE");
     fs::remove_dir_all(dir.join("appendonlydir")).unwrap();
     fleet.start(0, &[]);
@@ -460,7 +460,7 @@ fn standalone_server_keeps_its_data_after_a_failed_or_abandoned_switch() {
 
 #[test]
 fn empty_node_names_the_data_of_a_standalone_server_on_another_port() {
-    let mut fleet = Fleet::new(1, SINGLE);
+    let mut fleet = Fleet::new(1, HA);
     fleet.write_rdb_file(0, "key");
     let old_dir = fleet.dir(0).join("data/6379");
     fs::create_dir_all(&old_dir).unwrap();

@@ -1,4 +1,4 @@
-//! The users that were changed on the service port. With `cluster-mode single`, that port makes the cluster
+//! The users that were changed on the service port. With `cluster-mode ha`, that port makes the cluster
 //! look like one standalone server. The changed users are part of the replicated state. A changed user
 //! overrides the user of the same name from the configuration or the ACL file. The exception is a password
 //! from the environment, which replaces the passwords that were replicated before the node started.

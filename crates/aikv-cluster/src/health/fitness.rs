@@ -21,7 +21,7 @@ pub enum Unfitness {
     NoPassword,
 }
 
-/// The state of the `default` user on one node of a single-mode cluster.
+/// The state of the `default` user on one node of an HA cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DefaultUser {
     /// New connections must authenticate.

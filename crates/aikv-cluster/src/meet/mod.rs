@@ -174,7 +174,7 @@ impl Introduction {
     ///
     /// # Errors
     /// Fails for the same reasons as [`Introduction::check_can_merge`]. Also fails if this cluster has
-    /// `cluster-mode single`, because the standalone server must first be restarted in that mode.
+    /// `cluster-mode ha`, because the standalone server must first be restarted in that mode.
     pub fn check_can_add_standalone(&self) -> Result<(), MeetError> {
         if self.topology.mode.is_sharded() {
             return self.check_can_merge();

@@ -329,7 +329,7 @@ impl SharedRaftStatus {
         self.health.lock().unwrap_or_else(std::sync::PoisonError::into_inner).clone()
     }
 
-    /// Passes on the state of the default user for the node's report. Only for single mode.
+    /// Passes on the state of the default user for the node's report. Only for HA mode.
     pub fn set_default_user(&self, user: DefaultUser) {
         *self.default_user.lock().unwrap_or_else(std::sync::PoisonError::into_inner) = Some(user);
     }

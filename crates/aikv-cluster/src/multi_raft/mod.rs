@@ -563,7 +563,7 @@ impl MultiRaft {
             "Cannot apply the committed Raft entry {index}: {cause}. This node serves no data until it has a \
              snapshot from a node that has applied the entry. Upgrade this node, or start it with the \
              earlier configuration. If no node can apply the log, CONFIG SET \
-             cluster-skip-entries {index}-{last} on one node's own port drops the failing commands for good"
+             cluster-skip-entries {index}-{last} on one node port drops the failing commands for good"
         )
     }
 

@@ -287,17 +287,17 @@ pub enum TopologyError {
     /// Both clusters of a merge own this slot.
     #[error("ERR Slot {0} is assigned in both clusters; delete it from one of them first")]
     SlotInBothClusters(u16),
-    /// The change would divide or move the slots under `cluster-mode single`.
+    /// The change would divide or move the slots under `cluster-mode ha`.
     #[error(
-        "ERR With cluster-mode single, one shard owns all slots, and they cannot be divided or moved. Assign \
+        "ERR With cluster-mode ha, one shard owns all slots, and they cannot be divided or moved. Assign \
          them once with CLUSTER ADDSLOTSRANGE 0 16383, and add nodes with CLUSTER REPLICATE"
     )]
     SingleShard,
     /// The two servers differ in `cluster-mode` or `databases`.
     #[error("ERR One server has {0} and the other has {1}; all nodes of a cluster need the same settings")]
     ModeMismatch(TopologyMode, TopologyMode),
-    /// Two clusters with `cluster-mode single` cannot merge, because both have data.
-    #[error("ERR Both clusters have cluster-mode single and their own data; only an empty node can join")]
+    /// Two clusters with `cluster-mode ha` cannot merge, because both have data.
+    #[error("ERR Both clusters have cluster-mode ha and their own data; only an empty node can join")]
     DataInBothClusters,
     /// Another migration includes this slot.
     #[error("ERR Slot {0} is already being migrated")]

@@ -25,7 +25,7 @@ impl PortPair {
     }
 }
 
-/// A node's ports for single mode, and its `cluster-announce-client-*` options. Where such an option is empty
+/// A node's ports for HA mode, and its `cluster-announce-client-*` options. Where such an option is empty
 /// or 0, clients get the node's [`super::NodeAddress`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClientAddress {

@@ -1,6 +1,6 @@
-//! The mode of a cluster, and the changes that `cluster-mode single` rules out.
+//! The mode of a cluster, and the changes that `cluster-mode ha` rules out.
 //!
-//! In single mode, one shard owns all slots. Slot ownership then only identifies the shard that holds the
+//! In HA mode, one shard owns all slots. Slot ownership then only identifies the shard that holds the
 //! data. The nodes of that shard do not store keys by slot, so no slot can ever move.
 
 use super::{Topology, TopologyChange, TopologyError, slots_in};
@@ -17,7 +17,8 @@ pub enum TopologyMode {
     #[default]
     Sharded,
     /// All nodes must have the same `databases`, because every node applies every write.
-    Single {
+    #[serde(rename = "single")]
+    Ha {
         /// The value of the `databases` option.
         databases: u32,
     },
@@ -30,13 +31,13 @@ impl TopologyMode {
 
     /// Returns the value of `cluster-mode`.
     pub(crate) fn name(self) -> &'static str {
-        if self.is_sharded() { "sharded" } else { "single" }
+        if self.is_sharded() { "sharded" } else { "ha" }
     }
 
     pub(crate) fn databases(self) -> u32 {
         match self {
             TopologyMode::Sharded => 1,
-            TopologyMode::Single { databases } => databases,
+            TopologyMode::Ha { databases } => databases,
         }
     }
 }
@@ -46,13 +47,13 @@ impl fmt::Display for TopologyMode {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             TopologyMode::Sharded => f.write_str("cluster-mode sharded"),
-            TopologyMode::Single { databases } => write!(f, "cluster-mode single with databases {databases}"),
+            TopologyMode::Ha { databases } => write!(f, "cluster-mode ha with databases {databases}"),
         }
     }
 }
 
 impl Topology {
-    /// In single mode, rejects a change that would take slots from the shard that owns them.
+    /// In HA mode, rejects a change that would take slots from the shard that owns them.
     pub(super) fn check_mode_allows(&self, change: &TopologyChange) -> Result<(), TopologyError> {
         let moves_slots = matches!(
             change,
@@ -63,14 +64,14 @@ impl Topology {
         if moves_slots && !self.mode.is_sharded() { Err(TopologyError::SingleShard) } else { Ok(()) }
     }
 
-    /// In single mode, rejects a slot assignment unless it is the first one and covers all slots. Any other
+    /// In HA mode, rejects a slot assignment unless it is the first one and covers all slots. Any other
     /// assignment could lead to a second shard with slots.
     pub(super) fn check_mode_allows_slots(&self, ranges: &[SlotRange]) -> Result<(), TopologyError> {
         let is_only_shard = || slots_in(ranges).count() == usize::from(SLOTS) && !self.has_assigned_slots();
         if self.mode.is_sharded() || is_only_shard() { Ok(()) } else { Err(TopologyError::SingleShard) }
     }
 
-    /// Rejects a merge of clusters with different modes, or of two single-mode clusters that hold data.
+    /// Rejects a merge of clusters with different modes, or of two HA clusters that hold data.
     pub(super) fn check_mode_allows_merge(&self, other: &Topology) -> Result<(), TopologyError> {
         if self.mode != other.mode {
             return Err(TopologyError::ModeMismatch(self.mode, other.mode));

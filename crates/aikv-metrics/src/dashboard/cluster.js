@@ -59,8 +59,8 @@ function drawNodeName(cell, member, myHost) {
 function drawShard(parent, shard, myHost) {
   const box = addElement("div", parent, undefined, "shard");
   const head = addElement("div", box, undefined, "head"), quorum = quorumSummary(shard);
-  const title = addElement("h3", head, isSingleMode() ? "All databases" : "Shard " + shard.id);
-  addElement("small", title, `${isSingleMode() ? "" : slotSummary(shard.slots) + " · "}term ${shard.term}`);
+  const title = addElement("h3", head, isHaMode() ? "All databases" : "Shard " + shard.id);
+  addElement("small", title, `${isHaMode() ? "" : slotSummary(shard.slots) + " · "}term ${shard.term}`);
   addElement("span", head, quorum.text, quorum.css);
   addTable(box, MEMBER_COLUMNS, shard.members.map(memberCells)).forEach((row, i) => {
     const member = shard.members[i], [nameCell, , , stateCell] = row.cells;
@@ -87,11 +87,11 @@ function drawCluster(cluster) {
   card.hidden = !cluster?.metadata;
   if (card.hidden) return;
   const nodes = cluster.metadata.members, myHost = nodes.find(node => node.is_myself)?.host;
-  // A node that has yet to join the data of a single-mode cluster has an empty shard of its own.
-  const shards = cluster.shards.filter(shard => shard.slots.length || !isSingleMode());
+  // A node that has yet to join the data of an HA cluster has an empty shard of its own.
+  const shards = cluster.shards.filter(shard => shard.slots.length || !isHaMode());
   const head = addElement("div", content, undefined, "head");
   addElement("h2", head, "Cluster");
-  const size = isSingleMode() ? "single mode" : plural(shards.length, "shard");
+  const size = isHaMode() ? "HA mode" : plural(shards.length, "shard");
   addElement("small", head, `${plural(nodes.length, "node")} · ${size}`);
   for (const shard of shards) drawShard(content, shard, myHost);
   const notes = [`Metadata group: ${quorumSummary(cluster.metadata).text}.`];

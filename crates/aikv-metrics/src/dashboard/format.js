@@ -31,7 +31,7 @@ const addElement = (tag, parent, text, css) => {
 // The rows of the history and the INFO fields, which `poll` updates.
 let rows = [], info = {};
 
-const isSingleMode = () => info.cluster_mode === "single";
+const isHaMode = () => info.cluster_mode === "ha";
 /** Returns a role in the terms of the guide for this mode. */
-const roleName = role => isSingleMode() && { primary: "leader", replica: "follower" }[role] || role;
+const roleName = role => isHaMode() && { primary: "leader", replica: "follower" }[role] || role;
 

@@ -142,7 +142,7 @@ impl Settings {
             }
         }
         report(&format!(
-            "Restored {} ACL users and {} options. Except in single mode, save them on each server with \
+            "Restored {} ACL users and {} options. Except in HA mode, save them on each server with \
              CONFIG REWRITE, and with ACL SAVE if it has an aclfile.",
             parse_users(&self.users).count(),
             self.options.len()
@@ -151,12 +151,12 @@ impl Settings {
     }
 }
 
-/// Connects to each server that has its own settings. In single mode, the leader replicates them.
+/// Connects to each server that has its own settings. In HA mode, the leader replicates them.
 fn connect_to_owners(Endpoint { address: target, access }: &Endpoint) -> ToolResult<Vec<Connection>> {
     let mut seed = Connection::open(target, access)?;
     let layout = Layout::fetch(&mut seed)?;
-    let is_single_mode = !Info::fetch(&mut seed)?.field("service_state").is_empty();
-    let replicas = layout.nodes.iter().filter(|node| node.id != node.primary_id && !is_single_mode);
+    let is_ha_mode = !Info::fetch(&mut seed)?.field("service_state").is_empty();
+    let replicas = layout.nodes.iter().filter(|node| node.id != node.primary_id && !is_ha_mode);
     let addresses =
         layout.primaries.iter().map(|primary| &primary.address).chain(replicas.map(|node| &node.address));
     addresses.map(|address| Connection::open(address, access)).collect()

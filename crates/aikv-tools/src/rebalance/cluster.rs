@@ -32,7 +32,7 @@ impl Cluster {
     pub(super) fn connect(address: &Address, access: Access) -> ToolResult<Cluster> {
         let mut connection = Connection::open(address, &access)?;
         let layout = Layout::fetch(&mut connection)?;
-        if !layout.is_cluster || Info::fetch(&mut connection)?.field("cluster_mode") == "single" {
+        if !layout.is_cluster || Info::fetch(&mut connection)?.field("cluster_mode") == "ha" {
             return Err(format!("{address} is not a node of a sharded cluster, so it has no slots to move"));
         }
         // Fail at once if the server lacks atomic migration, or the user lacks the permission.

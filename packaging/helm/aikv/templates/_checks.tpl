@@ -27,7 +27,7 @@ Without a parent, they are mistakes. So are the keys that shape the servers in B
 {{- $replicas := int (include "aikv.replicas" .) -}}
 {{- $hasDirectory := or (hasPrefix "/" $values.backup.to) (hasPrefix "/" $values.restore.from) -}}
 {{- if and (eq $values.mode "standalone") (ne $replicas 1) -}}
-{{- fail "replicas must be 1 in standalone mode; set mode=single for failover" -}}
+{{- fail "replicas must be 1 in standalone mode; set mode=ha for failover" -}}
 {{- else if and (ne $values.mode "standalone") (lt $replicas 3) -}}
 {{- fail "replicas must be at least 3 to survive a failure; set mode=standalone for one node" -}}
 {{- else if and (ne $values.mode "sharded") (ne (int $values.shards) 1) -}}
@@ -38,8 +38,8 @@ Without a parent, they are mistakes. So are the keys that shape the servers in B
 {{- fail "service.perPod needs mode=sharded; in this mode, set service.type instead" -}}
 {{- else if and (include "aikv.clientHost" .) (gt (add $values.service.perPod.firstPort $replicas) 65536) -}}
 {{- fail "service.perPod.firstPort leaves too few ports for the pods" -}}
-{{- else if and $values.sentinelPort (ne $values.mode "single") -}}
-{{- fail "sentinelPort needs mode=single" -}}
+{{- else if and $values.sentinelPort (ne $values.mode "ha") -}}
+{{- fail "sentinelPort needs mode=ha" -}}
 {{- else if has (int $values.sentinelPort) (list 6379 7000 8379 17000 (int $values.service.port)) -}}
 {{- fail "sentinelPort equals another port of the pods or the Service; use 26379" -}}
 {{- else if and $hasDirectory (not $values.backup.existingClaim) -}}

@@ -99,9 +99,9 @@ user {{ .username }} on #{{ sha256sum .password }} {{ dig "keys" "~*" . }} {{ di
 {{- end -}}
 {{- end -}}
 
-{{/* The option `port`. Clients always use 6379, which is the service port in single mode. */}}
+{{/* The option `port`. Clients always use 6379, which is the service port in HA mode. */}}
 {{- define "aikv.nodePort" -}}
-{{- ternary 7000 6379 (eq .Values.mode "single") -}}
+{{- ternary 7000 6379 (eq .Values.mode "ha") -}}
 {{- end -}}
 
 {{/* After an upgrade with --reuse-values, service.perPod can be missing. */}}

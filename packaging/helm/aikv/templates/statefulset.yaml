@@ -110,7 +110,7 @@ spec:
             - "17000"
             - --cluster-mode
             - {{ .Values.mode }}
-            {{- if eq .Values.mode "single" }}
+            {{- if eq .Values.mode "ha" }}
             - {{ print "--service-" $portSuffix }}
             - "6379"
             {{- else }}
@@ -177,7 +177,7 @@ spec:
             {{- with .Values.sentinelPort }}
             - {name: sentinel, containerPort: {{ . }}}
             {{- end }}
-            {{- if eq .Values.mode "single" }}
+            {{- if eq .Values.mode "ha" }}
             - {name: node, containerPort: {{ include "aikv.nodePort" . }}}
             {{- end }}
             {{- if $isCluster }}

@@ -579,8 +579,8 @@ fn cluster_state<'a>(ctx: &'a ServerCtx<'_>) -> Result<&'a ClusterState, CmdErro
 
 /// Like [`cluster_state`], for the subcommands that need keys to be stored by slot.
 fn sharded_state<'a>(ctx: &'a ServerCtx<'_>) -> Result<&'a ClusterState, CmdError> {
-    if ctx.server.config.is_single_mode() {
-        return Err(CmdError::new("ERR With cluster-mode single, keys are not stored by slot"));
+    if ctx.server.config.is_ha_mode() {
+        return Err(CmdError::new("ERR With cluster-mode ha, keys are not stored by slot"));
     }
     cluster_state(ctx)
 }

@@ -4,7 +4,7 @@
 pub(crate) mod inspect;
 pub(crate) mod persistence;
 
-use crate::cluster::service::require_own_port;
+use crate::cluster::service::require_node_port;
 use crate::server::replication::primary;
 use crate::server::{ServerCtx, ServerHandler};
 use aikv_db::command::error::{self, CmdError, CmdResult};
@@ -189,7 +189,7 @@ fn debug(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let found = SUBCOMMANDS.iter().find(|sub| args::is_keyword(name, sub.name) && sub.argc.contains(&argc));
     let sub = found.ok_or_else(|| error::wrong_subcommand(&ctx.args))?;
     if sub.scope == Scope::Node {
-        require_own_port(ctx.client, &format!("DEBUG {}", sub.name))?;
+        require_node_port(ctx.client, &format!("DEBUG {}", sub.name))?;
     }
     (sub.run)(ctx)
 }

@@ -946,7 +946,7 @@ fn cluster(s: &Server, f: &mut Fields) {
     if !names.is_empty() {
         f.add("replicated_options", names.join(","));
     }
-    if s.config.is_single_mode() && !f.is_service {
+    if s.config.is_ha_mode() && !f.is_service {
         s.cluster.service_info_fields(&s.config, &s.clients, &mut f.info);
     }
 }

@@ -18,7 +18,7 @@ const GUIDE: &str = concat!(
     include_str!("../../../../docs/guides/cluster.md"),
     include_str!("../../../../docs/guides/cluster-recovery.md")
 );
-/// The guide uses the ports 7000 to 7009, and 9000 to 9009 for the dashboards. Single mode adds the service
+/// The guide uses the ports 7000 to 7009, and 9000 to 9009 for the dashboards. HA mode adds the service
 /// ports 6380 to 6389.
 const GUIDE_PORTS: u16 = 10;
 const KEYS: usize = 30;
@@ -306,7 +306,7 @@ fn local_cluster_stops_on_signal_and_restarts_with_its_data() {
 
 #[test]
 #[ignore = "needs redis-cli"]
-fn local_cluster_in_single_mode_restarts_a_killed_node() {
+fn local_cluster_in_ha_mode_restarts_a_killed_node() {
     let sandbox = Sandbox::new();
     let script =
         format!("exec '{}/scripts/local-cluster' '{AIKV}' nodes 7001 6381 26381", env!("CARGO_MANIFEST_DIR"));

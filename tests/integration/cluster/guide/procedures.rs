@@ -2,14 +2,14 @@
 //! `docs/guides/high-availability.md`, and the `bash seeds` blocks of the two cluster guides.
 
 use super::{Block, GUIDE, Sandbox, blocks, call, text};
+use crate::cluster::ha::ok;
 use crate::cluster::harness::call_unless;
-use crate::cluster::single::ok;
 use aikv_sys::util::rng::test_size;
 use aikv_testkit::port::free_port;
 use aikv_testkit::{Reply, wait_until};
 use std::time::Duration;
 
-const SINGLE_GUIDE: &str = include_str!("../../../../docs/guides/high-availability.md");
+const HA_GUIDE: &str = include_str!("../../../../docs/guides/high-availability.md");
 const TLS_GUIDE: &str = include_str!("../../../../docs/guides/tls.md");
 
 struct Operator {
@@ -23,7 +23,7 @@ struct Operator {
 impl Operator {
     /// Creates the cluster of the section `heading`. Clients use the ports of the nodes plus `port_offset`.
     fn start(heading: &str, port_offset: u16) -> Operator {
-        let guides = [blocks(GUIDE, "bash seeds"), blocks(SINGLE_GUIDE, "bash"), blocks(TLS_GUIDE, "bash")];
+        let guides = [blocks(GUIDE, "bash seeds"), blocks(HA_GUIDE, "bash"), blocks(TLS_GUIDE, "bash")];
         let (sandbox, blocks) = (Sandbox::new(), guides.into_iter().flatten().collect());
         let ports = (1..=3).map(|node| sandbox.port(node) + port_offset).collect();
         let operator = Operator { sandbox, blocks, ports, acknowledged_keys: Vec::new() };
@@ -141,7 +141,7 @@ fn sharded_cluster_grows_shrinks_and_rotates_as_written() {
 
 #[test]
 #[ignore = "needs redis-cli, curl, openssl"]
-fn single_mode_grows_shrinks_recovers_and_rotates_as_written() {
+fn ha_mode_grows_shrinks_recovers_and_rotates_as_written() {
     let mut operator = Operator::start("Quick start", 1000);
     for (script, voters) in operator.section("Add or remove nodes").iter().zip([" voters=5 ", " voters=3 "]) {
         operator.run_under_load(script);
@@ -162,7 +162,7 @@ fn single_mode_grows_shrinks_recovers_and_rotates_as_written() {
     wait_until("the outage", || operator.sandbox.reports(1, "INFO raft", "raft_has_leader:0"));
     operator.follow("Recover from the loss of a majority");
 
-    let restore = operator.section("Start a single-mode cluster from an RDB file").join("\n");
+    let restore = operator.section("Start an HA cluster from an RDB file").join("\n");
     operator.run(&format!("echo REDIS0011 > backup.rdb\n{restore}"));
     assert!(!operator.sandbox.dir.path().join("old").exists(), "a damaged backup replaced the cluster");
     operator.run(&format!("redis-cli -p 6381 --rdb backup.rdb\n{restore}\ntest -d old/n1"));
@@ -173,17 +173,17 @@ fn single_mode_grows_shrinks_recovers_and_rotates_as_written() {
 
 #[test]
 #[ignore = "needs redis-8, redis-cli, curl"]
-fn data_moves_from_redis_into_single_mode_and_back_as_written() {
-    move_into_single_mode_and_back(&aikv_testkit::reference("redis-8"));
+fn data_moves_from_redis_into_ha_mode_and_back_as_written() {
+    move_into_ha_mode_and_back(&aikv_testkit::reference("redis-8"));
 }
 
 #[test]
 #[ignore = "needs redis-cli, curl"]
-fn data_moves_from_standalone_aikv_into_single_mode_and_back_as_written() {
-    move_into_single_mode_and_back("aikv");
+fn data_moves_from_standalone_aikv_into_ha_mode_and_back_as_written() {
+    move_into_ha_mode_and_back("aikv");
 }
 
-fn move_into_single_mode_and_back(program: &str) {
+fn move_into_ha_mode_and_back(program: &str) {
     let mut operator = Operator::start("Quick start", 1000);
     let start_redis = format!(
         "rm -f dump.rdb; ('{program}' --port 6389 --repl-diskless-sync-delay 0 > redis.log &)

@@ -88,7 +88,7 @@ impl<'a> Sim<'a> {
         const LAYOUTS: [(usize, usize); 8] = [(3, 1), (3, 1), (3, 1), (3, 1), (3, 1), (4, 2), (5, 1), (6, 3)];
         let mut rng = Rng::from_seed(seed);
         let (initial_nodes, shards) = LAYOUTS[rng.below(LAYOUTS.len() as u64) as usize];
-        let mode = if shards == 1 { TopologyMode::Single { databases: 16 } } else { TopologyMode::Sharded };
+        let mode = if shards == 1 { TopologyMode::Ha { databases: 16 } } else { TopologyMode::Sharded };
         let has_data = shards == 1 && rng.below(4) == 0;
         let faults = Faults::random(&mut rng, initial_nodes, shards);
         let machine = |index: usize| Machine {

@@ -24,7 +24,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// Number of bytes that a fingerprint covers at each end of the file.
 const SAMPLE_BYTES: u64 = 4096;
-/// How long a single-mode node leaves the file from `SAVE` or `BGSAVE` in place.
+/// How long an HA node leaves the file from `SAVE` or `BGSAVE` in place.
 const REQUESTED_RDB_LIFETIME_S: u64 = 3600;
 
 /// A hash of an RDB file's length, its header (which has the creation time) and its end (which has the
@@ -250,7 +250,7 @@ impl Persistence {
         installed
     }
 
-    /// Moves the RDB file of a single-mode node aside. The service port refuses `BGSAVE`, and a backup job
+    /// Moves the RDB file of an HA node aside. The service port refuses `BGSAVE`, and a backup job
     /// that ignores this error would otherwise copy the same old file every night.
     ///
     /// The node's own file replaces its predecessor, as in a save. A foreign file, such as the cluster's

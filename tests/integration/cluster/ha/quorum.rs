@@ -28,7 +28,7 @@ struct Leader {
 
 /// Returns a leader with a lease for each cluster mode.
 fn leaders() -> [Leader; 2] {
-    ["single", "sharded"].map(Leader::new)
+    ["ha", "sharded"].map(Leader::new)
 }
 
 impl Leader {
@@ -104,11 +104,8 @@ impl Leader {
 
     /// Sends requests on a new connection, which uses the service port if there is one.
     fn send(&mut self, requests: impl AsRef<[u8]>) -> ClientIndex {
-        let conn = ConnInfo {
-            is_local: true,
-            is_service: self.server.config.is_single_mode(),
-            ..ConnInfo::default()
-        };
+        let conn =
+            ConnInfo { is_local: true, is_service: self.server.config.is_ha_mode(), ..ConnInfo::default() };
         let client = self.server.accept(conn).expect("the client is accepted");
         self.server.send_raw(client, &[requests.as_ref(), b"\r\n"].concat());
         self.wait_ms(0);
@@ -165,24 +162,24 @@ fn generator() -> Generator {
 }
 
 /// Returns true for the commands that may succeed without a lease, because they reveal no replicated state.
-fn is_local(spec: &Spec, is_single_mode: bool) -> bool {
+fn is_local(spec: &Spec, is_ha_mode: bool) -> bool {
     const NAMES: &str = "acl|cat acl|genpass acl|whoami cluster|keyslot command function|stats \
         himport|discard himport|discardall himport|prepare info memory|doctor memory|malloc-stats \
         memory|purge memory|stats multi script|debug time unwatch wait waitaof";
     NAMES.split(' ').any(|name| name == spec.name || Some(name) == spec.container())
         || ["connection", "pubsub"].contains(&spec.group)
         || spec.short_name() == "help"
-        || spec.scope.is_some_and(|scope| scope == Scope::Leader || !is_single_mode)
+        || spec.scope.is_some_and(|scope| scope == Scope::Leader || !is_ha_mode)
 }
 
 #[test]
 fn no_command_reveals_data_without_a_lease() {
     for mut leader in leaders() {
-        let (mut generator, is_single_mode) = (generator(), leader.server.config.is_single_mode());
+        let (mut generator, is_ha_mode) = (generator(), leader.server.config.is_ha_mode());
         leader.fill(&mut generator);
         leader.set_lease_expiry(0);
         let mut leaks = Vec::new();
-        for spec in specs(|spec| spec.flags.has(Flags::REVEALS_DATA) || !is_local(spec, is_single_mode)) {
+        for spec in specs(|spec| spec.flags.has(Flags::REVEALS_DATA) || !is_local(spec, is_ha_mode)) {
             let request = generator.request(spec, Timeouts::Short);
             let reply = leader.call(&request, 1000);
             // Even the error of a data command, such as WRONGTYPE, can reveal data.
@@ -359,7 +356,7 @@ fn loaded_scripts_and_all_script_writes_enter_the_log() {
 
 #[test]
 fn follower_loads_scripts_beyond_its_lua_memory_limit() {
-    let mut node = Leader::new("single");
+    let mut node = Leader::new("ha");
     node.server.config.lua_memory_limit = 100_000;
     node.replay(&[&format!("SCRIPT LOAD return'{}'", "x".repeat(200_000))]);
     let client = node.server.connect();
@@ -381,7 +378,7 @@ fn elected_leader_refuses_sync_until_it_has_applied_its_log() {
 
 #[test]
 fn replayed_index_makes_a_node_unready_but_a_new_index_does_not() {
-    let mut node = Leader::new("single");
+    let mut node = Leader::new("ha");
     node.replay(&["HSET key t word", "FT.CREATE replayed SCHEMA t TEXT"]);
     assert!(node.server.search.unready_reason().is_some());
     for _ in 0..20 {
@@ -405,13 +402,13 @@ fn step_down_ends_temporary_modes() {
         let (operator, server) = (leader.server.connect(), &mut leader.server);
         assert!(server.request(operator, "CONFIG GET import-mode").ends_with("no\r\n"));
         assert_eq!(server.request(operator, "HOTKEYS STOP"), "$-1\r\n");
-        assert_eq!(server.config.debug.active_expire, server.config.is_single_mode());
+        assert_eq!(server.config.debug.active_expire, server.config.is_ha_mode());
     }
 }
 
 #[test]
 fn deleted_snapshot_keeps_the_data_and_delays_later_entries_until_the_next_snapshot() {
-    let mut leader = Leader::new("single");
+    let mut leader = Leader::new("ha");
     leader.replay(&["SET old 1"]);
     let mut snapshot = GroupSnapshot::default();
     snapshot.data = "deleted.rdb".into();
@@ -427,7 +424,7 @@ fn deleted_snapshot_keeps_the_data_and_delays_later_entries_until_the_next_snaps
 
 #[test]
 fn query_that_saw_uncommitted_writes_does_not_finish_after_a_step_down() {
-    let mut leader = Leader::new("single");
+    let mut leader = Leader::new("ha");
     leader.send("FT.CREATE i SCHEMA n NUMERIC\r\nHSET a n 1\r\nHSET b n 2\r\nHSET c n 3");
     leader.server.use_single_step_slices(1);
     let client = leader.server.connect();

@@ -1,4 +1,4 @@
-//! Tests of `cluster-mode single`, with standalone clients on the service ports of three real nodes.
+//! Tests of `cluster-mode ha`, with standalone clients on the service ports of three real nodes.
 
 mod acl;
 mod cold_values;
@@ -21,7 +21,7 @@ use crate::AIKV;
 use aikv_testkit::port::free_port;
 use aikv_testkit::{Client, Readiness, Reply, ServerProcess, wait_until};
 
-/// A cluster in single mode. `cluster.run` uses a node's own port.
+/// A cluster in HA mode. `cluster.run` uses a node port.
 pub struct ServiceCluster {
     pub cluster: Cluster,
     pub service_ports: Vec<u16>,
@@ -81,7 +81,7 @@ impl ServiceCluster {
     fn prepare_node(&mut self, extra_args: Vec<String>) {
         let [port, cluster_port, service_port] = [(); 3].map(|()| free_port());
         let line = format!(
-            "--port {port} --cluster-port {cluster_port} --service-port {service_port} --cluster-mode single \
+            "--port {port} --cluster-port {cluster_port} --service-port {service_port} --cluster-mode ha \
              --bind 127.0.0.1 --dir ."
         );
         let args = line.split(' ').chain(ELECTION_TIMEOUT.iter().copied());

@@ -23,7 +23,7 @@ fn options_and_scripts_survive_a_failover_and_a_restart() {
     for line in
         ["SAVE", "BGSAVE", "LASTSAVE", "SHUTDOWN", "CONFIG REWRITE", "DEBUG PANIC", "CONFIG SET hz 5 port 1"]
     {
-        client.line(line).assert_error("node's own port");
+        client.line(line).assert_error("node port");
     }
     client.line("CONFIG UNSET maxmemory port").assert_error("'port' is not");
     let sha = text(client.line("SCRIPT LOAD return(7)"));

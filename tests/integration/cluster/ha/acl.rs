@@ -95,7 +95,7 @@ fn replicated_users_override_the_acl_file_until_it_is_loaded_on_the_service_port
     assert_eq!((client.line("ACL DELUSER revoked"), client.line("ACL SETUSER app")), (Reply::Int(1), ok()));
     let changed = names(&["app", "default", "kept"]);
     wait_for_reply(&service, follower, "ACL USERS", &changed);
-    // An ACL change on a node's own port is not replicated. ACL LOAD on that port does not bring back a
+    // An ACL change on a node port is not replicated. ACL LOAD on that port does not bring back a
     // revoked user.
     service.cluster.run_ok(follower, "ACL SETUSER local");
     assert_eq!(client.line("ACL USERS"), changed);

@@ -1,4 +1,4 @@
-//! Search with `cluster-mode single`, where index definitions are ordinary writes.
+//! Search with `cluster-mode ha`, where index definitions are ordinary writes.
 
 use super::{ServiceCluster, ok};
 use crate::search_files::{assert_indexes, create_indexes};

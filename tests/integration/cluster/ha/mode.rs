@@ -17,10 +17,10 @@ fn start_error(dir: &Path, line: &str) -> String {
 fn contradictory_options_are_rejected() {
     let dir = tempfile::tempdir().expect("create a temporary directory");
     let cases = [
-        ("--service-port 6380", "requires cluster-mode single"),
-        ("--cluster-mode single --cluster-enabled no", "cannot be disabled with cluster-mode single"),
-        ("--cluster-mode single --port 6380 --service-port 6380", "uses the same port"),
-        ("--cluster-mode single --service-tls-port 6380", "requires tls-cluster yes"),
+        ("--service-port 6380", "requires cluster-mode ha"),
+        ("--cluster-mode ha --cluster-enabled no", "cannot be disabled with cluster-mode ha"),
+        ("--cluster-mode ha --port 6380 --service-port 6380", "uses the same port"),
+        ("--cluster-mode ha --service-tls-port 6380", "requires tls-cluster yes"),
     ];
     for (line, reason) in cases {
         let error = start_error(dir.path(), line);
@@ -29,7 +29,7 @@ fn contradictory_options_are_rejected() {
 }
 
 #[test]
-fn single_mode_refuses_second_shard_resharding_and_other_modes() {
+fn ha_mode_refuses_second_shard_resharding_and_other_modes() {
     let mut service = ServiceCluster::empty();
     for _ in 0..3 {
         service.add_node(Vec::new());
@@ -74,9 +74,9 @@ fn directory_of_another_mode_is_refused_and_keeps_its_data() {
         cluster.nodes[0].shut_down(b"NOSAVE");
     }
     let cases = [
-        (&service.cluster, "--cluster-enabled yes", "created with cluster-mode single"),
-        (&service.cluster, "--cluster-mode single --databases 2", "single with databases 16"),
-        (&sharded, "--cluster-mode single", "created with cluster-mode sharded"),
+        (&service.cluster, "--cluster-enabled yes", "created with cluster-mode ha"),
+        (&service.cluster, "--cluster-mode ha --databases 2", "ha with databases 16"),
+        (&sharded, "--cluster-mode ha", "created with cluster-mode sharded"),
     ];
     for (cluster, options, reason) in cases {
         let error = start_error(
@@ -96,7 +96,7 @@ fn explicit_mode_enables_the_cluster_and_a_missing_service_port_is_logged() {
     let cases = [
         ("--cluster-mode sharded", "1", false),
         ("--cluster-mode sharded --cluster-enabled no", "0", false),
-        ("--cluster-mode single", "1", true),
+        ("--cluster-mode ha", "1", true),
     ];
     for (line, enabled, has_warning) in cases {
         let cluster = Cluster::start(1, &Vec::from_iter(line.split(' ')));
@@ -120,4 +120,14 @@ fn first_write_on_the_node_port_logs_the_service_port() {
         service.cluster.run_ok(0, write);
         wait_until("one warning", || count() == 1);
     }
+}
+
+#[test]
+fn former_name_is_an_unlisted_synonym_and_stays_in_the_topology() {
+    const FORMER_NAME: &str = "single";
+    let cluster = Cluster::start(1, &["--cluster-mode", FORMER_NAME]);
+    assert_eq!(cluster.nodes[0].connect().info("cluster_mode"), "ha");
+    assert!(start_error(cluster.dirs[0].path(), "--cluster-mode other").contains("must be sharded or ha"));
+    let stored = serde_json::to_string(&aikv_cluster::topology::TopologyMode::Ha { databases: 2 });
+    assert_eq!(stored.unwrap(), r#"{"single":{"databases":2}}"#);
 }

@@ -72,7 +72,7 @@ fn node_does_not_start_without_a_service_port_or_beside_an_old_sentinel() {
     let (dir, taken) = (tempfile::tempdir().unwrap(), TcpListener::bind("127.0.0.1:0").unwrap());
     for (service_port, error) in [(0, "requires a service port"), (free_port(), "stop that Sentinel")] {
         let line = format!(
-            "--cluster-mode single --port {} --service-port {service_port} --sentinel-port {}",
+            "--cluster-mode ha --port {} --service-port {service_port} --sentinel-port {}",
             free_port(),
             taken.local_addr().unwrap().port()
         );

@@ -66,7 +66,7 @@ fn every_service_port_acts_as_one_standalone_server() {
         assert_eq!(subscriber.read(), Some(strings(&["smessage", channel, "x"])));
     }
     assert_eq!(blocked.read(), Some(strings(&["jobs", "1"])));
-    // The node's own port reaches the node itself.
+    // The node port reaches the node itself.
     assert_eq!(["role", "service_state"].map(|field| service.info(first, field)), ["slave", "relaying"]);
     cluster
         .run(first, "MGET a b")
