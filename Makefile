@@ -12,7 +12,7 @@
 #   make deb, make dist   Build a Debian package or a tarball in target/dist [BINARY=FILE]. Needs micromamba
 #   make portable         Build the binary of those packages, optimized with a training run, for glibc 2.28.
 #                         Takes half an hour. Needs micromamba
-#   make docs             Regenerate the references of options and commands, and the shell completions
+#   make docs             Regenerate the reference pages, the manual page and the shell completions
 #   make clean            Remove all build output
 #
 # Checks:

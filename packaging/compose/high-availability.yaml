@@ -28,6 +28,8 @@ x-node: &node
     AIKV_HISTORY_MAX_SIZE: ${HISTORY_MAX_SIZE:-1gb}
     AIKV_REQUIREPASS_FILE: /run/secrets/password
     AIKV_METRICS_PASSWORD_FILE: /run/secrets/metrics-password
+    # For commands such as `aikv status` in this container.
+    REDISCLI_AUTH_FILE: /run/secrets/password
   secrets: [cluster-secret, password, metrics-password]
   networks:
     default:

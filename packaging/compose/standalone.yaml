@@ -20,6 +20,8 @@ services:
       AIKV_HISTORY_MAX_SIZE: ${HISTORY_MAX_SIZE:-1gb}
       AIKV_REQUIREPASS_FILE: /run/secrets/password
       AIKV_METRICS_PASSWORD_FILE: /run/secrets/metrics-password
+      # For commands such as `aikv status` in this container.
+      REDISCLI_AUTH_FILE: /run/secrets/password
     secrets: [password, metrics-password]
     ports: ["${PUBLISH_ON:-127.0.0.1}:6379:6379", "${PUBLISH_ON:-127.0.0.1}:8379:8379"]
     volumes: ["data:/data"]

@@ -17,15 +17,20 @@ if [ "$(umask)" = 0022 ]; then
 fi
 
 is_restore=
-for argument; do
-    case ${1##*/}:${argument%%=*} in
-        # These tools leave the data directory alone, and reject the server's options in REDIS_ARGS.
-        *-server:--backup | *-server:--list-backups | *-server:--import | *-server:--rebalance | \
-            *-server:--check-aof | *-server:--check-rdb | *-server:--help | *-server:--version)
+if [ "${1##*/}" = aikv-server ]; then
+    case ${2:-}:${3:-} in
+        # These commands take the server's options, so aikv-server appends REDIS_ARGS. After `--`, even --user is
+        # the server's.
+        restore:* | check:config)
+            [ "$2" != restore ] || is_restore=yes
+            [[ " $* " == *' -- '* ]] || set -- "$@" -- ;;
+        status:* | backup:* | backups:* | history:* | undo:* | import:* | rebalance:* | check:* | help:*)
             exec aikv "${@:2}" ;;
-        *-server:--restore) is_restore=yes ;;
     esac
-done
+fi
+case ${1##*/}:${2:-} in
+    *-server:--help | *-server:--version) exec aikv "$2" ;;
+esac
 
 has_data() { [ -e "$1/dump.rdb" ] || [ -e "$1/appendonlydir" ] || [ -e "$1/cluster" ]; }
 

@@ -367,7 +367,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: aikv, instance: never}
             exp_annotations:
-              summary: "never has no recorded backup. Schedule aikv --backup."
+              summary: "never has no recorded backup. Schedule aikv backup."
 
   - interval: 1m
     input_series:

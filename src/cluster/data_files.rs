@@ -129,7 +129,7 @@ pub(crate) fn check_files_of_standalone_server(config: &Config) -> Result<(), St
     let (dir, files) = (config.dir.display(), list_files(&files));
     log::warn!(
         "Not loading {files} in {dir}: a cluster node loads only its node directory. To restore a backup \
-         into a cluster, use aikv --import"
+         into a cluster, use aikv import"
     );
     Ok(())
 }
@@ -139,7 +139,7 @@ pub(super) fn unloadable_files_error(config: &Config, files: &[PathBuf]) -> Stri
     let (dir, files) = (config.dir.display(), list_files(files));
     format!(
         "data_dir {dir} contains {files} with data, which a cluster node does not load. Start the node \
-         in an empty directory, and copy the data into the cluster with aikv --import (see \
+         in an empty directory, and copy the data into the cluster with aikv import (see \
          docs/guides/migrating-from-redis.md). To serve these files, start without cluster-enabled"
     )
 }

@@ -36,7 +36,7 @@ pub(crate) enum PrivateRecord<'a> {
     Scripts(MovedScripts<'a>),
     /// `aikv-backup unix-ms <time>`: the last backup. The only record that a replica may send.
     Backup(UnixMs),
-    /// `aikv-time unix-ms <time>`: all earlier writes were made by this time. Only `aikv --restore` uses it.
+    /// `aikv-time unix-ms <time>`: all earlier writes were made by this time. Only `aikv restore` uses it.
     Time(UnixMs),
 }
 

@@ -271,7 +271,7 @@ pub(crate) fn require_node_port(client: &Client, name: &str) -> Result<(), CmdEr
     }
     Err(CmdError::text(format!(
         "ERR '{name}' concerns one node and is not allowed on the service port. Connect to its node \
-         port (the option 'port') instead. For backups, use aikv --backup"
+         port (the option 'port') instead. For backups, use aikv backup"
     )))
 }
 
@@ -303,6 +303,6 @@ pub(crate) fn check_topology_mode(config: &Config, topology: &Topology) -> Resul
     Err(format!(
         "This node belongs to a cluster that was created with {recorded}, but this server has \
          {configured}. Restore those settings. To change them, create a new cluster and copy the data \
-         with aikv --import"
+         with aikv import"
     ))
 }

@@ -1,5 +1,5 @@
 //! Makes the data directory the working directory and locks the data files. Used at server startup and by
-//! `--restore`.
+//! `aikv restore`.
 
 use super::{StartupError, detect_aof};
 use crate::net::probe_listeners;

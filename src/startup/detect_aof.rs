@@ -34,7 +34,7 @@ pub(super) fn choose_dataset(config: &mut Config) -> Result<(), StartupError> {
             // The start warns only about foreign files.
             if kind == RdbKind::CopiedLater {
                 log::warn!(
-                    "Not loading {}, {}. To load a backup, use aikv --restore.",
+                    "Not loading {}, {}. To load a backup, use aikv restore.",
                     rdb.display(),
                     kind.describe()
                 );
@@ -54,7 +54,7 @@ pub(super) fn choose_dataset(config: &mut Config) -> Result<(), StartupError> {
     })?;
     log::warn!(
         "Loading {}, which was not saved together with the AOF. Moved the AOF to {}, which you can delete or \
-         pass to aikv --restore.",
+         pass to aikv restore.",
         rdb.display(),
         kept.path().unwrap_or(&config.dir).display()
     );

@@ -33,10 +33,12 @@ pub fn print(text: &str) {
     write_ignoring_errors(&mut io::stdout(), text);
 }
 
-/// Prints the error in Redis' format, because test harnesses search for that text. Returns AiKv's one-line
-/// message.
-pub fn config_failure(error: &ConfigError) -> StartupError {
-    write_ignoring_errors(&mut io::stderr(), &error.redis_report());
+/// Returns AiKv's one-line message. Under the name of Redis or Valkey, first prints the error in their
+/// format, because test harnesses search for that text.
+fn config_failure(line: &CommandLine, error: &ConfigError) -> StartupError {
+    if line.has_redis_name {
+        write_ignoring_errors(&mut io::stderr(), &error.redis_report());
+    }
     error.to_string()
 }
 
@@ -45,7 +47,7 @@ pub fn config_failure(error: &ConfigError) -> StartupError {
 /// # Errors
 /// Fails if the server cannot start, or stops after a fatal error.
 pub fn serve(line: &CommandLine, cwd: &Path) -> Result<u8, StartupError> {
-    let (config, warnings) = Config::load(line, cwd).map_err(|e| config_failure(&e))?;
+    let (config, warnings) = Config::load(line, cwd).map_err(|e| config_failure(line, &e))?;
     // The process title overwrites the memory of `argv`, so this must follow argument parsing.
     process::prepare_title();
     data_dir::enter(&config)?;

@@ -25,7 +25,7 @@ test "configuration errors include the file, line, option and reason" {
     set file [open $path w]
     puts $file "\[storage\]\nengine = \"rocks\""
     close $file
-    lassign [run $aikv --check-config $path] status output
+    lassign [run $aikv check config $path] status output
     assert_equal 1 $status
     assert_match "*Invalid configuration: *memory*aidb*" $output
 }

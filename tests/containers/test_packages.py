@@ -129,7 +129,7 @@ class PackageTest(unittest.TestCase):
 
     def test_package_installs_without_systemd(self):
         self.host = self.start("--network=none", debian_with("minimal", "adduser"), "sleep", "infinity")
-        self.sh(f"apt-get install -y /dist/{DEB}; runuser -u aikv -- aikv --check-config /etc/aikv/config.toml")
+        self.sh(f"apt-get install -y /dist/{DEB}; runuser -u aikv -- aikv check config /etc/aikv/config.toml")
         self.sh("apt-get purge -y aikv")
 
     def test_tarball_installs_as_the_guide_says_and_its_log_rotates(self):

@@ -120,10 +120,10 @@ class Server(ComposeTest):
             # Each container has another host name.
             server = self.start(hostname=value, **service)
             server.cli(f"SET a {value}")
-            server.execute("aikv", "--backup", "localhost", "--to", "/backups", "--keep", "1")
-        self.assertEqual(len(server.execute("aikv", "--list-backups", "/backups").splitlines()), 1)
+            server.execute("aikv", "backup", "localhost", "--to", "/backups", "--keep", "1")
+        self.assertEqual(len(server.execute("aikv", "backups", "/backups").splitlines()), 1)
         self.compose("down", "--volumes")
-        self.compose("run", "--rm", "-T", "server", "aikv", "--restore", "/backups")
+        self.compose("run", "--rm", "-T", "server", "aikv", "restore", "/backups")
         server = self.start(**service)
         self.assertEqual((server.server_uid(), server.cli("GET a"), server.cli("SAVE")), (999, "new", "OK"))
 

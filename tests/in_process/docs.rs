@@ -3,7 +3,7 @@
 
 use crate::source_checks::{File, Violation, assert_passes, check_lines, read_files, reported};
 use aikv::testing::server::command_table;
-use aikv_config::{CommandLine, Config, Engine, completion, docs};
+use aikv_config::{CommandLine, Config, Engine, docs};
 use aikv_db::command::docs::commands_markdown;
 use aikv_testkit::plot;
 use regex::Regex;
@@ -12,7 +12,7 @@ use std::path::Path;
 use std::sync::LazyLock;
 
 /// Fails if the repository file `path` differs from `wanted`, or rewrites it if `AIKV_UPDATE_DOCS` is set.
-fn assert_up_to_date(path: &str, wanted: &str) {
+pub(crate) fn assert_up_to_date(path: &str, wanted: &str) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(path);
     if std::fs::read_to_string(&path).is_ok_and(|present| present == wanted) {
         return;
@@ -20,12 +20,6 @@ fn assert_up_to_date(path: &str, wanted: &str) {
     assert!(std::env::var_os("AIKV_UPDATE_DOCS").is_some(), "{} is stale: run make docs", path.display());
     std::fs::create_dir_all(path.parent().expect("a file has a directory")).expect("create directory");
     std::fs::write(&path, wanted).expect("write generated file");
-}
-
-#[test]
-fn package_files_are_up_to_date() {
-    assert_up_to_date("packaging/aikv.bash", &completion::bash());
-    assert_up_to_date("packaging/_aikv", &completion::zsh());
 }
 
 #[test]
@@ -116,6 +110,12 @@ fn troubleshooting_guide_edits_work_on_shipped_configs() {
         assert_eq!(config.dir, Path::new("/data/aikv"));
         assert_eq!(config.get(b"loglevel")[0].1, "debug");
     }
+}
+
+#[test]
+fn port_in_the_tls_section_suggests_tls_port() {
+    let error = load("[tls]\nport = 6380\n").unwrap_err();
+    assert!(error.ends_with("unknown option 'port', did you mean 'tls_port'?"), "{error}");
 }
 
 #[test]

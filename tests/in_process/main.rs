@@ -8,6 +8,7 @@ mod acl;
 mod acl_paths;
 mod cold_values;
 mod collections;
+mod command_line_docs;
 mod conformance;
 mod docs;
 mod fixture;

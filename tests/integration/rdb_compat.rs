@@ -176,7 +176,7 @@ fn redis_loads_rdb_saved_by_aikv() {
 #[test]
 #[ignore = "needs redis-7"]
 fn aikv_loads_rdb_saved_by_redis() {
-    exchange(&mut seeded_rng(), start_redis, start_aikv, Command::new(AIKV).arg("--check-rdb"));
+    exchange(&mut seeded_rng(), start_redis, start_aikv, Command::new(AIKV).args(["check", "rdb"]));
 }
 
 #[test]

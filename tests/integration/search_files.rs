@@ -154,7 +154,7 @@ fn import_copies_the_indexes() {
     let (source, target) = (start(""), start(""));
     fill(&source);
     let address = |server: &ServerProcess| format!("127.0.0.1:{}", server.port);
-    let output = Command::new(AIKV).args(["--import", &address(&source), "--to", &address(&target)]).output();
+    let output = Command::new(AIKV).args(["import", &address(&source), "--to", &address(&target)]).output();
     assert!(output.as_ref().is_ok_and(|output| output.status.success()), "{output:?}");
     assert_filled(&target);
 }
@@ -197,7 +197,7 @@ fn invalid_definition_fails_the_check() {
     let at = position(&rdb, b"SCHEMA").expect("a definition");
     rdb[at] = b'X';
     let dir = dir_with_rdb(&rdb);
-    let output = Command::new(AIKV).arg("--check-rdb").arg(dir.path().join("dump.rdb")).output().unwrap();
+    let output = Command::new(AIKV).args(["check", "rdb"]).arg(dir.path().join("dump.rdb")).output().unwrap();
     let report = String::from_utf8_lossy(&output.stdout);
     assert!(!output.status.success() && report.contains("the search index 'books'"), "{report}");
 }

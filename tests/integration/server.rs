@@ -176,12 +176,12 @@ fn version_and_check_config_flags() {
         assert_eq!(text.lines().count(), 1);
     }
     let shipped = concat!(env!("CARGO_MANIFEST_DIR"), "/config.toml");
-    let good = run(&["--check-config", shipped]);
+    let good = run(&["check", "config", shipped]);
     assert!(good.status.success(), "{}", String::from_utf8_lossy(&good.stderr));
     let dir = TempDir::new().expect("a directory");
     let path = dir.path().join("bad.toml");
     std::fs::write(&path, "[server]\nport = \"many\"\n").expect("a file");
-    let bad = run(&["--check-config", &path.display().to_string()]);
+    let bad = run(&["check", "config", &path.display().to_string()]);
     assert_eq!(bad.status.code(), Some(1));
     assert!(String::from_utf8_lossy(&bad.stderr).contains("port"));
 }

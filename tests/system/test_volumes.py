@@ -56,10 +56,10 @@ class Tour:
         self.assertEqual(list(self.data.glob("kept-*")), [])
 
     def back_up_and_restore(self):
-        run(*UNPRIVILEGED, "--backup", "127.0.0.1", "--to", self.top / "backups")
+        run(*UNPRIVILEGED, "backup", "127.0.0.1", "--to", self.top / "backups")
         self.client("INCR", "n")
         kill_servers()
-        run(*UNPRIVILEGED, "--data-dir", self.data, "--restore", self.top / "backups")
+        run(*UNPRIVILEGED, "restore", self.top / "backups", "--data-dir", self.data)
         self.start()
         self.assertEqual(self.client("GET", "n"), b"30")
 

@@ -76,7 +76,7 @@ pub fn check_format(dir: &Path, release: ClusterVersion) -> io::Result<Option<Cl
     let reason = format!(
         "the directory has {found}, and this release reads only the formats {MIN_PROTOCOL_VERSION} to \
          {release}. Start the AiKv build that last ran on it. To move its keys to this release, copy them to \
-         a new cluster with aikv --import"
+         a new cluster with aikv import"
     );
     Err(corruption_error(&path, &reason))
 }

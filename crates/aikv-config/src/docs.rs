@@ -70,8 +70,20 @@ fn options_of(section: Section) -> impl Iterator<Item = &'static OptionSpec> {
 }
 
 /// Returns all options that are not hidden.
-pub(super) fn options() -> impl Iterator<Item = &'static OptionSpec> {
+pub fn options() -> impl Iterator<Item = &'static OptionSpec> {
     OPTIONS.iter().filter(|option| !option.has(HIDDEN))
+}
+
+/// Returns the possible values of an enum or boolean option, or an empty list for any other option.
+pub fn choices(option: &OptionSpec) -> Vec<String> {
+    let described = option.value(&Config::default()).describe();
+    let values: Vec<String> = match described.as_str() {
+        "yes or no" => vec!["yes".to_owned(), "no".to_owned()],
+        text => text.split(", ").map(str::to_owned).collect(),
+    };
+    let is_identifier =
+        |value: &String| value.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
+    if values.len() > 1 && values.iter().all(is_identifier) { values } else { Vec::new() }
 }
 
 /// Returns the contents of `docs/reference/config.md`.

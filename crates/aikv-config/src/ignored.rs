@@ -47,7 +47,7 @@ pub(super) const NO_PEER_NAMES: &str = "AiKv does not check the names in certifi
 pub(super) const NO_GROUPS: &str =
     "AiKv always offers X25519 and P-256 for key exchange. Remove this option if you accept these";
 pub(super) const NO_PRELOAD: &str =
-    "AiKv would start with other data than this file. Run aikv --restore FILE once, and remove this option";
+    "AiKv would start with other data than this file. Run aikv restore FILE once, and remove this option";
 
 /// Generates `Config` and `OPTIONS` from the given table followed by the ignored options.
 #[rustfmt::skip]

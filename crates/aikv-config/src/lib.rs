@@ -8,7 +8,6 @@
 #![forbid(unsafe_code)]
 
 mod command_line;
-pub mod completion;
 mod compound;
 mod data_files;
 mod debug;
@@ -27,8 +26,7 @@ mod spec;
 mod text;
 mod toml_file;
 
-pub use command_line::CliAction;
-pub use command_line::{CommandLine, RestoreArgs};
+pub use command_line::{CliAction, CommandLine, ValueCount};
 pub use compound::{
     BufferLimit, BufferLimits, NotifyFlags, PrimaryAddress, SavePoint, Seed, ShutdownFlags, SlotStats,
 };

@@ -252,7 +252,7 @@ impl Loader {
             return reject(
                 "appendonly",
                 "the AOF cannot be disabled with engine aidb. Remove this option or set engine to memory. To \
-                 load an RDB file, run aikv --restore FILE",
+                 load an RDB file, run aikv restore FILE",
             );
         }
         config.check_combination()

@@ -236,9 +236,9 @@ options_with_ignored! {
         /// Use the RDB format for the base file when rewriting the AOF.
         "aof-use-rdb-preamble" aof_use_rdb_preamble: bool = true, YesNo, MODIFIABLE;
         /// Write timestamp annotations to the AOF.
-        /// `aikv --restore --until TIME` needs them. `history-max-size` implies this option.
+        /// `aikv restore --until TIME` needs them. `history-max-size` implies this option.
         "aof-timestamp-enabled" aof_timestamp_enabled: bool = false, YesNo, MODIFIABLE;
-        /// Disk space for replaced AOFs or Raft logs, from which `aikv --restore --until` recovers data.
+        /// Disk space for replaced AOFs or Raft logs, from which `aikv restore --until` recovers data.
         /// They are kept in `history/`, and deleted earlier if the disk runs low. Two logs may exceed this
         /// size: the one with the latest flush (or else the newest), and the largest one with a flush or a
         /// full resync. An explicit 0 deletes the history. Without the option, no more logs are kept, and the
@@ -278,8 +278,6 @@ options_with_ignored! {
         /// `logfmt` and `json` have the fields `pid`, `role`, `timestamp`, `level` and `message`.
         "log-format" log_format: LogFormat = LogFormat::Legacy, OneOf, MODIFIABLE, toml: Some("format"),
             apply: ApplyHook::Log;
-        /// Write each log message as a JSON object, regardless of `log-format`.
-        "log-json" log_json: bool = false, YesNo, MODIFIABLE, toml: Some("json"), apply: ApplyHook::Log;
         /// Format of the timestamps in log lines, which are in UTC.
         /// `legacy` is ISO 8601 in plain text, and `22 Nov 2026 13:18:30.874` in the other formats.
         "log-timestamp-format" log_timestamp_format: LogTimestampFormat = LogTimestampFormat::Legacy, OneOf,
@@ -759,7 +757,7 @@ options_with_ignored! {
         /// With 0, the node only joins an existing cluster. Has no effect once the cluster exists.
         "cluster-initial-nodes" cluster_initial_nodes: usize = 0, int(0, 1000), IMMUTABLE | ALLOW_SAME_VALUE;
         /// Number of shards over which a new cluster distributes its initial nodes and the hash slots.
-        /// A node that joins a cluster with fewer shards starts a new one, for `aikv --rebalance` to fill.
+        /// A node that joins a cluster with fewer shards starts a new one, for `aikv rebalance` to fill.
         /// With a value above `cluster-initial-nodes`, a node can only join.
         "cluster-shards" cluster_shards: usize = 1, int(1, 1000), IMMUTABLE | ALLOW_SAME_VALUE;
         /// File with the secret that a node needs in order to join the cluster.

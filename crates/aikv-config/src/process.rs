@@ -36,7 +36,6 @@ impl Config {
     fn log_line_format(&self) -> logger::LogFormat {
         logger::LogFormat {
             line: match self.log_format {
-                _ if self.log_json => logger::LineFormat::Json,
                 LogFormat::Legacy => logger::LineFormat::Plain,
                 LogFormat::Logfmt => logger::LineFormat::Logfmt,
                 LogFormat::Json => logger::LineFormat::Json,

@@ -203,7 +203,7 @@ pub struct OptionSpec {
     /// The TOML key, if it differs from `name`.
     pub(crate) toml: Option<&'static str>,
     /// An additional name on the command line.
-    pub(crate) flag: Option<&'static str>,
+    pub flag: Option<&'static str>,
     pub(crate) flags: OptionFlags,
     /// Defaults to the scope of the section, or to `Node` for an `IMMUTABLE` option.
     pub scope: Scope,

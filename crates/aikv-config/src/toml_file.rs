@@ -145,6 +145,13 @@ fn read_section(
 /// Builds the message for a key that is unknown or in the wrong section. `section` is `None` at the top
 /// level.
 fn unknown_key_message(key: &str, section: Option<Section>) -> String {
+    // `port` in `[tls]` means `tls_port`, although another section has that key.
+    if let Some(section) = section {
+        let prefixed = format!("{}_{key}", section.name());
+        if OPTIONS.iter().any(|option| option.section == section && is_key_of(&prefixed, option)) {
+            return format!("unknown option '{key}', did you mean '{prefixed}'?");
+        }
+    }
     let owner = OPTIONS.iter().find(|option| is_key_of(key, option));
     match (owner, section) {
         _ if is_key(key, "password") => {

@@ -29,6 +29,18 @@ impl Default for ProgressBar {
 }
 
 impl ProgressBar {
+    /// Returns false if the output is no terminal, so that nothing is drawn.
+    pub fn is_shown(&self) -> bool {
+        self.clock.is_some()
+    }
+
+    /// Erases any bar, so that a line can be printed in its place.
+    pub fn erase() {
+        if is_interactive() {
+            let _ignored = io::stderr().write_all(ERASE);
+        }
+    }
+
     /// Redraws the bar, unless that has happened recently.
     pub fn draw(&mut self, done: u64, total: u64) {
         if let Some(now_ns) = self.clock.as_ref().map(Clock::mono_ns)
@@ -42,9 +54,7 @@ impl ProgressBar {
 
 impl Drop for ProgressBar {
     fn drop(&mut self) {
-        if self.clock.is_some() {
-            let _ignored = io::stderr().write_all(ERASE);
-        }
+        ProgressBar::erase();
     }
 }
 

@@ -1,8 +1,8 @@
-//! Finds the dataset in the argument of `--restore`: a file, a tar archive, a directory or an S3 location.
+//! Finds the dataset in the argument of `aikv restore`: a file, a tar archive, a directory or an S3 location.
 //! Nothing here modifies the backup.
 
 use super::backup::catalog::Backup;
-use super::{report, warn};
+use super::{progress, report, warn};
 use aikv_cluster::raft_group::MemberKind;
 use aikv_cluster::wal::{OpenedMember, member_kind};
 use aikv_config::{Config, KEPT_DIR_PREFIX};
@@ -40,7 +40,7 @@ pub(super) enum Dataset {
     Rdb(PathBuf),
     /// The directory of a cluster node's data member, with its Raft snapshot and log.
     Member(PathBuf),
-    /// The verified copies of the RDB files of a backup from `aikv --backup`.
+    /// The verified copies of the RDB files of a backup from `aikv backup`.
     Shards {
         first: PathBuf,
         others: Vec<PathBuf>,
@@ -197,7 +197,7 @@ fn with_causes(error: &dyn std::error::Error) -> String {
 }
 
 fn fetch(backup: &Backup, scratch: &Path) -> io::Result<Dataset> {
-    report(&format!("Reading {}", backup.location.trim_start_matches(&format!("{}/", scratch.display()))));
+    progress(&format!("Reading {}", backup.location.trim_start_matches(&format!("{}/", scratch.display()))));
     let dir = scratch.join("verified");
     file::create_dirs_durably(&dir)?;
     let mut others = Vec::new();
@@ -209,7 +209,7 @@ fn fetch(backup: &Backup, scratch: &Path) -> io::Result<Dataset> {
         others.push(path);
     }
     if backup.users.is_some() {
-        report("ACL users and options are left out. To restore them, use aikv --import with --parts.");
+        report("ACL users and options are left out. To restore them, use aikv import with --parts.");
     }
     Ok(Dataset::Shards { first: others.remove(0), others })
 }
@@ -242,7 +242,7 @@ fn find_newest_generation(root: &Path, config: &Config) -> io::Result<Vec<Datase
     Ok(vec![if log.is_dir() { Dataset::Member(log) } else { Dataset::Manifest(log) }])
 }
 
-/// Returns the directories below `dir` to which `aikv --backup` has written. Skips unreadable ones, because
+/// Returns the directories below `dir` to which `aikv backup` has written. Skips unreadable ones, because
 /// `dir` can be a data directory with any other content.
 fn find_locations(dir: &Path, depth: usize) -> Vec<PathBuf> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
@@ -299,7 +299,7 @@ impl Listing {
         Ok(listing)
     }
 
-    /// Skips hidden files, temporary files, `kept-*` directories, and the directories of `aikv --backup`,
+    /// Skips hidden files, temporary files, `kept-*` directories, and the directories of `aikv backup`,
     /// which are read only through their manifest.
     fn add_dir(&mut self, dir: &Path, depth: usize) -> io::Result<()> {
         let unreadable = |error| io::Error::other(format!("{}: {}", dir.display(), io_error_text(&error)));
@@ -388,7 +388,7 @@ fn is_member_dir(dir: &Path) -> bool {
         || (dir.join("state").is_file() && fs::read_dir(dir).into_iter().flatten().flatten().any(is_segment))
 }
 
-/// Returns the log and the RDB file under `root`, apart from those of `aikv --backup`.
+/// Returns the log and the RDB file under `root`, apart from those of `aikv backup`.
 fn find_data_files(root: &Path, config: &Config) -> io::Result<Vec<Dataset>> {
     let listing = Listing::new(root, config)?;
     let files = &listing.files;

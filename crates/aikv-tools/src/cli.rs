@@ -1,127 +1,185 @@
-//! The entry point: parses the command line, runs the server or a tool, and reports its error.
+//! The entry point: declares the commands, runs one of them or the server, and sets the exit status.
 
-use crate::check_files::{check_aof, check_rdb};
-use crate::command_line::is_requested;
-use crate::{backup, check_config, import, rebalance, restore};
-use aikv::{StartupError, config_failure, print, serve, write_ignoring_errors};
-use aikv_config::{CliAction, CommandLine, Config, LogLevel};
-use aikv_persistence::aof::check::CheckMode;
+use crate::command_line::{flag, option, path_arg};
+use crate::{CommandResult, Failure, backup, check, import, rebalance, report, restore, server_options};
+use aikv::{print, serve, write_ignoring_errors};
+use aikv_config::{CliAction, CommandLine};
 use aikv_sys::crash::panic;
-use aikv_sys::logging as logger;
-use aikv_sys::util::text::io_error_text as plain;
+use aikv_sys::util::text::nearest;
 use aikv_sys::version::{AIKV_VERSION, REDIS_VERSION, git_commit, set_git_commit};
+use clap::{ArgMatches, Command};
 use std::ffi::OsString;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+
+/// The exit status for a wrong command line, as in clap.
+const USAGE_STATUS: u8 = 2;
+
+/// A command of `aikv`.
+struct Tool {
+    command: fn() -> Command,
+    run: fn(&ArgMatches) -> CommandResult,
+}
+
+/// In the order of the help. `packaging/docker/docker-entrypoint.sh` also lists the names.
+const TOOLS: &[Tool] = &[
+    Tool { command: backup::command, run: backup::run },
+    Tool { command: backup::list::backups_command, run: backup::list::backups },
+    Tool { command: backup::list::history_command, run: backup::list::history },
+    Tool { command: restore::command, run: restore::run },
+    Tool { command: import::command, run: import::run },
+    Tool { command: rebalance::command, run: rebalance::run },
+    Tool { command: check::command, run: check::run },
+];
+
+const SERVER_USAGE: &str = "[FILE | -] [--OPTION VALUE]...";
+const SERVER_TEMPLATE: &str = "\
+Without a command, the server runs. It takes any option of docs/reference/config.md, also as AIKV_OPTION:
+{options}";
+const EXAMPLES: &str = "\
+Examples:
+  aikv --port 6380 --appendonly yes
+  aikv /etc/aikv/config.toml --loglevel debug";
+
+/// Describes the server's most common options. [`CommandLine`] parses them, by the rules of Redis.
+fn server_command() -> Command {
+    Command::new("aikv").about("A Redis-compatible key-value server").args([
+        path_arg("file", "FILE").required(false).help("Configuration file, or - for standard input"),
+        option("config", "FILE").help("Same as FILE: TOML or redis.conf [default: ./config.toml]"),
+        option("host", "ADDRESS").help("Address to listen on [default: all; config.toml sets loopback]"),
+        option("port", "PORT").help("TCP port, 1-65535; 0 disables TCP [default: 6379]"),
+        option("engine", "ENGINE").help("Storage engine: memory, or aidb, which always keeps an AOF"),
+        option("data-dir", "DIR").help("Directory for RDB and AOF files"),
+        option("loglevel", "LEVEL").help("error, warn, info, debug or trace"),
+        option("requirepass", "SECRET").help("Password for the default user"),
+        option("maxmemory", "SIZE").help("Memory limit, such as 512mb, 2gb or 75%"),
+        option("maxmemory-policy", "POLICY")
+            .help("At the limit, noeviction rejects writes; allkeys-lru evicts"),
+        option("metrics-port", "PORT").help("HTTP port of the dashboard, metrics and health checks"),
+        option("tls-port", "PORT").help("Port for TLS connections; see docs/guides/tls.md"),
+        option("replicaof", "HOST:PORT").help("Replicate this AiKv, Redis or Valkey server"),
+        option("cluster-mode", "MODE").help("ha for nodes that clients use like one server, or sharded"),
+        option("service-port", "PORT").help("In HA mode, the port that always leads to the leader"),
+        option("cluster-seeds", "ADDRESSES").help("HOST:PORT of the nodes, which then form the cluster"),
+        flag("version").short('v').help("Print the version"),
+    ])
+}
+
+/// Returns the whole command line, from which `make docs` generates the completions and the manuals.
+pub fn command() -> Command {
+    server_command()
+        .bin_name("aikv")
+        .subcommands(TOOLS.iter().map(|tool| (tool.command)()))
+        .override_usage(format!("aikv COMMAND [ARGUMENT]...\n       aikv {SERVER_USAGE}"))
+        .help_template(format!(
+            "Usage: {{usage}}\n\nCommands:\n{{subcommands}}\n\n{SERVER_TEMPLATE}{{after-help}}"
+        ))
+        .after_help(EXAMPLES)
+}
 
 /// Runs the binary that was built from `commit`, and returns its exit status.
 pub fn main(commit: &'static str) -> ExitCode {
     set_git_commit(commit);
     panic::install_panic_hook(git_commit());
-    match run() {
-        Ok(status) => ExitCode::from(status),
-        Err(failure) => {
-            write_ignoring_errors(&mut io::stderr(), &format!("Error: {failure}\n"));
-            ExitCode::FAILURE
+    let fail = |text: String, status: u8| {
+        write_ignoring_errors(&mut io::stderr(), &format!("Error: {text}\n"));
+        status
+    };
+    ExitCode::from(match run(std::env::args_os().collect()) {
+        Ok(status) => status,
+        Err(Failure::Usage(text)) => fail(text + "\nFor more information, try '--help'.", USAGE_STATUS),
+        Err(Failure::Failed(text)) => fail(text, 1),
+        Err(Failure::Reported) => 1,
+    })
+}
+
+fn run(args: Vec<OsString>) -> CommandResult<u8> {
+    let program = PathBuf::from(args.first().cloned().unwrap_or_default());
+    let first = args.get(1).map(|arg| arg.to_string_lossy().into_owned()).unwrap_or_default();
+    if program.to_string_lossy().ends_with("-check-aof") {
+        run_tool(check::aof_command().after_help(None), check::aof, args)
+    } else if program.to_string_lossy().ends_with("-check-rdb") {
+        run_tool(check::rdb_command().after_help(None), check::rdb, args)
+    } else if !CommandLine::is_redis_name(&program) && command_names().any(|name| name == first) {
+        let tree = command();
+        let args = server_options::move_to_end(&tree, args);
+        run_tool(tree, dispatch, args)
+    } else {
+        run_server(args, &first)
+    }
+}
+
+fn command_names() -> impl Iterator<Item = String> {
+    TOOLS.iter().map(|tool| (tool.command)().get_name().to_owned()).chain(["help".to_owned()])
+}
+
+fn run_tool(
+    command: Command,
+    run: fn(&ArgMatches) -> CommandResult,
+    args: Vec<OsString>,
+) -> CommandResult<u8> {
+    match command.try_get_matches_from(args) {
+        Ok(matches) => run(&matches).map(|()| 0),
+        Err(help_or_error) => {
+            let _pipe_may_be_closed = help_or_error.print();
+            Ok(if help_or_error.use_stderr() { USAGE_STATUS } else { 0 })
         }
     }
 }
 
-fn run() -> Result<u8, StartupError> {
-    let mut args = args_for_binary_name(std::env::args_os());
-    handle_subcommand(&mut args)?;
-    if is_requested("rebalance", &args) {
-        return rebalance::run(args).map(|()| 0);
+fn dispatch(matches: &ArgMatches) -> CommandResult {
+    let (name, matches) = matches.subcommand().expect("the first argument names a command");
+    let tool = TOOLS.iter().find(|tool| (tool.command)().get_name() == name);
+    (tool.expect("the tree is built from the tools").run)(matches)
+}
+
+fn run_server(args: Vec<OsString>, first: &str) -> CommandResult<u8> {
+    let line = CommandLine::parse(args.into_iter()).map_err(|error| error.to_string())?;
+    if !line.has_redis_name {
+        check_not_command(&line, first).map_err(Failure::Usage)?;
     }
-    if is_requested("backup", &args) {
-        return backup::run(args).map(|()| 0);
+    match line.action {
+        CliAction::Run => return Ok(serve(&line, &server_options::current_dir()?)?),
+        CliAction::Version => report(&version_line(&line)),
+        CliAction::Help if line.has_redis_name => {
+            print(
+                &server_command()
+                    .override_usage(format!("redis-server {SERVER_USAGE}"))
+                    .render_help()
+                    .to_string(),
+            );
+        }
+        CliAction::Help => print(&command().render_help().to_string()),
     }
-    if is_requested("list-backups", &args) {
-        return backup::list(args).map(|()| 0);
-    }
-    if is_requested("import", &args) {
-        return import::run(args).map(|()| 0);
-    }
-    let line = CommandLine::parse(args.into_iter()).map_err(|e| config_failure(&e))?;
-    let cwd = std::env::current_dir().map_err(|e| format!("current directory: {e}"))?;
-    match &line.action {
-        CliAction::Run => serve(&line, &cwd),
-        CliAction::Version => {
-            print(&format!("{}\n", version_line(&line)));
-            Ok(0)
-        }
-        CliAction::Help(text) => {
-            print(text);
-            Ok(0)
-        }
-        CliAction::CheckConfig(path) => {
-            let line = CommandLine { config: Some(path.clone()), ..line.clone() };
-            let (config, warnings) = Config::load(&line, &cwd).map_err(|e| config_failure(&e))?;
-            for warning in &warnings {
-                print(&format!("Warning: {warning}\n"));
-            }
-            check_config::check(config)?;
-            print(&format!("{}: configuration is valid\n", path.display()));
-            Ok(0)
-        }
-        CliAction::CheckAof { path, fix, truncate_to } => {
-            let mode = match (fix, truncate_to) {
-                (_, Some(seconds)) => CheckMode::TruncateTo(*seconds),
-                (true, None) => CheckMode::Fix,
-                (false, None) => CheckMode::ReadOnly,
-            };
-            check_aof(path, mode)
-        }
-        CliAction::CheckRdb(path) => check_rdb(path),
-        CliAction::Restore(args) => {
-            let (config, _) = Config::load(&line, &cwd).map_err(|e| config_failure(&e))?;
-            let quiet = Config { loglevel: LogLevel::Warning, ..Config::default() };
-            logger::init(quiet.log_options()).map_err(|e| format!("log: {}", plain(&e)))?;
-            restore::restore(config, &line, args).map(|()| 0)
-        }
+    Ok(0)
+}
+
+/// Returns the command for which someone may write `word` or `--word`.
+fn intended_command(word: &str) -> Option<String> {
+    match word {
+        "list-backups" => Some("backups, or aikv history for a data directory".to_owned()),
+        "check-config" | "check-rdb" | "check-aof" => Some(word.replace('-', " ")),
+        "version" => Some("--version".to_owned()),
+        _ => command_names().find(|name| name == word),
     }
 }
 
-/// Handles a first argument that looks like a subcommand, unless a configuration file has that name.
-fn handle_subcommand(args: &mut Vec<OsString>) -> Result<(), StartupError> {
-    const TOOLS: [&str; 9] = [
-        "backup",
-        "list-backups",
-        "restore",
-        "import",
-        "rebalance",
-        "check-config",
-        "check-rdb",
-        "check-aof",
-        "version",
-    ];
-    let tool_at =
-        |index: usize| TOOLS.into_iter().find(|tool| args.get(index).is_some_and(|arg| arg == tool));
-    let Some(first) = args.get(1).filter(|first| !Path::new(first).is_file()) else { return Ok(()) };
-    if let Some(tool) = tool_at(1) {
-        return Err(format!("There is no configuration file '{tool}'. Did you mean aikv --{tool}?"));
-    }
-    if first == "help" {
-        let topic = tool_at(2);
-        args.truncate(1);
-        args.extend(topic.into_iter().chain(["help"]).map(|name| format!("--{name}").into()));
-    }
-    Ok(())
-}
-
-/// Inserts `--check-aof` or `--check-rdb` if the binary was invoked through a link such as `aikv-check-aof`
-/// or `redis-check-rdb`.
-fn args_for_binary_name(args: impl Iterator<Item = OsString>) -> Vec<OsString> {
-    let mut args: Vec<OsString> = args.collect();
-    let name = args.first().and_then(|program| Path::new(program).file_name());
-    let name = name.unwrap_or_default().to_string_lossy().into_owned();
-    for flag in ["check-aof", "check-rdb"] {
-        if name.ends_with(flag) {
-            args.insert(1, format!("--{flag}").into());
+/// Fails if the server's command line has a command in the form of an option, or a mistyped one.
+fn check_not_command(line: &CommandLine, first: &str) -> Result<(), String> {
+    const MAX_TYPO_EDITS: usize = 2;
+    for name in line.options.lines().filter_map(|option| option.split([' ', '=']).next()) {
+        if let Some(command) = intended_command(name) {
+            return Err(format!("--{name} is not an option. Use the command aikv {command}"));
         }
     }
-    args
+    let is_file_name = line.config.as_deref() == Some(Path::new(first));
+    if !is_file_name || first.contains(['.', '/']) || Path::new(first).exists() {
+        return Ok(());
+    }
+    let intended = intended_command(first).or_else(|| nearest(first, command_names(), MAX_TYPO_EDITS));
+    let advice = intended.map(|command| format!(" Did you mean aikv {command}?")).unwrap_or_default();
+    Err(format!("'{first}' is neither a command nor a configuration file.{advice}"))
 }
 
 /// Returns the output of `aikv --version`. Test harnesses parse `v=X.Y.Z`, or take the first version.

@@ -1,43 +1,49 @@
-//! The command line of the tools that connect to servers.
+//! The arguments that several commands share, above all those that name and reach a server.
 
 use super::connection::{Access, Address, AddressKind};
-use super::{ToolResult, report};
+use super::{CommandResult, Failure, ToolResult};
 use aikv_tls::{ClientFiles, ServerCheck, TlsContext};
-use clap::error::ErrorKind;
-use clap::{Arg, ArgAction, ArgMatches, Command};
+use clap::{Arg, ArgAction, ArgMatches, value_parser};
 use percent_encoding::percent_decode_str;
-use std::ffi::OsString;
+use std::path::{Path, PathBuf};
 use url::Url;
 
 const DEFAULT_PORT: u16 = 6379;
 /// The help text for an argument that names a server.
 pub(super) const SERVER_HELP: &str = "A server is HOST[:PORT], or redis[s]://[[USER]:PASSWORD@]HOST[:PORT].";
 
-/// Returns true if the command line has the switch `--<tool>`.
-pub(crate) fn is_requested(tool: &str, args: &[OsString]) -> bool {
-    let switch = format!("--{tool}");
-    args.iter().any(|arg| arg.to_string_lossy().split('=').next() == Some(&switch))
+/// Declares `--name`.
+pub(super) fn flag(name: &'static str) -> Arg {
+    Arg::new(name).long(name).action(ArgAction::SetTrue)
 }
 
-/// Parses the command line of `aikv --<tool>`. Returns `None` after printing the help.
-pub(super) fn parse(tool: &str, mut command: Command, args: Vec<OsString>) -> ToolResult<Option<ArgMatches>> {
-    if args.iter().any(|arg| arg == "--help" || arg == "-h") {
-        report(&command.render_help().to_string());
-        return Ok(None);
-    }
-    command.try_get_matches_from(args).map(Some).map_err(|error| usage_error(tool, &error))
+/// Declares `--name VALUE`.
+pub(super) fn option(name: &'static str, value_name: &'static str) -> Arg {
+    Arg::new(name).long(name).value_name(value_name)
 }
 
-fn usage_error(tool: &str, error: &clap::Error) -> String {
-    let text = error.to_string();
-    let reason = text.split("\n\n").next().unwrap_or_default().trim_start_matches("error: ");
-    let reason = reason.split_whitespace().collect::<Vec<_>>().join(" ");
-    let hint =
-        if error.kind() == ErrorKind::UnknownArgument { " This tool takes no server options." } else { "" };
-    format!("{reason}.{hint} See aikv --{tool} --help")
+/// Declares a required path, which [`path`] returns.
+pub(super) fn path_arg(id: &'static str, value_name: &'static str) -> Arg {
+    Arg::new(id).value_name(value_name).value_parser(value_parser!(PathBuf)).required(true)
+}
+
+/// Declares `[SERVER]`, with the ID `server`.
+pub(super) fn server_arg() -> Arg {
+    let server = Arg::new("server").value_name("SERVER").default_value("127.0.0.1:6379");
+    server.help("The server, or any node of the cluster")
+}
+
+/// Returns the value of an argument, or an empty string.
+pub(super) fn text<'a>(matches: &'a ArgMatches, id: &str) -> &'a str {
+    matches.get_one::<String>(id).map_or("", String::as_str)
+}
+
+pub(super) fn path<'a>(matches: &'a ArgMatches, id: &str) -> &'a Path {
+    matches.get_one::<PathBuf>(id).expect("clap requires the path")
 }
 
 /// A server on the command line, with the means to reach it.
+#[derive(Clone)]
 pub(super) struct Endpoint {
     pub address: Address,
     pub access: Access,
@@ -86,22 +92,22 @@ impl ServerName {
     }
 }
 
-/// Returns the options of redis-cli, which apply to every server that has no credentials of its own.
-pub(super) fn login_args() -> [Arg; 2] {
-    let password = Arg::new("pass").short('a').long("pass").value_name("SECRET").allow_hyphen_values(true);
-    [
-        Arg::new("user").long("user").value_name("NAME").help("ACL user"),
-        password.help("Password [default: $REDISCLI_AUTH, or the contents of $REDISCLI_AUTH_FILE]"),
-    ]
+/// Returns the connection options of every command. All but `--client-addresses` are those of redis-cli.
+pub(super) fn connection_args() -> impl Iterator<Item = Arg> {
+    const PASSWORD_HELP: &str = "Password [default: $REDISCLI_AUTH, or the contents of $REDISCLI_AUTH_FILE]";
+    let switches = [
+        flag("tls").help("Use TLS, and trust the system's certificates"),
+        flag("insecure").help("With TLS, accept any certificate"),
+    ];
+    COMMON
+        .args()
+        .map(|arg| if arg.get_id() == COMMON.password { arg.short('a').help(PASSWORD_HELP) } else { arg })
+        .chain(switches.map(|arg| arg.help_heading(COMMON.heading)))
 }
 
-/// Returns the TLS switches of redis-cli, which apply to every server.
-pub(super) fn tls_args() -> [Arg; 2] {
-    let flag = |name: &'static str| Arg::new(name).long(name).action(ArgAction::SetTrue);
-    [
-        flag("tls").help("Use TLS for every server. For only one, name that server with rediss://"),
-        flag("insecure").help("With TLS, accept any certificate"),
-    ]
+/// Combines the argument `server` with the options of [`connection_args`].
+pub(super) fn endpoint(server: &str, matches: &ArgMatches) -> CommandResult<Endpoint> {
+    COMMON.endpoint(server, matches)
 }
 
 /// The names of the options that make up an [`Access`].
@@ -116,58 +122,62 @@ pub(super) struct AccessOptions {
     pub client_addresses: &'static str,
 }
 
-/// The options for the server from which a tool reads.
-pub(super) const SOURCE_ACCESS: AccessOptions = AccessOptions {
-    heading: "Source",
-    user: "from-user",
-    password: "from-password",
-    password_variable: "IMPORT_FROM_PASSWORD",
-    cacert: "from-cacert",
-    cert: "from-cert",
-    key: "from-key",
-    client_addresses: "from-client-addresses",
+/// The options for every server that has none of its own.
+const COMMON: AccessOptions = AccessOptions {
+    heading: "Connection",
+    user: "user",
+    password: "pass",
+    password_variable: "REDISCLI_AUTH",
+    cacert: "cacert",
+    cert: "cert",
+    key: "key",
+    client_addresses: "client-addresses",
 };
 
 impl AccessOptions {
-    pub(super) fn args(&self) -> impl Iterator<Item = Arg> {
-        let arg = |name: &'static str, value: &'static str| Arg::new(name).long(name).value_name(value);
+    pub(super) fn args(&self) -> impl Iterator<Item = Arg> + use<> {
         let password_help = format!("Password [default: ${}]", self.password_variable);
         let args = [
-            arg(self.user, "NAME").help("ACL user"),
-            arg(self.password, "SECRET").allow_hyphen_values(true).help(password_help),
-            arg(self.cacert, "FILE").help("Use TLS, and trust the certificates in this file"),
-            arg(self.cert, "FILE").requires(self.key).help("Client certificate"),
-            arg(self.key, "FILE").requires(self.cert).help("Private key of the client certificate"),
-            Arg::new(self.client_addresses)
-                .long(self.client_addresses)
-                .action(ArgAction::SetTrue)
+            option(self.user, "NAME").help("ACL user"),
+            option(self.password, "SECRET").allow_hyphen_values(true).help(password_help),
+            option(self.cacert, "FILE").help("Use TLS, and trust the certificates in this file"),
+            option(self.cert, "FILE").requires(self.key).help("Client certificate"),
+            option(self.key, "FILE").requires(self.cert).help("Private key of the client certificate"),
+            flag(self.client_addresses)
                 .help("Reach cluster nodes at the addresses and host names that they announce to clients"),
         ];
         let heading = self.heading;
         args.into_iter().map(move |arg| arg.help_heading(heading))
     }
 
-    /// Combines the argument `server` with these options.
-    pub(super) fn endpoint(&self, server: &str, matches: &ArgMatches) -> ToolResult<Endpoint> {
+    /// Combines the argument `server` with these options, and with the common ones as their defaults.
+    pub(super) fn endpoint(&self, server: &str, matches: &ArgMatches) -> CommandResult<Endpoint> {
         let name = ServerName::parse(server).ok_or_else(|| {
             let shown = without_secrets(server);
-            format!("'{shown}' does not name a server. {SERVER_HELP} A URL cannot select a database")
+            Failure::Usage(format!(
+                "'{shown}' does not name a server. {SERVER_HELP} A URL cannot select a database"
+            ))
         })?;
-        let value = |name: &str| matches.try_get_one::<String>(name).ok().flatten().cloned();
+        let value = |name: &str| matches.get_one::<String>(name).cloned();
         let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
-        let password = value(self.password).or(name.password).or_else(|| value("pass"));
-        let password =
-            password.or_else(|| variable(self.password_variable)).or_else(|| variable("REDISCLI_AUTH"));
+        let password = value(self.password).or(name.password).or_else(|| value(COMMON.password));
+        let password = password
+            .or_else(|| variable(self.password_variable))
+            .or_else(|| variable(COMMON.password_variable));
         let password = match (password, variable("REDISCLI_AUTH_FILE")) {
             (None, Some(path)) => Some(read_password(&path)?),
             (password, _) => password,
         };
-        let user = value(self.user).or(name.user).or_else(|| value("user"));
+        let user = value(self.user).or(name.user).or_else(|| value(COMMON.user));
         let login = match (user, password.filter(|password| !password.is_empty())) {
             (Some(user), password) => vec![user, password.unwrap_or_default()],
             (None, password) => password.into_iter().collect(),
         };
-        let files = ClientFiles { cacert: value(self.cacert), cert: value(self.cert), key: value(self.key) };
+        let files = ClientFiles {
+            cacert: value(self.cacert).or_else(|| value(COMMON.cacert)),
+            cert: value(self.cert).or_else(|| value(COMMON.cert)),
+            key: value(self.key).or_else(|| value(COMMON.key)),
+        };
         let uses_tls =
             name.uses_tls || matches.get_flag("tls") || files.cacert.is_some() || files.cert.is_some();
         let check = if matches.get_flag("insecure") { ServerCheck::Skip } else { ServerCheck::Verify };
@@ -175,7 +185,11 @@ impl AccessOptions {
             || TlsContext::for_client(&files, check, || rustls_native_certs::load_native_certs().certs);
         let tls = uses_tls.then(load).transpose().map_err(|error| error.to_string())?;
         let address_kind =
-            if matches.get_flag(self.client_addresses) { AddressKind::Client } else { AddressKind::Internal };
+            if matches.get_flag(self.client_addresses) || matches.get_flag(COMMON.client_addresses) {
+                AddressKind::Client
+            } else {
+                AddressKind::Internal
+            };
         let access =
             Access { login, tls, address_kind, password_option: self.password, tls_option: self.cacert };
         Ok(Endpoint { address: name.address, access })

@@ -67,8 +67,8 @@ impl Access {
             return String::new();
         }
         format!(
-            ". A private CA needs --{}. If this server has no TLS, leave out --tls, and name the other with \
-             rediss://",
+            ". A private CA needs --{}. If this server has no TLS, leave out the TLS options. To use TLS for \
+             only one side of an import, name it with rediss://",
             self.tls_option
         )
     }

@@ -45,7 +45,7 @@ impl ResyncError {
             ResyncError::Refused(reason) => format!(
                 "{reason}. {switch} needs REPLCONF and PSYNC, because only replication makes a consistent \
                  copy. If you cannot allow them, as on most managed services, stop the writers, and copy the \
-                 keys to a server with a plain aikv --import"
+                 keys to a server with a plain aikv import"
             ),
         }
     }

@@ -5,8 +5,8 @@
 
 mod backup;
 mod backup_source;
+mod check;
 mod check_config;
-mod check_files;
 mod cli;
 mod command_line;
 mod connection;
@@ -17,21 +17,68 @@ mod layout;
 mod rebalance;
 mod restore;
 mod scratch;
+mod server_options;
 mod timeline;
 
-pub use cli::main;
+use aikv_persistence::progress_bar::ProgressBar;
+pub use cli::{command, main};
 use std::io::{self, Write};
 
 /// The error is a message for the operator. The message names the server or file, the reason and the next
 /// step.
 type ToolResult<T> = Result<T, String>;
 
-/// Prints a line. A closed pipe must not end a migration, so errors are ignored.
+/// The reason why a command exits with a status other than 0.
+#[derive(Debug)]
+enum Failure {
+    /// The command line is wrong.
+    Usage(String),
+    Failed(String),
+    /// The command's output has the reason.
+    Reported,
+}
+
+impl From<String> for Failure {
+    fn from(reason: String) -> Failure {
+        Failure::Failed(reason)
+    }
+}
+
+type CommandResult<T = ()> = Result<T, Failure>;
+
+/// Prints a line of the result. A closed pipe must not end a migration, so errors are ignored.
 fn report(line: &str) {
+    ProgressBar::erase();
     let _ignored = writeln!(io::stdout(), "{line}");
+}
+
+/// Prints the current step on standard error.
+fn progress(line: &str) {
+    ProgressBar::erase();
+    let _ignored = writeln!(io::stderr(), "{line}");
 }
 
 /// Prints a warning on standard error, which cron sends to the operator.
 fn warn(line: &str) {
-    let _ignored = writeln!(io::stderr(), "Warning: {line}");
+    progress(&format!("Warning: {line}"));
+}
+
+/// Returns "1 key" or "2 keys".
+fn count(number: u64, noun: &str) -> String {
+    match noun.strip_suffix("ry") {
+        _ if number == 1 => format!("1 {noun}"),
+        Some(stem) => format!("{number} {stem}ries"),
+        None if noun.ends_with('x') => format!("{number} {noun}es"),
+        None => format!("{number} {noun}s"),
+    }
+}
+
+/// Rounds down to the largest unit that fits twice, as in "90 seconds" or "3 hours".
+fn describe_duration(seconds: u64) -> String {
+    for (unit, unit_seconds) in [("day", 86_400), ("hour", 3_600), ("minute", 60)] {
+        if seconds >= 2 * unit_seconds {
+            return count(seconds / unit_seconds, unit);
+        }
+    }
+    count(seconds, "second")
 }

@@ -1,19 +1,20 @@
-//! Implements `aikv --restore`. A server without sockets loads a copy of the backup and saves the result as
+//! Implements `aikv restore`. A server without sockets loads a copy of the backup and saves the result as
 //! an RDB file. Loading verifies everything that a real start would verify. Only then are the existing data
 //! files moved aside and replaced by the new RDB file. Both storage engines (`memory` and `aidb`) can start
 //! from that file. With `--until`, the copy is a server's log up to some moment.
 
 use super::backup_source::{self, Dataset};
+use super::command_line::{flag, option, path, path_arg};
 use super::generation::{Generation, Loss, open_with_retries};
 use super::scratch::Scratch;
 use super::timeline::{Cut, CutKind, Timeline, Until};
-use super::{ToolResult, report, warn};
+use super::{CommandResult, Failure, ToolResult, count, progress, report, server_options, warn};
 use aikv::NetOp;
 use aikv::Server;
 use aikv::check_tier_dir;
 use aikv::{data_dir, print};
 use aikv_cluster::node_file;
-use aikv_config::{CommandLine, Config, Engine, RestoreArgs};
+use aikv_config::{CommandLine, Config, Engine, LogLevel};
 use aikv_db::value::EncodingLimits;
 use aikv_persistence::aof::manifest::{AofDir, Manifest};
 use aikv_persistence::aof::opened::OpenedAof;
@@ -26,7 +27,8 @@ use aikv_sys::alloc::headroom;
 use aikv_sys::background::Background;
 use aikv_sys::clock::Clock;
 use aikv_sys::util::text::io_error_text;
-use aikv_sys::{file, fork, process};
+use aikv_sys::{file, fork, logging, process};
+use clap::{ArgMatches, Command};
 use std::fs;
 use std::io::{self, BufWriter, IsTerminal, Write};
 use std::os::unix::fs::{MetadataExt, chown};
@@ -44,15 +46,53 @@ struct Verified {
     next_step: String,
 }
 
+const UNTIL_HELP: &str = "Replay a server's log only up to `flush`, a time such as 2027-01-31T14:05:00Z,\n\
+    or a position from aikv history. Needs an empty --data-dir";
+const AFTER_HELP: &str = "\
+The backup is verified first, and the previous data is kept. Pass the server's file and options.
+
+Examples:
+  aikv restore /backup/aikv --config /etc/aikv/config.toml
+  aikv restore /var/lib/aikv --until flush --data-dir /var/tmp/rescued";
+
+pub(crate) fn command() -> Command {
+    Command::new("restore")
+        .about("Replace the data of a stopped server with a backup")
+        .override_usage("aikv restore <BACKUP> [OPTIONS] [--OPTION VALUE]...")
+        .arg(
+            path_arg("backup", "BACKUP").help("A file, a directory, s3://BUCKET/PREFIX, or - for an archive"),
+        )
+        .args(server_options::args())
+        .arg(option("until", "MOMENT").help(UNTIL_HELP))
+        .arg(flag("accept-loss").help("Leave out the search indexes and writes that cannot be loaded"))
+        .after_help(AFTER_HELP)
+}
+
+/// Runs `aikv restore`.
+pub(crate) fn run(matches: &ArgMatches) -> CommandResult {
+    let until = matches.get_one::<String>("until").map(|text| Until::parse(text));
+    let until = until.transpose().map_err(Failure::Usage)?;
+    let line = server_options::command_line(matches)?;
+    let (config, _) = server_options::load(&line)?;
+    let quiet = Config { loglevel: LogLevel::Warning, ..Config::default() };
+    logging::init(quiet.log_options()).map_err(|error| format!("log: {}", io_error_text(&error)))?;
+    let loss = Loss::from_flag(matches.get_flag("accept-loss"));
+    Ok(restore(config, &line, path(matches, "backup"), until, loss)?)
+}
+
 /// Replaces the data in the configured directory with that of the source.
-pub(crate) fn restore(mut config: Config, line: &CommandLine, args: &RestoreArgs) -> ToolResult<()> {
-    let (until, loss) =
-        (args.until.as_deref().map(Until::parse).transpose()?, Loss::from_flag(args.accepts_loss));
+fn restore(
+    mut config: Config,
+    line: &CommandLine,
+    source: &Path,
+    until: Option<Until>,
+    loss: Loss,
+) -> ToolResult<()> {
     // The option is on by default, for the tail that a crash leaves. A backup can lack any amount of data, so
     // the operator must ask for that.
     config.aof_load_truncated &= has_option(line, "aof-load-truncated");
-    let failed = |reason: String| format!("Cannot restore {}: {reason}", args.source.display());
-    let mut backup = args.source.clone();
+    let failed = |reason: String| format!("Cannot restore {}: {reason}", source.display());
+    let mut backup = source.to_owned();
     if backup_source::is_local(&backup) {
         let absolute = fs::metadata(&backup).and_then(|_| std::path::absolute(&backup));
         backup = absolute.map_err(|error| failed(io_error_text(&error)))?;
@@ -83,7 +123,7 @@ fn has_option(line: &CommandLine, name: &str) -> bool {
 /// Fails if the working directory belongs to a cluster node, which would ignore the restored file. A
 /// standalone server can share its directory with the node of another port, but only `--port` shows that.
 fn check_not_node(config: &Config, line: &CommandLine) -> ToolResult<()> {
-    const USE_IMPORT: &str = "a cluster node keeps its data in the Raft log. Use aikv --import, as described \
+    const USE_IMPORT: &str = "a cluster node keeps its data in the Raft log. Use aikv import, as described \
         in docs/guides/backup.md";
     let nodes = node_file::find_node_dirs();
     // In a node's container, the variables describe that node, and not a directory on the command line.
@@ -116,7 +156,7 @@ fn check_destination(config: &Config) -> ToolResult<()> {
     }
     Err(format!(
         "{0} has no data files of this configuration, so the server may look elsewhere. Pass the server's \
-         options or file, as in aikv /etc/aikv/config.toml --restore, or confirm the directory with \
+         options or file, as in --config /etc/aikv/config.toml, or confirm the directory with \
          --data-dir {0}",
         config.dir.display()
     ))
@@ -169,7 +209,7 @@ fn rescue(config: &Config, source: &Path, scratch: &Path, until: &Until, loss: L
     warn_about_flushes(&earlier_flushes);
     let next_step = if keys == 0 {
         warn("the result has no keys");
-        "Check the time and its zone with aikv --list-backups, and try an earlier --until.".to_owned()
+        "Check the time and its zone with aikv history, and try an earlier --until.".to_owned()
     } else {
         import_advice(&config.dir.join(&config.dbfilename), kind)
     };
@@ -202,12 +242,12 @@ fn import_advice(rdb: &Path, kind: CutKind) -> String {
     };
     let mut advice = format!(
         "To copy the missing keys back, run this with the address of the server:\n    \
-         aikv --import {path}{db} --skip-existing --skipped-suffix :rescued --to HOST:PORT"
+         aikv import {path}{db} --skip-existing --skipped-suffix :rescued --to HOST:PORT"
     );
     if kind == CutKind::AtTime {
         advice += &format!(
             "\nThat leaves overwritten keys as they are. To give those their old values, run:\n    \
-             aikv --import {path} --match 'PATTERN' --replace --to HOST:PORT"
+             aikv import {path} --match 'PATTERN' --replace --to HOST:PORT"
         );
     }
     advice
@@ -236,7 +276,7 @@ fn verify(config: &Config, backup: &Path, scratch: &Path, loss: Loss) -> Result<
         dataset.path().strip_prefix(&extracted).unwrap_or(dataset.path()).display().to_string()
     };
     let load = |index: usize| {
-        print(&format!("Verifying {}\n", name(&datasets[index])));
+        progress(&format!("Verifying {}", name(&datasets[index])));
         load_copy(config, &datasets[index], &scratch.join(index.to_string()), loss)
     };
     let mut server = load(0)?;
@@ -264,8 +304,8 @@ fn verify(config: &Config, backup: &Path, scratch: &Path, loss: Loss) -> Result<
 
 /// Saves the dataset as an RDB file in the directory in which `server` has loaded it.
 fn save(mut server: Server) -> Result<Verified, String> {
-    if io::stdout().is_terminal() {
-        report("Saving the data");
+    if io::stderr().is_terminal() {
+        progress("Saving the data");
     }
     server.save_rdb().map_err(|error| format!("saving the data: {}", io_error_text(&error)))?;
     Ok(Verified {
@@ -458,6 +498,7 @@ fn install(config: &Config, verified: &Verified) -> io::Result<()> {
         ));
     }
     installed?;
-    print(&format!("Restored {} keys to {}. {}\n", verified.keys, target.display(), verified.next_step));
+    let keys = count(verified.keys as u64, "key");
+    report(&format!("Restored {keys} to {}. {}", target.display(), verified.next_step));
     Ok(())
 }

@@ -34,7 +34,7 @@ impl Until {
         let time = parse_time(text).ok_or_else(|| {
             format!(
                 "--until takes `flush`, a time with a zone such as 2027-01-31T14:05:00Z, a Unix time, or a \
-                 position from aikv --list-backups, but not '{text}'"
+                 position from aikv history, but not '{text}'"
             )
         })?;
         Ok(Until::Time(UnixMs::from_ms(time.as_millisecond())))

@@ -113,7 +113,7 @@ backup:
   keep: 14
   # Identifies these backups for keep and for a restore. The default is FULLNAME.NAMESPACE.
   name: ""
-  # More arguments for aikv --backup.
+  # More arguments for aikv backup.
   extraArgs: []
   resources:
     requests:
@@ -124,7 +124,7 @@ backup:
 restore:
   # The location of one backup. The default is the newest backup in backup.to.
   from: ""
-  # More arguments for aikv --import, for example --replace.
+  # More arguments for aikv import, for example --replace.
   extraArgs: []
 
 # The jobs that repair and scale a cluster. They need Roles and access to the Kubernetes API.

@@ -57,7 +57,7 @@ impl ModeSwitch<'_> {
                 has_keys,
                 "ERR Cannot switch to cluster mode: this server has keys. If you do not need them, run \
                 FLUSHALL and repeat the command. Otherwise start an empty server with 'cluster-enabled yes' \
-                and move the keys with 'aikv --import'",
+                and move the keys with 'aikv import'",
             ),
             (
                 !self.config.is_ha_mode() && self.search.has_definitions(),

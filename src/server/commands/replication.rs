@@ -145,8 +145,8 @@ fn replicaof(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let (host, port) = (ctx.args.get(1), ctx.args.get(2));
     if ctx.server.config.is_ha_mode() {
         return Err(CmdError::new(
-            "ERR REPLICAOF not allowed in cluster mode. To copy the data of another server, use aikv \
-             --import with --follow",
+            "ERR REPLICAOF not allowed in cluster mode. To copy the data of another server, use \
+             aikv import with --follow",
         ));
     }
     if ctx.server.cluster.is_enabled() {

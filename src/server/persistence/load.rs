@@ -342,7 +342,7 @@ impl Server {
             log::error!("Unknown command '{name}' reading the append only file {path} at offset {at}");
             return Err(format!(
                 "Cannot load {path}: unknown command '{name}' at offset {at}. If a newer server wrote the \
-                 file, run BGREWRITEAOF there. Otherwise look for damage with aikv --check-aof"
+                 file, run BGREWRITEAOF there. Otherwise look for damage with aikv check aof"
             ));
         };
         if selects_missing_db(&self.keyspace, &args) {

@@ -139,7 +139,7 @@ impl<'a> StartupChecks<'a> {
         })?;
         log::warn!(
             "Loaded the AOF of another server, which supersedes {}. Moved that file to {}, which you can \
-             delete or pass to aikv --restore.",
+             delete or pass to aikv restore.",
             path.display(),
             kept.path().unwrap_or(name).display()
         );
@@ -206,7 +206,7 @@ impl<'a> StartupChecks<'a> {
         }
         if self.is_node {
             // Skip the remaining warnings on a cluster node. A node has its own checks of the data directory,
-            // and cannot use `--restore`.
+            // and cannot use `aikv restore`.
             return;
         }
         let outcome = if is_empty { "starts empty" } else { "has loaded its own data" };
@@ -254,7 +254,7 @@ pub(crate) fn log_standalone_data_of_other_ports(config: &Config) {
         log::warn!(
             "This node starts empty, without the data of the standalone server in {}. To found the \
              cluster with that data, run SAVE on that server and copy its RDB file to {} before the \
-             other nodes start. Later, use aikv --import",
+             other nodes start. Later, use aikv import",
             dir.display(),
             config.dir.display()
         );

@@ -19,7 +19,7 @@ fn retention_spares_other_sources_foreign_files_and_the_last_keys() {
     send(&server, "FLUSHALL");
     let [_, empty, newest] = [back_up(), back_up(), back_up()];
     assert_eq!(shell.list("backups"), [&*foreign, &full, &empty, &newest]);
-    shell.fails("aikv --dir data --restore backups", "several sources");
+    shell.fails("aikv restore backups --dir data", "several sources");
     assert_eq!(send(&shell.restore(&format!("backups/{full}")), "DBSIZE"), Reply::Int(1));
     send(&server, "SET key value");
     let refilled = back_up();
@@ -36,7 +36,7 @@ fn only_intact_backups_are_counted_or_deleted() {
         shell.run(&backup_line(server.port, "backups"));
         shell.run(&format!("cd $(ls -d backups/2* | tail -n 1); {change}"));
         if change == "gzip *" {
-            shell.fails("aikv --dir data --restore backups", "no complete backup");
+            shell.fails("aikv restore backups --dir data", "no complete backup");
         }
     }
     let files = shell.run("find backups -type f");
@@ -44,7 +44,7 @@ fn only_intact_backups_are_counted_or_deleted() {
     assert_eq!(output.matches("neither counts nor deletes").count(), 4, "{output}");
     shell.run(&format!("ls {}", files.replace('\n', " ")));
     shell.run("gzip $(ls -d backups/2* | tail -n 1)/*");
-    shell.fails("aikv --dir data --restore backups", "Decompress or decrypt");
+    shell.fails("aikv restore backups --dir data", "Decompress or decrypt");
 }
 
 #[test]
@@ -75,10 +75,10 @@ fn restore_stops_before_an_empty_backup_or_an_unused_directory() {
         shell.run(&backup_line(server.port, "backups"));
     }
     let full = format!("backups/{}", shell.list("backups")[0]);
-    shell.fails("aikv --dir data --restore backups", &full);
-    shell.fails(&format!("aikv --import backups --to 127.0.0.1:{}", server.port), &full);
-    shell.fails(&format!("aikv --restore {full}"), "confirm the directory with --data-dir");
-    shell.run(&format!("test ! -e dump.rdb; aikv --data-dir . --restore {full}; aikv --restore {full}"));
+    shell.fails("aikv restore backups --dir data", &full);
+    shell.fails(&format!("aikv import backups --to 127.0.0.1:{}", server.port), &full);
+    shell.fails(&format!("aikv restore {full}"), "confirm the directory with --data-dir");
+    shell.run(&format!("test ! -e dump.rdb; aikv restore {full} --data-dir .; aikv restore {full}"));
 }
 
 #[test]
@@ -89,13 +89,13 @@ fn restore_suggests_the_last_backup_with_keys_after_a_lost_volume() {
         shell.run(&backup_line(server.port, "backups"));
     }
     let full = format!("backups/{}", shell.list("backups")[1]);
-    shell.fails("aikv --dir data --restore backups", &full);
+    shell.fails("aikv restore backups --dir data", &full);
 
     for server in [&lost, &lost, &empty, &empty] {
         shell.run(&backup_line(server.port, "named --name a"));
     }
     shell.run("gzip $(ls -d named/2* | tail -n 1)/*");
-    shell.fails("aikv --dir data --restore named", &format!("named/{}", shell.list("named")[1]));
+    shell.fails("aikv restore named --dir data", &format!("named/{}", shell.list("named")[1]));
 }
 
 #[test]
@@ -108,8 +108,8 @@ fn restore_stops_before_a_backup_that_is_dated_in_the_future() {
     send(&server, "SET new value");
     shell.run(&backup_line(server.port, "backups"));
     for name in shell.list("backups") {
-        shell.fails("aikv --dir data --restore backups", &name);
-        shell.fails(&format!("aikv --import backups --to 127.0.0.1:{} --replace", server.port), &name);
+        shell.fails("aikv restore backups --dir data", &name);
+        shell.fails(&format!("aikv import backups --to 127.0.0.1:{} --replace", server.port), &name);
     }
 }
 
@@ -119,7 +119,7 @@ fn restore_stops_if_a_location_also_has_a_data_file() {
     send(&server, "SET key value");
     shell.run(&backup_line(server.port, "backups"));
     shell.run("cp backups/2*/shard-0.rdb backups/dump.rdb");
-    shell.fails("aikv --dir data --restore backups", "several datasets (dump.rdb, ");
+    shell.fails("aikv restore backups --dir data", "several datasets (dump.rdb, ");
 }
 
 #[test]
@@ -171,21 +171,21 @@ fn parent_of_the_location_is_restored_through_the_manifest() {
     assert_eq!(digest(&shell.restore("parent")), digest(&server));
     for stray in ["parent/dump.rdb", "parent/old/dump.rdb"] {
         shell.run(&format!("mkdir -p parent/old; cp data/dump.rdb {stray}"));
-        shell.fails("aikv --dir data --restore parent", &format!("(backups, {})", &stray["parent/".len()..]));
+        shell.fails("aikv restore parent --dir data", &format!("(backups, {})", &stray["parent/".len()..]));
         shell.run(&format!("rm {stray}"));
     }
-    shell.fails("rm parent/backups/*/manifest.json; aikv --dir other --restore parent", "no complete backup");
+    shell.fails("rm parent/backups/*/manifest.json; aikv restore parent --dir other", "no complete backup");
 }
 
 #[test]
 fn archive_is_restored_from_standard_input_and_extracted_by_tar() {
     let (shell, server) = (Shell::new(), start_with_large_key());
     shell.run(&backup_line(server.port, "- > archive"));
-    shell.fails("head -c -2048 archive | aikv --dir data --restore -", "unchanged");
+    shell.fails("head -c -2048 archive | aikv restore - --dir data", "unchanged");
     assert_eq!(send(&shell.restore("- < archive"), "GETRANGE large -3 -1"), Reply::Text("end".into()));
-    shell.fails("echo encrypted | aikv --dir data --restore -", "not a tar archive");
+    shell.fails("echo encrypted | aikv restore - --dir data", "not a tar archive");
     shell.fails(&backup_line(server.port, "host:/backups"), "neither a directory");
-    shell.run("tar xf archive; cat 2*/shard-0.rdb.00000{0,1} > dump.rdb; aikv --check-rdb dump.rdb");
+    shell.run("tar xf archive; cat 2*/shard-0.rdb.00000{0,1} > dump.rdb; aikv check rdb dump.rdb");
     shell.fails(&backup_line(server.port, "- > /dev/full"), "No space left");
 }
 
@@ -197,8 +197,8 @@ fn last_backup_before_a_flush_is_guarded_although_keys_were_written_since() {
         shell.run(&backup_line(server.port, "backups --keep 1"));
     }
     let [full, _newest] = &shell.list("backups")[..] else { panic!("expected two backups") };
-    shell.fails("aikv --dir data --restore backups", &format!("{full} has 199"));
+    shell.fails("aikv restore backups --dir data", &format!("{full} has 199"));
     shell.run(&format!("mv backups/{full} backups/2000{}", &full[4..]));
-    let output = shell.run("aikv --dir data --restore backups 2>&1");
+    let output = shell.run("aikv restore backups --dir data 2>&1");
     assert!(output.contains("Warning: The newest backup") && output.contains("Restored 2 keys"), "{output}");
 }

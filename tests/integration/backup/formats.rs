@@ -21,7 +21,7 @@ fn higher_encoding_of_a_module_type_is_called_newer() {
     for (name, newest) in [("CMSk-TYPE", 1), ("ReJSON-RL", 4), ("TSDB-TYPE", 9), ("vectorset", 0)] {
         for (version, reason) in [(newest, "Invalid value"), (newest + 1, "newer encoding")] {
             write_rdb(&shell, &[b"\xfe\x00\x07\x01k", &module_id(name, version), b"\x00"]);
-            shell.fails("aikv --restore new.rdb --data-dir data", reason);
+            shell.fails("aikv restore new.rdb --data-dir data", reason);
         }
     }
 }
@@ -35,7 +35,7 @@ fn error_for_an_edited_aof_says_how_to_load_it() {
     server.shut_down(b"NOSAVE");
     let path = server.dir().join("appendonlydir/appendonly.aof.1.incr.aof");
     fs::write(&path, fs::read_to_string(&path).unwrap().replace("*1\r\n$8\r\nFLUSHALL\r\n", "")).unwrap();
-    let restore = format!("aikv --restore {} --data-dir data", server.dir().display());
+    let restore = format!("aikv restore {} --data-dir data", server.dir().display());
     shell.fails(&restore, "--aof-checksum no");
     assert!(shell.run(&format!("{restore} --aof-checksum no")).contains("Restored 2 keys"));
 }
@@ -47,8 +47,8 @@ fn search_indexes_of_an_unknown_version_are_dropped_only_on_request() {
         &shell,
         &[b"\xf7", &module_id("ft_index0", 999), b"\x02\x01\x02\x01\x00\xfe\x00\x00\x01k\x01v"],
     );
-    let import = format!("aikv --import new.rdb --to 127.0.0.1:{}", target.port);
-    for line in ["aikv --restore new.rdb --data-dir data", &import] {
+    let import = format!("aikv import new.rdb --to 127.0.0.1:{}", target.port);
+    for line in ["aikv restore new.rdb --data-dir data", &import] {
         shell.fails(line, "search indexes have a newer format");
         assert!(shell.run(&format!("{line} --accept-loss")).contains(" 1 keys"));
     }
@@ -64,8 +64,8 @@ fn restore_fails_at_a_command_that_it_cannot_apply() {
             aikv_db::resp::push_request(&mut aof, args.into_iter());
         }
         fs::write(shell.dir.path().join("log.aof"), aof).unwrap();
-        shell.fails("aikv --restore log.aof --data-dir data", "1 commands of the log cannot be applied");
-        shell.run("aikv --restore log.aof --data-dir data --accept-loss");
+        shell.fails("aikv restore log.aof --data-dir data", "1 commands of the log cannot be applied");
+        shell.run("aikv restore log.aof --data-dir data --accept-loss");
     }
 }
 
@@ -82,7 +82,7 @@ fn sketch_of_redis_8_12_loads_with_the_default_cell_size_and_an_error_names_its_
     let hidden = shell.run(&format!("! {serve} --hide-user-data-from-log yes 2>&1"));
     assert!(hidden.contains("Invalid value") && !hidden.contains("visits"), "{hidden}");
     write_sketch(4);
-    assert!(shell.run("aikv --restore new.rdb --data-dir data").contains("Restored 1 key"));
+    assert!(shell.run("aikv restore new.rdb --data-dir data").contains("Restored 1 key"));
 }
 
 #[test]
@@ -109,7 +109,7 @@ fn hnsw_index_of_redis_8_12_is_loaded() {
     for version in [28, 29] {
         let (shell, target) = (Shell::new(), start(""));
         write_rdb(&shell, &[b"\xf7", &module_id("ft_index0", version), &index.concat(), b"\x00"]);
-        shell.run(&format!("aikv --import new.rdb --to 127.0.0.1:{}", target.port));
+        shell.run(&format!("aikv import new.rdb --to 127.0.0.1:{}", target.port));
         assert_eq!(send(&target, "FT.DROPINDEX near").text(), "OK");
     }
 }

@@ -107,7 +107,7 @@ fn restore_to_a_time_gives_a_prefix_across_rewrites_and_kills() {
         server.kill();
     }
     journal.check(dir);
-    assert!(!shell.run("aikv --list-backups .").contains("Gap"));
+    assert!(!shell.run("aikv history .").contains("Gap"));
     let other = Shell::new();
     other.run(&format!("cp -r {0}/history copy; tar -cf all.tar -C {0} .", dir.display()));
     journal.check(&other.dir.path().join("copy"));
@@ -116,8 +116,8 @@ fn restore_to_a_time_gives_a_prefix_across_rewrites_and_kills() {
     let client = &mut restored.connect();
     client.line("SELECT 5");
     assert_eq!(client.line("LLEN list"), Reply::Int(150));
-    other.fails("aikv --restore all.tar --until 2001-01-01T00:00:00Z --data-dir new", "Log from 2");
-    other.run("aikv --restore all.tar --data-dir new");
+    other.fails("aikv restore all.tar --until 2001-01-01T00:00:00Z --data-dir new", "Log from 2");
+    other.run("aikv restore all.tar --data-dir new");
 }
 
 #[test]
@@ -143,7 +143,7 @@ fn full_resync_leaves_a_gap_and_a_position_survives_the_replacement() {
     for line in ["SET a 1", "FLUSHALL"] {
         send(&server, line);
     }
-    let list = format!("aikv --list-backups {}", server.dir().display());
+    let list = format!("aikv history {}", server.dir().display());
     wait_until("the flush in the log", || shell.run(&list).contains("FLUSHALL"));
     let until = shell.run(&format!("{list} | grep -o -e '--until .*'"));
     send(&server, &format!("REPLICAOF 127.0.0.1 {}", primary.port));
@@ -196,8 +196,8 @@ fn generation_with_a_flush_outlasts_rewrites_and_restarts_but_not_its_age() {
     let server = start_with(&[]);
     rewrite(&server);
     wait_until("a check of the history", || number(&server, "history_generations") == 1);
-    let restore = format!("aikv --restore {} --until flush --data-dir new", shell.dir.path().display());
-    assert!(Shell::new().run(&restore).contains("Restored 1 keys"));
+    let restore = format!("aikv restore {} --until flush --data-dir new", shell.dir.path().display());
+    assert!(Shell::new().run(&restore).contains("Restored 1 key "));
     send(&server, "CONFIG SET history-max-age 1");
     wait_until("the age limit", || shell.run("ls history").is_empty());
 }
@@ -227,8 +227,8 @@ fn node_keeps_the_generation_with_a_flush() {
     for _ in 0..3 {
         write_until_snapshot(client, &cluster.nodes[0]);
     }
-    let restore = format!("aikv --restore {} --until flush --data-dir new", cluster.dirs[0].path().display());
-    assert!(Shell::new().run(&restore).contains("Restored 1 keys"));
+    let restore = format!("aikv restore {} --until flush --data-dir new", cluster.dirs[0].path().display());
+    assert!(Shell::new().run(&restore).contains("Restored 1 key "));
 }
 
 /// Fills a small disk after some rewrites, and returns the number of accepted writes.

@@ -15,10 +15,8 @@ fn password_of_the_target_changes_only_on_request() {
     send(&old, "ACL SETUSER app on >app ~* +@all");
     send(&old, "CONFIG SET requirepass old");
     shell.run(&format!("REDISCLI_AUTH=old {}", backup_line(old.port, "backups")));
-    let import = format!(
-        "aikv --import backups --to redis://:n%40w@127.0.0.1:{} --parts data,users,options",
-        new.port
-    );
+    let import =
+        format!("aikv import backups --to redis://:n%40w@127.0.0.1:{} --parts data,users,options", new.port);
     shell.fails(&import, "The user 'default' has another password");
     let client = &mut new.connect();
     assert_eq!([client.line("AUTH n@w"), client.line("DBSIZE")], [ok(), Reply::Int(0)]);
@@ -36,7 +34,7 @@ fn import_fails_if_the_target_evicts() {
     send(&source, "DEBUG POPULATE 1000 key 10000");
     target.connect().call(&[b"EVAL", b"for i = 1, 5000 do redis.call('SET', i, 1, 'EX', 99999) end", b"0"]);
     shell.fails(
-        &format!("aikv --import 127.0.0.1:{} --to 127.0.0.1:{}", source.port, target.port),
+        &format!("aikv import 127.0.0.1:{} --to 127.0.0.1:{}", source.port, target.port),
         "evicts keys",
     );
 }
@@ -49,9 +47,9 @@ fn import_and_restore_give_the_same_query_results() {
     source.connect().call(&[b"EVAL", b"for i = 1, 2000 do redis.call('HSET', i, 't', 'word') end", b"0"]);
     send(&target, "FT.CREATE i SCHEMA other TAG");
     shell.run(&backup_line(source.port, "backups"));
-    let import = format!("aikv --import backups --to 127.0.0.1:{}", target.port);
+    let import = format!("aikv import backups --to 127.0.0.1:{}", target.port);
     shell.fails(&import, "The target has the search index 'i'");
-    let live = format!("aikv --import 127.0.0.1:{} --to 127.0.0.1:{}", source.port, target.port);
+    let live = format!("aikv import 127.0.0.1:{} --to 127.0.0.1:{}", source.port, target.port);
     shell.fails(&live, "The target has the search index 'i'");
     shell.run(&format!("{import} --replace"));
     for server in [target, shell.restore("backups")] {
@@ -89,10 +87,10 @@ fn filters_select_from_an_archive_and_existing_keys_are_skipped() {
     }
     assert_eq!([to.line("SELECT 1"), to.line("SET a1 new")], [ok(), ok()]);
     shell.run(&backup_line(source.port, "- | gzip > backup.tgz"));
-    let import = format!("aikv --to 127.0.0.1:{} --skip-existing --import", target.port);
+    let import = format!("aikv import --to 127.0.0.1:{} --skip-existing", target.port);
     shell.fails(&format!("{import} backup.tgz --replace"), "cannot be used with");
     let output = shell.run(&format!("{import} backup.tgz --db 1 --match 'a*'"));
-    assert!(output.contains("'a1'") && output.contains("of 2 keys, 1 are restored, 1 exist"), "{output}");
+    assert!(output.contains("'a1'") && output.contains("restored 1 key, and kept 1 "), "{output}");
     assert!(shell.run(&format!("{import} backup.tgz --match typo 2>&1")).contains("no key matches"));
     for line in ["KEYS *", "FT._LIST", "FUNCTION LIST"] {
         assert_eq!(send(&target, line), Reply::Array(Vec::new()), "{line}");
@@ -101,7 +99,7 @@ fn filters_select_from_an_archive_and_existing_keys_are_skipped() {
     for line in ["FT.CREATE i SCHEMA other TAG", "FT.CREATE newer SCHEMA t TAG", "FT.ALIASADD moved newer"] {
         send(&target, line);
     }
-    assert!(shell.run(&format!("{import} - < backup.tgz")).contains("of 4 keys, 2 are restored, 2 exist"));
+    assert!(shell.run(&format!("{import} - < backup.tgz")).contains("restored 2 keys, and kept 2 "));
     assert_eq!([to.line("GET a1"), to.line("FCALL f 0")], [Reply::Text("new".into()), Reply::Int(2)]);
     assert!(format!("{:?}", send(&target, "FT.INFO moved")).contains("newer"));
     assert_eq!(send(&target, "FT.ALIASDEL lost"), ok());
@@ -139,26 +137,15 @@ fn import_sees_the_real_policy_from_an_exempt_database() {
     let mut from = source.connect();
     assert_eq!([from.line("SELECT 1"), from.line("DEBUG POPULATE 100 key 100000")], [ok(), ok()]);
     shell.run(&backup_line(source.port, "backups"));
-    let output =
-        shell.run(&format!("aikv --import backups --check-room --to 127.0.0.1:{} 2>&1", target.port));
+    let output = shell.run(&format!("aikv import backups --check-room --to 127.0.0.1:{} 2>&1", target.port));
     assert!(output.contains("has room"), "{output}");
-}
-
-#[test]
-fn help_and_subcommands_lead_to_the_tools() {
-    let shell = Shell::new();
-    for (line, text) in [("--restore --help", "--until"), ("help", "--until"), ("help import", "--match")] {
-        assert!(shell.run(&format!("aikv {line}")).contains(text), "{line}");
-    }
-    shell.fails("mkdir backup; aikv backup localhost --to x", "Did you mean aikv --backup?");
-    shell.fails("echo no-such-option 1 > restore; aikv restore", "no-such-option");
 }
 
 #[test]
 fn following_import_runs_no_administrative_command_and_no_script_of_the_source() {
     let (shell, source, target) = (Shell::new(), start(""), start(""));
     send(&source, "SET first 1");
-    let import = format!("aikv --import 127.0.0.1:{} --to 127.0.0.1:{} --follow", source.port, target.port);
+    let import = format!("aikv import 127.0.0.1:{} --to 127.0.0.1:{} --follow", source.port, target.port);
     let wait_for = |key| wait_until(key, || send(&target, &format!("EXISTS {key}")) == Reply::Int(1));
     std::thread::scope(|scope| {
         scope.spawn(|| shell.fails(&format!("timeout 120 {import}"), "instead of its effects"));

@@ -17,10 +17,10 @@ fn source_without_replication_is_scanned_but_not_followed_or_backed_up() {
     run_all(client, "DEBUG POPULATE 3000,SET ttl 1 EX 9999,SELECT 3,RPUSH queue a b,JSON.SET json $ [1]");
     let import = |rest| import_line(source.port, &target, rest);
     shell.fails(&import("--follow"), "--follow needs REPLCONF and PSYNC");
-    shell.fails(&backup_line(source.port, "backups"), "--backup needs REPLCONF and PSYNC");
-    assert!(shell.run(&import("--db 3 --match '[qt]*'")).contains("Copied 1 keys and 0 function"));
+    shell.fails(&backup_line(source.port, "backups"), "backup needs REPLCONF and PSYNC");
+    assert!(shell.run(&import("--db 3 --match '[qt]*'")).contains("Copied 1 key and 0 function"));
     let output = shell.run(&import("--replace 2>&1"));
-    for text in ["no snapshot", "Not copied", "1 function libraries", "the target has 3003 keys"] {
+    for text in ["no snapshot", "Not copied", "1 function library", "the target has 3003 keys"] {
         assert!(output.contains(text), "{output}");
     }
     assert_eq!(digest(&target), digest(&source));

@@ -1,4 +1,4 @@
-//! Backups: `aikv --backup` with each kind of source (`sources`) and of store (`directory`, `s3`), restores
+//! Backups: `aikv backup` with each kind of source (`sources`) and of store (`directory`, `s3`), restores
 //! into a running server (`import`), and the classic shell scripts (`scripts`).
 //! Also files that cannot be loaded completely (`formats`), and `--until` (`undo`, `history`).
 //! Also imports of large keys (`large_keys`), and from a source without replication (`managed`).
@@ -37,7 +37,7 @@ fn run_all(client: &mut Client, lines: &str) {
 }
 
 fn import_line(source_port: u16, target: &ServerProcess, rest: &str) -> String {
-    format!("aikv --import 127.0.0.1:{source_port} --to 127.0.0.1:{} {rest}", target.port)
+    format!("aikv import 127.0.0.1:{source_port} --to 127.0.0.1:{} {rest}", target.port)
 }
 
 fn digest(server: &ServerProcess) -> Reply {
@@ -52,7 +52,7 @@ fn start_with_large_key() -> ServerProcess {
 }
 
 fn backup_line(port: u16, rest: &str) -> String {
-    format!("aikv --backup 127.0.0.1:{port} --to {rest}")
+    format!("aikv backup 127.0.0.1:{port} --to {rest}")
 }
 
 /// Runs command lines in a temporary directory.
@@ -94,7 +94,7 @@ impl Shell {
 
     /// Returns the names of the complete backups.
     fn list(&self, location: &str) -> Vec<String> {
-        let list = self.run(&format!("aikv --list-backups {location}"));
+        let list = self.run(&format!("aikv backups {location}"));
         list.lines().map(|line| line.split(' ').next().unwrap().to_owned()).collect()
     }
 
@@ -105,7 +105,7 @@ impl Shell {
     }
 
     fn restore(&self, location: &str) -> ServerProcess {
-        self.run(&format!("aikv --dir data --restore {location}"));
+        self.run(&format!("aikv restore {location} --dir data"));
         ServerProcess::aikv(&self.dir.path().join("data"), OPTIONS)
     }
 
@@ -125,8 +125,8 @@ impl Shell {
         ] {
             // The S3 server caches directories for 20 ms.
             self.run(&format!("cp intact/* {dir}/2*; cd {dir}/2*; {damage}; sleep 0.05"));
-            self.fails(&format!("aikv --dir data --restore {location}"), reason);
-            self.fails(&format!("aikv --import {location} --to 127.0.0.1:{}", target.port), reason);
+            self.fails(&format!("aikv restore {location} --dir data"), reason);
+            self.fails(&format!("aikv import {location} --to 127.0.0.1:{}", target.port), reason);
         }
         assert_eq!(self.run("cat data/dump.rdb; find data -mindepth 1 -type d"), "old\n");
         assert_eq!(send(&target, "DBSIZE"), Reply::Int(0));

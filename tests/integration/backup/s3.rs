@@ -90,7 +90,7 @@ fn wrong_credentials_and_damaged_objects_are_reported() {
     send(&server, "SET key value");
     shell.run(&line);
     let [name] = &shell.list(LOCATION)[..] else { panic!("expected one backup") };
-    shell.run(&format!("aikv --import {LOCATION}/{name} --to 127.0.0.1:{}", target.port));
+    shell.run(&format!("aikv import {LOCATION}/{name} --to 127.0.0.1:{}", target.port));
     assert_eq!(digest(&target), digest(&server));
     shell.run("find store -type d -empty -delete");
     shell.assert_damage_changes_nothing(LOCATION, "store/bucket/my/backups");

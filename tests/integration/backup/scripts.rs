@@ -34,8 +34,9 @@ fn restore(data: &Path, backup: &Path) {
     let mut command = Command::new(crate::AIKV);
     let output = command
         .current_dir(data)
+        .arg("restore")
         .args(OPTIONS)
-        .args(["--dir", ".", "--restore"])
+        .args(["--dir", "."])
         .arg(backup)
         .output()
         .unwrap();

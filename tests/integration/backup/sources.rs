@@ -35,8 +35,8 @@ fn fill(ports: &[u16]) {
     }
 }
 
-/// Backs up `port` while a client sets pairs of counters through `ports`. The restored counters of a pair must
-/// be equal, and not older than the start of the backup. Deletes the counters afterward.
+/// Backs up `port` while a client sets pairs of counters through `ports`. The restored counters of a pair
+/// must be equal, and not older than the start of the backup. Deletes the counters afterward.
 fn assert_consistent_under_load(port: u16, ports: &[u16]) {
     // The tags are in different thirds of the slots.
     let (shell, is_done) = (Shell::new(), AtomicBool::new(false));
@@ -122,14 +122,12 @@ fn service_port_is_backed_up_by_the_documented_user_and_settings_are_restored_on
     let from_file = "REDISCLI_AUTH_FILE=password";
     shell.fails(&format!("{from_file} {}", backup_line(port, "node")), "password: No such file");
     shell.run("echo SECRET > password");
-    for (port, dir, login) in
-        [(port, "service", "IMPORT_FROM_PASSWORD=SECRET"), (leader.port, "node", from_file)]
-    {
-        shell.run(&format!("{login} {} --from-user backup", backup_line(port, dir)));
+    for (port, dir, login) in [(port, "service", "REDISCLI_AUTH=SECRET"), (leader.port, "node", from_file)] {
+        shell.run(&format!("{login} {} --user backup", backup_line(port, dir)));
         assert_eq!(digest(&shell.restore(dir)), digest(leader));
     }
     let target = start("");
-    let import = format!("aikv --import service --to 127.0.0.1:{}", target.port);
+    let import = format!("aikv import service --to 127.0.0.1:{}", target.port);
     let are_equal = || {
         ["ACL GETUSER app", "CONFIG GET maxmemory-policy"]
             .map(|line| send(&target, line) == route(&[port], line))
@@ -180,7 +178,7 @@ fn three_shards_are_restored_into_one_server_and_into_four_shards() {
     three.nodes[2].connect().call(&[b"FUNCTION", b"LOAD", b"REPLACE", &[LIBRARY, b" "].concat()]);
     shell.run(&backup_line(port, "mixed"));
     let empty = start("");
-    shell.fails(&format!("aikv --import mixed --to 127.0.0.1:{}", empty.port), "different function library");
+    shell.fails(&format!("aikv import mixed --to 127.0.0.1:{}", empty.port), "different function library");
     assert_eq!(send(&empty, "DBSIZE"), Reply::Int(0));
 
     three.run_ok(2, &format!("CLUSTER SETSLOT 6000 IMPORTING {}", text(three.run(1, "CLUSTER MYID"))));
@@ -190,7 +188,7 @@ fn three_shards_are_restored_into_one_server_and_into_four_shards() {
     drop(three);
 
     let four = start_shards(4);
-    shell.run(&format!("aikv --import {port} --to 127.0.0.1:{}", four.nodes[0].port));
+    shell.run(&format!("aikv import {port} --to 127.0.0.1:{}", four.nodes[0].port));
     check(round_trip(&shell, four.nodes[0].port));
 }
 

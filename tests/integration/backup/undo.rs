@@ -43,7 +43,7 @@ fn follow_guide(mut client: Client, dir: &Path, port: u16, steps: &[&str]) {
         &mut client,
         "SET zero 1,SELECT 3,MSET a 1 counter 1000000,MULTI,SET half 1,FLUSHALL,EXEC,SET counter 0",
     );
-    let list = format!("aikv --list-backups {}", dir.display());
+    let list = format!("aikv history {}", dir.display());
     wait_until("the flush in the log", || Shell::new().run(&list).contains("FLUSHALL at about"));
     let (operator, mut count) = (std::thread::spawn(move || Shell::new().run(&script)), 0);
     while !operator.is_finished() {
@@ -51,7 +51,7 @@ fn follow_guide(mut client: Client, dir: &Path, port: u16, steps: &[&str]) {
         assert_eq!(client.line("INCR counter"), Reply::Int(count));
     }
     let output = operator.join().unwrap();
-    assert!(output.contains("Verified: of 3 keys, 2 are restored, 1 exist"), "{output}");
+    assert!(output.contains("Verified: restored 2 keys, and kept 1 existing key."), "{output}");
     assert_eq!([client.line("EXISTS a"), client.line("EXISTS half")], [Reply::Int(1), Reply::Int(0)]);
 }
 
@@ -99,7 +99,7 @@ fn guide_merges_collections_that_exist_again() {
         assert_eq!(client.line(line), Reply::Array(expected.collect()), "{line}");
     }
     let output = shell.run(&format!(
-        "aikv --import rescued/imported.rdb --skip-existing --to 127.0.0.1:{} 2>&1",
+        "aikv import rescued/imported.rdb --skip-existing --to 127.0.0.1:{} 2>&1",
         server.port
     ));
     assert!(output.contains("length 3, not restored") && !output.contains("Verified"), "{output}");
@@ -112,7 +112,7 @@ fn queue_returns_after_the_data_of_its_jobs() {
     let mut monitor = target.connect();
     monitor.line("MONITOR");
     shell.run(&format!(
-        "aikv --import {}/dump.rdb --skip-existing --to 127.0.0.1:{}",
+        "aikv import {}/dump.rdb --skip-existing --to 127.0.0.1:{}",
         source.dir().display(),
         target.port
     ));
@@ -148,7 +148,7 @@ fn write_timed_aof(shell: &Shell, commands: &[(u32, &str)]) {
 }
 
 fn restore_until(shell: &Shell, until: &str) -> String {
-    shell.run(&format!("rm -rf new; aikv --restore log --data-dir new --until '{until}' 2>&1 || echo failed"))
+    shell.run(&format!("rm -rf new; aikv restore log --data-dir new --until '{until}' 2>&1 || echo failed"))
 }
 
 #[test]
@@ -165,7 +165,7 @@ fn time_after_a_flush_is_warned_about() {
     let output = restore_until(&shell, "1600000040");
     assert!(output.contains("FLUSHALL at about") && output.contains("has no keys"), "{output}");
     let target = start("");
-    let import = format!("aikv --import new/dump.rdb --skip-existing --to 127.0.0.1:{} 2>&1", target.port);
+    let import = format!("aikv import new/dump.rdb --skip-existing --to 127.0.0.1:{} 2>&1", target.port);
     assert!(shell.run(&import).ends_with("Warning: the source has no keys\n"));
 }
 
@@ -181,7 +181,7 @@ fn time_that_occurs_twice_is_an_error() {
     let positions = Vec::from_iter(output.lines().filter_map(|line| line.split("--until ").nth(1)));
     for (until, keys) in [(positions[0], 1), (positions[1], 3), ("1600000010", 3), ("1600000050", 4)] {
         let output = restore_until(&shell, until);
-        assert!(output.contains(&format!("Restored {keys} keys")), "{until}: {output}");
+        assert!(output.contains(&format!("Restored {keys} key")), "{until}: {output}");
     }
 }
 
@@ -189,7 +189,7 @@ fn time_that_occurs_twice_is_an_error() {
 fn until_never_guesses_and_explains_its_result() {
     let (shell, server) = (Shell::new(), start("--appendonly yes"));
     let dir = server.dir().display();
-    let restore = |rest: &str| format!("aikv --restore {dir} --until {rest}");
+    let restore = |rest: &str| format!("aikv restore {dir} --until {rest}");
     run_all(&mut server.connect(), "DEBUG SET-ACTIVE-EXPIRE 0,SET a 1,SELECT 2,MSET b 1 c 1,SET gone 1 PX 1");
     shell.fails(&restore("flush --data-dir new"), "has no flush");
     run_all(&mut server.connect(), "SELECT 2,FLUSHDB,FLUSHALL,WAITAOF 1 0 0");
@@ -204,19 +204,19 @@ fn until_never_guesses_and_explains_its_result() {
     ] {
         shell.fails(&restore(rest), reason);
     }
-    let position = shell.run(&format!("aikv --list-backups {dir} | sed -n 's/.*FLUSHDB.*--until //p'"));
+    let position = shell.run(&format!("aikv history {dir} | sed -n 's/.*FLUSHDB.*--until //p'"));
     let until = format!("--until {}", position.trim());
     // A torn tail is accepted from a running server, and beyond the cut.
     shell.run(&format!("cp -r {dir} copy; printf '*3' >> copy/appendonlydir/*.incr.aof"));
-    shell.fails("aikv --restore copy --data-dir whole", "unexpected end");
+    shell.fails("aikv restore copy --data-dir whole", "unexpected end");
     let _lock = aikv_sys::file::try_lock(&shell.dir.path().join("copy/appendonlydir/appendonly.aof.lock"));
-    shell.run("aikv --restore copy --data-dir whole");
-    let output = shell.run(&format!("aikv --restore copy {until} --data-dir new"));
+    shell.run("aikv restore copy --data-dir whole");
+    let output = shell.run(&format!("aikv restore copy {until} --data-dir new"));
     for text in ["Database 0: 1 keys\nDatabase 2: 2 keys\n1 more keys have expired", "dump.rdb --db 2"] {
         assert!(output.contains(text), "{output}");
     }
     shell.run("mkdir both; mv copy new both");
-    shell.fails("aikv --restore both --data-dir new", "several datasets");
+    shell.fails("aikv restore both --data-dir new", "several datasets");
 }
 
 #[test]
@@ -229,10 +229,10 @@ fn restore_of_a_node_applies_its_log_to_its_snapshot() {
     super::history::write_until_snapshot(client, &cluster.nodes[0]);
     run_all(client, "DEL padding,SET new 1,SET newer 1");
     let dir = cluster.dirs[0].path().display();
-    let output = shell.run(&format!("aikv --restore {dir} --data-dir data"));
+    let output = shell.run(&format!("aikv restore {dir} --data-dir data"));
     assert!(output.contains("Restored 3 keys") && output.contains("one shard"), "{output}");
     shell.run(&format!("cp data/dump.rdb {dir}"));
-    shell.fails(&format!("aikv --restore {dir} --data-dir data"), "several datasets");
+    shell.fails(&format!("aikv restore {dir} --data-dir data"), "several datasets");
 }
 
 /// Writes a Raft log from the index and the command of each record.
@@ -254,7 +254,7 @@ fn restore_of_a_node_drops_overwritten_entries_and_refuses_what_it_cannot_apply(
     let write = |name, kind, records| write_member(&shell.dir.path().join(name), kind, records);
     write("deposed", MemberKind::Data, &[(1, "SET a 1"), (2, "SET b 1"), (3, "SET c 1"), (2, "SET d 1")]);
     shell.run("printf '#RAFT:ent' >> deposed/*/log.*");
-    let output = shell.run("aikv --restore deposed --data-dir data");
+    let output = shell.run("aikv restore deposed --data-dir data");
     assert!(output.contains("2 entries beyond") && output.contains("Restored 2 keys"), "{output}");
     shell.run("cp -r deposed damaged; sed -i 's/^b/x/' damaged/*/log.*");
     write("witness", MemberKind::Witness, &[(1, "SET a 1")]);
@@ -266,6 +266,6 @@ fn restore_of_a_node_drops_overwritten_entries_and_refuses_what_it_cannot_apply(
         ("newer", "aikv-new"),
         ("trimmed", "cannot be applied"),
     ] {
-        shell.fails(&format!("aikv --restore {name} --data-dir data"), reason);
+        shell.fails(&format!("aikv restore {name} --data-dir data"), reason);
     }
 }

@@ -126,7 +126,7 @@ fn directory_of_an_older_or_newer_format_is_rejected_and_left_unchanged() {
             command.arg("--dir").arg(dir.path()).current_dir(dir.path()).output().expect("run the server");
         let log = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
         let reason = format!("cluster/format: the directory has format {format}");
-        assert!(!output.status.success() && log.contains(&reason) && log.contains("aikv --import"), "{log}");
+        assert!(!output.status.success() && log.contains(&reason) && log.contains("aikv import"), "{log}");
         assert_eq!(read_files(&node_dir), files);
     }
 }

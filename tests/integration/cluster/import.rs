@@ -1,4 +1,4 @@
-//! Tests of `aikv --import`, and of nodes and standalone servers that find each other's files.
+//! Tests of `aikv import`, and of nodes and standalone servers that find each other's files.
 
 use super::harness::{Cluster, text};
 use crate::{AIKV, start};
@@ -73,7 +73,7 @@ impl Import {
     fn start(source: &str, target: &ServerProcess, options: &[&str]) -> Import {
         let dir = tempfile::tempdir().unwrap();
         let mut command = Command::new(AIKV);
-        command.args(["--import", source, "--to", &address(target)]).args(options);
+        command.args(["import", source, "--to", &address(target)]).args(options);
         Import { process: ServerProcess::spawn(&mut command, dir.path(), 0), _dir: dir }
     }
 
@@ -183,7 +183,7 @@ fn field_ttls_are_exchanged_in_the_way_of_valkey() {
     assert!(commands.try_iter().any(|args| args == ["REPLCONF", "version", "9.0.0"]));
 
     run(&server, &["HSET hash a 1 b 2", "HPEXPIREAT hash 9999999999999 FIELDS 1 b"]);
-    Command::new(AIKV).args(["--import", &address(&server[0]), "--to", &valkey]).output().unwrap();
+    Command::new(AIKV).args(["import", &address(&server[0]), "--to", &valkey]).output().unwrap();
     let writes: Vec<Vec<String>> = commands.try_iter().filter(|args| args.contains(&"hash".into())).collect();
     assert!(writes[0][3].starts_with("\x04\x02"), "a plain hash with two fields: {writes:?}");
     assert_eq!(writes[1..], [["HPEXPIREAT", "hash", "9999999999999", "FIELDS", "1", "b"]]);

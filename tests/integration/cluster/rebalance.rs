@@ -1,4 +1,4 @@
-//! `aikv --rebalance`. The tests of the guide add and remove a shard under load.
+//! `aikv rebalance`. The tests of the guide add and remove a shard under load.
 
 use super::harness::{Cluster, text};
 use crate::AIKV;
@@ -8,7 +8,10 @@ use std::process::{Command, Stdio};
 
 fn command(cluster: &Cluster, args: &str) -> Command {
     let mut command = Command::new(AIKV);
-    command.arg(format!("--rebalance=127.0.0.1:{}", cluster.nodes[0].port)).args(args.split_whitespace());
+    command
+        .arg("rebalance")
+        .arg(format!("127.0.0.1:{}", cluster.nodes[0].port))
+        .args(args.split_whitespace());
     command
 }
 
@@ -40,7 +43,7 @@ fn rebalancing_can_be_interrupted_and_repeated() {
     assert_prints(&cluster, &drain(2), "was canceled");
     cluster.run_ok(1, "CONFIG SET maxmemory 0");
 
-    let mut interrupted = command(&cluster, "").stdout(Stdio::null()).spawn().unwrap();
+    let mut interrupted = command(&cluster, "").stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
     wait_until("the first migration", || cluster.run(0, "DBSIZE") != Reply::Int(200));
     interrupted.kill().unwrap();
     interrupted.wait().unwrap();
@@ -58,8 +61,8 @@ fn rebalancing_can_be_interrupted_and_repeated() {
     for index in 0..3 {
         cluster.run_ok(index, "CONFIG SET requirepass secret");
     }
-    assert_prints(&cluster, "", "Check --password");
-    assert_prints(&cluster, "--password secret", "No slots need to move");
+    assert_prints(&cluster, "", "Check --pass");
+    assert_prints(&cluster, "-a secret", "No slots need to move");
 }
 
 #[test]
@@ -67,12 +70,14 @@ fn drain_names_a_shard_through_a_replica_and_survives_a_failover() {
     let cluster = Cluster::with_replicas(3);
     let drain = format!("--drain 127.0.0.1:{}", cluster.nodes[4].port);
     assert_prints(&cluster, &format!("{drain} --dry-run"), "Would move 546");
-    let mut running = command(&cluster, &drain).stdout(Stdio::piped()).spawn().unwrap();
-    let mut lines = BufReader::new(running.stdout.take().unwrap()).lines().map(Result::unwrap);
+    let mut running =
+        command(&cluster, &drain).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    let mut lines = BufReader::new(running.stderr.take().unwrap()).lines().map(Result::unwrap);
     assert!(lines.any(|line| line.contains("Moving")));
     // The drain may have ended by now, so the failover can fail.
     cluster.run(4, "CLUSTER FAILOVER");
-    assert!(lines.any(|line| line.contains("Moved 546")) && running.wait().unwrap().success());
+    let output = running.wait_with_output().unwrap();
+    assert!(output.status.success() && output.stdout.starts_with(b"Moved 546"), "{output:?}");
     assert!(text(cluster.run(0, "CLUSTER INFO")).contains("cluster_size:2"));
 }
 
@@ -96,8 +101,8 @@ fn new_shard_needs_equal_users_and_is_reached_at_one_kind_of_address() {
     assert_prints(&cluster, "--dry-run --client-addresses", " to localhost:");
     announce("client-port 9", ":9@");
     // The dialed address could be that of a load balancer.
-    let seed = format!("--rebalance=localhost:{}", cluster.nodes[0].port);
-    let output = Command::new(AIKV).args([&seed, "--dry-run"]).output().unwrap();
+    let seed = format!("localhost:{}", cluster.nodes[0].port);
+    let output = Command::new(AIKV).args(["rebalance", &seed, "--dry-run"]).output().unwrap();
     assert!(String::from_utf8_lossy(&output.stdout).contains(" from 127.0.0.1:"), "{output:?}");
 
     let library = b"#!lua name=app\nredis.register_function('one', function() return 1 end)";

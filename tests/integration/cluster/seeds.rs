@@ -144,7 +144,7 @@ impl Fleet {
     /// Runs AiKv in the directory of node 0, and returns its error output.
     fn startup_error(&self, args: &[&str]) -> String {
         let mut command = Command::new(AIKV);
-        command.args(["--port", &self.ports[0].to_string()]).args(args).current_dir(self.dir(0));
+        command.args(args).args(["--port", &self.ports[0].to_string()]).current_dir(self.dir(0));
         let output = command.output().expect("run AiKv");
         assert!(!output.status.success());
         String::from_utf8_lossy(&output.stderr).into_owned()
@@ -405,7 +405,7 @@ fn invalid_options_and_unusable_data_files_are_startup_errors() {
         (format!("{valid}replicaof a 1"), "not allowed in cluster mode"),
     ] {
         fs::write(fleet.dir(0).join("test.conf"), &config).unwrap();
-        let output = fleet.startup_error(&["--check-config", "test.conf"]);
+        let output = fleet.startup_error(&["check", "config", "test.conf"]);
         assert!(output.contains(error), "{config}: {output}");
     }
 

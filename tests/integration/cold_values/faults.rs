@@ -105,7 +105,7 @@ fn invalid_options_are_refused_with_the_next_step() {
         ("--maxmemory 1gb --tier-max-size 1gb", "Create it or choose another path"),
     ];
     for (options, advice) in cases {
-        for tool in ["", "--check-config"] {
+        for tool in ["", "check config"] {
             let (line, dir) = (format!("{tool} aikv.conf"), tempfile::tempdir().unwrap());
             fs::write(
                 dir.path().join("aikv.conf"),

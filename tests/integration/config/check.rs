@@ -1,4 +1,4 @@
-//! `--check-config`, and the texts of configuration errors.
+//! `aikv check config`, and the texts of configuration errors.
 
 use super::{aikv, dir_with, failure, start_command};
 use crate::AIKV;
@@ -8,7 +8,7 @@ use std::os::unix::process::CommandExt;
 use std::process::Command;
 use tempfile::TempDir;
 
-const CHECK: [&str; 2] = ["--check-config", "a.conf"];
+const CHECK: [&str; 3] = ["check", "config", "a.conf"];
 
 #[test]
 fn check_reports_what_would_prevent_startup() {
@@ -74,7 +74,7 @@ fn check_reports_missing_permissions() {
     for (name, mode) in readable.iter().chain(&aof) {
         set_mode(name, *mode).unwrap();
     }
-    let check = |file: &str| unprivileged_failure(&dir, &["--check-config", file]);
+    let check = |file: &str| unprivileged_failure(&dir, &["check", "config", file]);
     assert!(check("a.conf").contains("locked/new: Permission denied"));
     assert!(check("b.conf").contains("a.aof: Permission denied"));
 }

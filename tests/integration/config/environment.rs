@@ -99,7 +99,7 @@ fn invalid_variables_prevent_startup() {
         (&[("AIKV_REQUIREPASS", "y"), ("AIKV_REQUIREPASS_FILE", "secret")], "sets the same option"),
     ];
     for (variables, expected) in cases {
-        let errors = failure(dir.path(), aikv(&["--check-config", "a.conf"], variables));
+        let errors = failure(dir.path(), aikv(&["check", "config", "a.conf"], variables));
         assert!(errors.contains(expected), "{errors}");
     }
 }

@@ -1,7 +1,8 @@
 //! Tests of how a server is configured: files of other servers, environment variables, CONFIG REWRITE,
-//! `--check-config` and the log options.
+//! `aikv check config` and the log options.
 
 mod check;
+mod command_line;
 mod effects;
 mod environment;
 mod logging;

@@ -92,7 +92,7 @@ fn options_of_newer_releases_are_accepted_unless_they_protect_something() {
         ("--cluster-enabled", "yes", "requires tls-cluster yes"),
         ("--tls-expected-peer-name", "node.example", "does not check the names"),
         ("--tls-groups", "P-521", "always offers"),
-        ("--preload-file", "rdb:/backup.rdb", "aikv --restore"),
+        ("--preload-file", "rdb:/backup.rdb", "aikv restore"),
     ] {
         let errors = failure(dir.path(), aikv(&["a.conf", option, value], &[]));
         assert!(errors.contains(reason), "{errors}");

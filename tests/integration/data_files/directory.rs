@@ -260,6 +260,6 @@ fn repair_of_garbage_keeps_the_writes_after_the_last_checksum() {
     shell(dir.path(), &damage);
     let limit = ["--aof-load-corrupt-tail-max-size", "1mb", "--aof-load-truncated", "no"];
     assert_eq!(keys_at_start(dir.path(), &[MEMORY_WITH_AOF, &limit].concat()), 13);
-    shell(dir.path(), &format!("{damage}; echo y | {AIKV} --check-aof --fix appendonlydir"));
+    shell(dir.path(), &format!("{damage}; echo y | {AIKV} check aof --fix appendonlydir"));
     assert_eq!(keys_at_start(dir.path(), MEMORY_WITH_AOF), 13);
 }

@@ -227,7 +227,7 @@ fn take_over_directory_of(program: &str) {
         run_other(dir.path(), &with_aof, &["MSET a 1 b 2", "SAVE"]);
         shell(dir.path(), "touch -t 202001010000 appendonlydir/*");
         run_other(dir.path(), &[], &[change, "SAVE"]);
-        assert_contains(&failure_of(dir.path(), &["--restore", "."]), "two datasets");
+        assert_contains(&failure_of(dir.path(), &["restore", "."]), "two datasets");
         assert_contains(&failure_of(dir.path(), AIDB), "two datasets");
     }
 }
@@ -263,8 +263,8 @@ fn features_of_other_servers_are_named_and_not_called_corrupt() {
         for (name, args) in [("dump.rdb", MEMORY), ("appendonly.aof", MEMORY_WITH_AOF)] {
             let dir = TempDir::new().unwrap();
             fs::write(dir.path().join(name), &contents).unwrap();
-            let check = if name == "dump.rdb" { "--check-rdb" } else { "--check-aof" };
-            let report = run(Command::new(AIKV).current_dir(dir.path()).args([check, name])).text;
+            let check = if name == "dump.rdb" { "rdb" } else { "aof" };
+            let report = run(Command::new(AIKV).current_dir(dir.path()).args(["check", check, name])).text;
             for text in [report, failure_of(dir.path(), args)] {
                 assert_contains(&text, feature);
                 assert!(!text.to_lowercase().contains("corrupt"), "{text}");

@@ -85,7 +85,7 @@ fn startup_commands_work_in_the_checkout() {
 
     checkout.expect("mkdir -p ./data; chmod 755 ./data; ls -la ./data", "6379");
     assert_eq!(fs::metadata(checkout.dir.path().join("data")).unwrap().permissions().mode() & 0o777, 0o755);
-    checkout.expect("./aikv --check-config config.toml", "is valid");
+    checkout.expect("./aikv check config config.toml", "is valid");
     checkout.expect("./aikv --version", "AiKv");
     first.shut_down(b"SAVE");
 
@@ -104,7 +104,7 @@ fn startup_commands_work_in_the_checkout() {
         .expect("tar -czf backup.tar.gz -C data/6379 .; tar -czf nested.tar.gz -C data 6379; ls", "nested");
     assert_eq!(key_count(&restore("backup.tar.gz")), 1);
     assert_contains(&restore("nested.tar.gz").log(), &checkout.with_ports("data/6379/6379 has data files"));
-    checkout.expect("./aikv --restore nested.tar.gz", "Restored 1 keys");
+    checkout.expect("./aikv restore nested.tar.gz", "Restored 1 key ");
     assert_eq!(key_count(&checkout.start("./aikv", 0)), 1);
 }
 

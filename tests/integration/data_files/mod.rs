@@ -1,5 +1,5 @@
 //! Tests that no ordinary action loses data on disk: the data directory, files that the server did not write,
-//! `--restore`, and the commands of the troubleshooting guide.
+//! `aikv restore`, and the commands of the troubleshooting guide.
 
 mod aof_in_use;
 mod detect_aof;
@@ -80,7 +80,9 @@ impl Drop for KillOnDrop {
 
 fn run_aikv(dir: &Path, args: &[&str]) -> Exit {
     let port = free_port().to_string();
-    run(Command::new(AIKV).current_dir(dir).args(["--bind", "127.0.0.1", "--port", &port]).args(args))
+    let (command, args) = args.split_at(usize::from(args.starts_with(&["restore"])));
+    let address = ["--bind", "127.0.0.1", "--port", &port];
+    run(Command::new(AIKV).current_dir(dir).args(command).args(address).args(args))
 }
 
 /// Runs the binary in `dir`, expects it to fail, and returns its output.
@@ -108,7 +110,7 @@ fn kept_dirs(dir: &Path) -> Vec<PathBuf> {
 #[track_caller]
 fn keys_in_backup(backup: &Path) -> i64 {
     let dir = TempDir::new().unwrap();
-    let exit = run_aikv(dir.path(), &["--dir", ".", "--restore", backup.to_str().unwrap()]);
+    let exit = run_aikv(dir.path(), &["restore", backup.to_str().unwrap(), "--dir", "."]);
     assert!(exit.is_success, "{}", exit.text);
     keys_at_start(dir.path(), MEMORY)
 }

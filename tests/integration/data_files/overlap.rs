@@ -29,7 +29,7 @@ fn successor_loads_the_shared_rdb_file_and_takes_its_lock() {
     fill(&mut old.connect(), "late", 1);
     old.shut_down(b"SAVE");
     wait_until("the lock", || new.log().contains("may have writes that this server is missing"));
-    assert_contains(&failure_of(dir.path(), &["--restore", "dump.rdb"]), "stop it first");
+    assert_contains(&failure_of(dir.path(), &["restore", "dump.rdb"]), "stop it first");
     fill(&mut client, "new", 2);
     assert_eq!(client.inline("SAVE"), "+OK");
     new.kill();

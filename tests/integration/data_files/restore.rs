@@ -1,4 +1,4 @@
-//! `aikv --restore`.
+//! `aikv restore`.
 
 use super::*;
 
@@ -38,12 +38,11 @@ fn every_backup_format_is_restored_and_previous_data_is_kept() {
 
     let dir = data_dir_with(AIDB, "old", 3);
     fs::write(dir.path().join("notes.txt"), "mine").unwrap();
-    let exit =
-        run_aikv(backups.path(), &["--data-dir", dir.path().to_str().unwrap(), "--restore", "top.tgz"]);
+    let exit = run_aikv(backups.path(), &["restore", "top.tgz", "--data-dir", dir.path().to_str().unwrap()]);
     assert_contains(&exit.text, "Restored 12 keys");
     assert_eq!((keys_at_start(dir.path(), AIDB), kept_keys(dir.path())), (12, 3));
     assert!(dir.path().join("notes.txt").exists());
-    shell(backups.path(), exit.text.lines().find(|line| line.contains("--restore")).unwrap());
+    shell(backups.path(), exit.text.lines().find(|line| line.contains("aikv restore")).unwrap());
     assert_eq!(keys_at_start(dir.path(), AIDB), 3, "the printed command must undo the restore");
 }
 
@@ -57,7 +56,7 @@ fn sealed_backup_that_was_cut_between_commands_needs_an_option() {
     fill(&mut client, "incr", 2);
     assert_eq!(client.inline("BACKUP SEAL"), "+OK");
     shell(dir.path(), "cp -r backupdir cut; truncate -s 0 cut/*.incr.aof");
-    let args = ["--data-dir", "scratch", "--restore", "cut", "--aof-load-truncated", "yes"];
+    let args = ["restore", "cut", "--data-dir", "scratch", "--aof-load-truncated", "yes"];
     assert_contains(&failure_of(dir.path(), &args[..4]), "since it was sealed");
     assert_contains(&run_aikv(dir.path(), &args).text, "Restored 3 keys");
 }
@@ -101,7 +100,7 @@ fn invalid_backup_changes_nothing() {
     ];
     for (name, error) in cases {
         let path = backups.path().join(name);
-        assert_contains(&failure_of(dir.path(), &["--restore", path.to_str().unwrap()]), error);
+        assert_contains(&failure_of(dir.path(), &["restore", path.to_str().unwrap()]), error);
         assert_eq!(list(), before, "{name}");
     }
 }
@@ -111,9 +110,9 @@ fn restore_is_rejected_while_a_server_runs_and_on_a_cluster_node() {
     let dir = data_dir_with(MEMORY, "old", 3);
     for args in [MEMORY, AIDB] {
         let _server = ServerProcess::aikv(dir.path(), args);
-        assert_contains(&failure_of(dir.path(), &["--restore", "dump.rdb"]), "stop it first");
+        assert_contains(&failure_of(dir.path(), &["restore", "dump.rdb"]), "stop it first");
     }
-    let args = ["--cluster-enabled", "yes", "--restore", "dump.rdb"];
+    let args = ["restore", "dump.rdb", "--cluster-enabled", "yes"];
     assert_contains(&failure_of(dir.path(), &args), "cluster node");
     assert!(kept_dirs(dir.path()).is_empty());
 }
@@ -124,8 +123,8 @@ fn restore_is_rejected_in_the_directory_of_a_stopped_node() {
     let mut node = ServerProcess::aikv(dir.path(), &["--cluster-enabled", "yes", "--save", ""]);
     node.connect().line("CLUSTER ADDSLOTSRANGE 0 16383");
     node.shut_down(b"NOSAVE");
-    let args = ["--data-dir", ".", "--restore", backup.path().to_str().unwrap()];
-    assert_contains(&failure_of(dir.path(), &args), "Use aikv --import");
+    let args = ["restore", backup.path().to_str().unwrap(), "--data-dir", "."];
+    assert_contains(&failure_of(dir.path(), &args), "Use aikv import");
     // A server that became a node at run time has its port in the name.
     fs::rename(dir.path().join("cluster"), dir.path().join("cluster-1")).unwrap();
     assert_contains(&run(Command::new(AIKV).current_dir(&dir).args(args)).text, "pass its --port");
@@ -137,12 +136,12 @@ fn restore_is_rejected_in_the_directory_of_a_stopped_node() {
 fn aof_that_lost_its_manifest_is_restored_from_its_base_file() {
     let dir = data_dir_with(AIDB, "key", 3);
     shell(dir.path(), "rm dump.rdb appendonlydir/*.manifest");
-    assert_contains(&ServerProcess::aikv(dir.path(), AIDB).log(), "--restore with the renamed base file");
+    assert_contains(&ServerProcess::aikv(dir.path(), AIDB).log(), "restore with the renamed base file");
     let base = dir.path().join(shell(dir.path(), "ls appendonlydir/lost-*.base.rdb").trim());
     assert_eq!(keys_in_backup(&base), 3);
     shell(dir.path(), "rm appendonlydir/lost-*.incr.aof");
     assert_contains(
-        &failure_of(dir.path(), &["--dir", ".", "--restore", base.to_str().unwrap()]),
+        &failure_of(dir.path(), &["restore", base.to_str().unwrap(), "--dir", "."]),
         "only one part",
     );
 }
@@ -219,7 +218,7 @@ fn aof_is_not_restored_silently_if_a_later_run_has_saved_other_data() {
     let mut server = ServerProcess::aikv(dir.path(), MEMORY);
     fill(&mut server.connect(), "newer", 2);
     server.shut_down(b"SAVE");
-    let error = failure_of(dir.path(), &["--dir", "scratch", "--restore", "."]);
+    let error = failure_of(dir.path(), &["restore", ".", "--dir", "scratch"]);
     for (name, keys) in [("dump.rdb", 5), ("appendonlydir/appendonly.aof.manifest", 3)] {
         assert_contains(&error, name);
         assert_eq!(keys_in_backup(&dir.path().join(name)), keys);
@@ -234,7 +233,7 @@ fn kept_aof_still_supersedes_its_own_snapshot() {
     server.shut_down(b"NOSAVE");
     // A background save can finish after the last write.
     shell(dir.path(), "touch -t 202001010000 appendonlydir/*");
-    assert!(run_aikv(dir.path(), &["--restore", backup.path().to_str().unwrap()]).is_success);
+    assert!(run_aikv(dir.path(), &["restore", backup.path().to_str().unwrap()]).is_success);
     assert_eq!(kept_keys(dir.path()), 4);
 }
 
@@ -248,7 +247,7 @@ fn snapshot_without_keys_is_neither_restored_nor_suggested_instead_of_an_aof() {
         failure_of(dir.path(), &["--aof-autodetect", "yes"]),
         ServerProcess::aikv(dir.path(), MEMORY_WITH_AOF).log(),
     ] {
-        assert!(text.contains("dump.rdb, which has no keys") && !text.contains("--restore"), "{text}");
+        assert!(text.contains("dump.rdb, which has no keys") && !text.contains("aikv restore"), "{text}");
     }
 }
 

@@ -67,12 +67,12 @@ fn missing_capability_causes_one_warning_and_stops_nothing() {
         assert_eq!(client.inline("BACKUP START"), "+OK");
         wait_for_aof(client);
         assert_eq!(client.inline("BACKUP SEAL"), "+OK", "{macros}");
-        let backup = volume.run(&["--backup", &format!("127.0.0.1:{}", server.port), "--to", "backups"]);
+        let backup = volume.run(&["backup", &format!("127.0.0.1:{}", server.port), "--to", "backups"]);
         assert!(backup.is_success, "{macros}: {}", backup.text);
         assert_eq!(server.log().matches(warning).count(), 1, "{}", server.log());
         assert!(kept_dirs(server.dir()).is_empty(), "{macros}");
         server.kill();
-        let restore = volume.run(&["--dir", ".", "--restore", "backupdir"]);
+        let restore = volume.run(&["restore", "backupdir", "--dir", "."]);
         assert!(restore.is_success, "{macros}: {}", restore.text);
         assert_eq!(key_count(&volume.start(MEMORY_WITH_AOF)), 4);
     }

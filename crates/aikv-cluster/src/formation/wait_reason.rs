@@ -121,7 +121,7 @@ pub enum WaitReason {
     /// This node has an RDB file that the existing cluster would not load.
     #[error(
         "the RDB file to be moved out of the data directory, because cluster {0:016x} already exists and \
-         will not load it. Then restart this node, and copy the data with aikv --import if it is needed"
+         will not load it. Then restart this node, and copy the data with aikv import if it is needed"
     )]
     UnwantedData(ClusterId),
     /// The RDB file with which this node founded the cluster is missing.

@@ -48,7 +48,7 @@ pub fn keep_member(dir: &Path, GroupMember { group_id, member_id }: GroupMember)
     log::warn!(
         "Discarding this node's data of shard {group_id:x}, which may include acknowledged writes that no \
          other node has. A copy is in {0}; delete it when you no longer need it. To convert it to an RDB \
-         file, run: aikv --data-dir rescued --restore {0}",
+         file, run: aikv restore {0} --data-dir rescued",
         kept.display()
     );
     Ok(())

@@ -86,7 +86,7 @@ const UNSUPPORTED: &[(&str, &str)] = &[
     ("COMMANDLOG ... MAGNITUDE (Valkey 9.2)", "Would add overhead to every command."),
     ("CLUSTER SLOT-STATS memory-bytes (Redis 8.4)", "Memory usage is not tracked per slot."),
     ("The eighth element of SLOWLOG GET (Redis 8.12)", "CPU time is not measured separately."),
-    ("`preload-file` (Redis 8.10)", "Run `aikv --restore FILE` before the start."),
+    ("`preload-file` (Redis 8.10)", "Run `aikv restore FILE` before the start."),
 ];
 
 fn unsupported_table() -> String {

@@ -14,7 +14,7 @@ const uptime = s => s < 120 ? s + " s" : s < 7200 ? Math.floor(s / 60) + " min"
 const timeOfDay = ms => new Date(ms).toTimeString().slice(0, 8);
 /** Returns the browser's zone, which `timeOfDay` uses, in the form "UTC+01:00". */
 const timeZone = ms => new Date(ms).toTimeString().replace(/.*?GMT([+-]\d\d)(\d\d).*/, "UTC$1:$2");
-/** Formats a Unix time in the way that `aikv --restore --until` accepts. */
+/** Formats a Unix time in the way that `aikv restore --until` accepts. */
 const utcTime = seconds => new Date(1000 * seconds).toISOString().replace(".000", "");
 const rate = x => x >= 10 ? count(Math.round(x)) : String(Math.round(x * 10) / 10);
 const shorten = (text, max) => text.length > max ? text.slice(0, max) + "…" : text;

@@ -1,6 +1,6 @@
-//! Implements `--check-aof`, the counterpart of `redis-check-aof`. Validates an AOF and optionally truncates
-//! it at the first error or at a timestamp. The path may be a manifest, a directory that contains one, or a
-//! single-file AOF from before Redis 7.
+//! Implements `aikv check aof`, the counterpart of `redis-check-aof`. Validates an AOF and optionally
+//! truncates it at the first error or at a timestamp. The path may be a manifest, a directory that contains
+//! one, or a single-file AOF from before Redis 7.
 
 use super::manifest::{AofFile, AofFileKind, Manifest, ManifestLoadError, lock_unused};
 use super::reader::{
@@ -19,7 +19,7 @@ use std::fs::File;
 use std::io::{self, Read, Seek, Write};
 use std::path::{Path, PathBuf};
 
-/// The action that `--check-aof` takes in addition to validating.
+/// The action that `aikv check aof` takes in addition to validating.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CheckMode {
     /// Changes nothing.
@@ -30,7 +30,7 @@ pub enum CheckMode {
     TruncateTo(i64),
 }
 
-/// The result of `--check-aof`.
+/// The result of `aikv check aof`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CheckResult {
     /// The AOF is valid, or was repaired.

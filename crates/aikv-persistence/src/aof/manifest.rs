@@ -531,7 +531,7 @@ impl AofDir {
             file::rename(&self.file(&name), &new_path)?;
             log::warn!(
                 "There is no AOF manifest, so {name} is not loaded. It was renamed to {}. To load this \
-                 AOF, stop the server and run aikv --restore with the renamed base file.",
+                 AOF, stop the server and run aikv restore with the renamed base file.",
                 new_path.display()
             );
         }

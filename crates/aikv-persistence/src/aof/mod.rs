@@ -4,7 +4,7 @@
 //! - `reader` and `writer`: read and append commands and annotations.
 //! - `opened`: reads an AOF whose server may be running.
 //! - `rewrite`: serializes the keyspace as commands.
-//! - `check` and `truncation_report`: implement `--check-aof`.
+//! - `check` and `truncation_report`: implement `aikv check aof`.
 //!
 //! The format is the multi-part AOF of Redis 7: a base file, the incremental (incr) files that hold the later
 //! writes, and a manifest that lists all these files. Base and incr files are sequences of RESP commands,

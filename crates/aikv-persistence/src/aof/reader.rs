@@ -1,4 +1,4 @@
-//! Parses the commands and annotations of one AOF file, for loading and `--check-aof`. Verifies
+//! Parses the commands and annotations of one AOF file, for loading and `aikv check aof`. Verifies
 //! checksum annotations and distinguishes a truncated tail from corruption in the middle.
 
 use aikv_db::resp::{OwnedArgs, push_request};

@@ -1,7 +1,7 @@
-//! Helpers for the report that `--check-aof` prints before it truncates a file. The helpers estimate how much
-//! data would be kept and lost, and search for an RDB file that has more keys than the valid part of the AOF.
-//! The estimates inform the operator and do not affect the repair. This module also saves a copy of the bytes
-//! that truncation removes. Existing files are never modified here.
+//! Helpers for the report that `aikv check aof` prints before it truncates a file. The helpers estimate how
+//! much data would be kept and lost, and search for an RDB file that has more keys than the valid part of the
+//! AOF. The estimates inform the operator and do not affect the repair. This module also saves a copy of the
+//! bytes that truncation removes. Existing files are never modified here.
 
 use crate::rdb::format::{MAGIC_MAX_LEN, has_rdb_signature};
 use crate::rdb::read::{ChecksumMode, RejectReason};

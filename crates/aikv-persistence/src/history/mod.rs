@@ -1,4 +1,4 @@
-//! Keeps replaced logs for `aikv --restore --until`. A *generation* is an AOF base or a Raft snapshot with
+//! Keeps replaced logs for `aikv restore --until`. A *generation* is an AOF base or a Raft snapshot with
 //! the log that follows it. Each one loads by itself.
 //!
 //! ```text

@@ -1,5 +1,5 @@
 //! Decides whether an AOF or the RDB file next to it holds the dataset. The start of a server,
-//! `aof-autodetect` and `aikv --restore` all call [`Candidates::choose`].
+//! `aof-autodetect` and `aikv restore` all call [`Candidates::choose`].
 
 use super::aof::record::{AofRecord, AofUsage};
 use super::rdb::ownership::OwnRdbFiles;
@@ -39,7 +39,7 @@ pub enum Purpose<'a> {
     Start(Engine, LoadedAof<'a>),
     /// A server starts with `aof-autodetect`. The AOF is not loaded yet, and is assumed to have keys.
     Autodetect,
-    /// `aikv --restore` has found both in a backup.
+    /// `aikv restore` has found both in a backup.
     Restore(LoadedAof<'a>),
 }
 

@@ -1,5 +1,5 @@
 //! Moves data files out of the way instead of overwriting or deleting them. The files go to a new directory
-//! named `kept-<Unix time>`. That directory has the layout of a data directory, so `aikv --restore` accepts
+//! named `kept-<Unix time>`. That directory has the layout of a data directory, so `aikv restore` accepts
 //! it. The server never deletes a `kept-<Unix time>` directory. It does delete old `kept-resync-*`
 //! directories, which the `resync_copy` module creates, and replaces the newest [`KeptRdb`].
 
@@ -202,7 +202,8 @@ impl KeptRdb {
 /// Returns the shell command that restores `backup` into the data directory of a server with `config`.
 pub fn restore_command(config: &Config, backup: &Path) -> String {
     let mut words = vec![shell_word(Path::new(&process::executable()))];
-    words.extend(config.config_file.as_deref().map(shell_word));
+    words.push(format!("restore {}", shell_word(backup)));
+    words.extend(config.config_file.as_deref().map(|file| format!("--config {}", shell_word(file))));
     words.push(format!("--data-dir {}", shell_word(&config.dir)));
     let default = Config::default();
     for (option, value, default) in [
@@ -214,7 +215,6 @@ pub fn restore_command(config: &Config, backup: &Path) -> String {
             words.push(format!("--{option} {}", shell_word(Path::new(value))));
         }
     }
-    words.push(format!("--restore {}", shell_word(backup)));
     words.join(" ")
 }
 

@@ -1,6 +1,6 @@
-//! Implements `--check-rdb`, the counterpart of `redis-check-rdb`. The check decodes and discards every key,
-//! then reports a summary of the contents. If the RDB is corrupt, the report also gives the offset of the
-//! error and the key that was being read.
+//! Implements `aikv check rdb`, the counterpart of `redis-check-rdb`. The check decodes and discards every
+//! key, then reports a summary of the contents. If the RDB is corrupt, the report also gives the offset of
+//! the error and the key that was being read.
 
 use super::format::{RdbFormat, RdbType};
 use super::read::{AccessInfo, ChecksumMode, RdbLoadStatus, RdbLoader, RdbVisitor, RejectReason};

@@ -124,7 +124,7 @@ pub struct RdbType {
 }
 
 impl RdbType {
-    /// Returns the name used in `--check-rdb` reports.
+    /// Returns the name used in `aikv check rdb` reports.
     pub(crate) fn name(self) -> &'static str {
         match self {
             RdbType { number: kind::VALKEY_HASH_2, flavor: RdbFlavor::Valkey } => "hash-v2",

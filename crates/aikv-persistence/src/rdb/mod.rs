@@ -6,7 +6,7 @@
 //! - `encode`, `decode`: values. `stream`: stream values. `array`: array values. `module_value`: values of
 //!   module types. `legacy`: ziplists and zipmaps. `search_data`: the definitions of search indexes.
 //! - `write`, `read`: complete RDB files. `streaming_loader`: an RDB that arrives in chunks.
-//! - `dump`: `DUMP` and `RESTORE` payloads. `check`: the `--check-rdb` report.
+//! - `dump`: `DUMP` and `RESTORE` payloads. `check`: the `aikv check rdb` report.
 //! - `template`: the hash templates of Redis 8.10. `unsupported`: the messages for features of other servers.
 
 mod array;

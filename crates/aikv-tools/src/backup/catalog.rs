@@ -130,7 +130,7 @@ pub(super) fn delete(store: &dyn Store, name: &str, is_own: impl Fn(&str) -> boo
         if is_own(&file) {
             store.delete(&path).map_err(|error| store.error("delete", &path, &error))?;
         } else {
-            warn(&format!("Keeping {}, which aikv --backup has not written", store.describe(&path)));
+            warn(&format!("Keeping {}, which aikv backup has not written", store.describe(&path)));
         }
     }
     Ok(())
@@ -212,7 +212,7 @@ impl Backup {
     }
 
     /// Returns the backup that `location` names, or the newest one in it. Returns `None` for a local path
-    /// that `aikv --backup` has not written to.
+    /// that `aikv backup` has not written to.
     pub(crate) fn find(location: &Path) -> ToolResult<Option<Backup>> {
         let text = location.to_string_lossy();
         if !is_remote(&text) && !Path::new(&*text).is_dir() {
@@ -250,7 +250,7 @@ fn newest_name(store: &dyn Store) -> ToolResult<String> {
     let (tag, path) = (|name| BackupName::parse(name).map(|name| name.source_tag), store.describe(best));
     if names.iter().any(|name| tag(name) != tag(newest)) {
         return Err(format!(
-            "{location} has backups of several sources. Name one from aikv --list-backups, such as {path}"
+            "{location} has backups of several sources. Name one from aikv backups, such as {path}"
         ));
     }
     let latest_time = super::now() + MAX_CLOCK_SKEW;

@@ -224,8 +224,9 @@ impl Job {
         writer: &mut FileWriter<'_>,
     ) -> Result<RdbSummary, Failure> {
         let address = &primary.address;
-        let input =
-            full_resync::request(&mut link, Stream::Unwanted).map_err(|error| error.explain("--backup"))?.rdb;
+        let input = full_resync::request(&mut link, Stream::Unwanted)
+            .map_err(|error| error.explain("aikv backup"))?
+            .rdb;
         let mut tee = Tee { input, writer, progress: &self.progress, written: Ok(()) };
         let is_owned: Vec<bool> = (0..SLOTS).map(|slot| primary.has_slot(slot)).collect();
         let (has_all_slots, mut foreign_slot) = (!is_owned.contains(&false), None);

@@ -156,8 +156,8 @@ impl Manifest {
 
     pub(super) fn summary(&self, location: &str) -> String {
         format!(
-            "Backed up {} keys ({}) from {} to {location}",
-            self.keys(),
+            "Backed up {} ({}) from {} to {location}",
+            crate::count(self.keys(), "key"),
             human_bytes(self.bytes()),
             self.describe_source()
         )

@@ -1,4 +1,4 @@
-//! `aikv --backup` and `aikv --list-backups`, and access to backups for `--restore` and `--import`.
+//! `aikv backup` and `aikv backups`, and access to backups for `aikv restore` and `aikv import`.
 //!
 //! A backup is a directory with a unique name. It is complete if and only if it has a manifest, which is
 //! written last and deleted first. A run can therefore be killed at any moment. The tool deletes only an
@@ -12,24 +12,19 @@ mod archive;
 pub(super) mod catalog;
 mod create;
 mod directory;
+pub(super) mod list;
 mod manifest;
 mod s3;
 pub(super) mod settings;
 mod store;
 
-use super::command_line::{self, SERVER_HELP, SOURCE_ACCESS};
-use super::generation::Loss;
-use super::timeline::Timeline;
-use super::{ToolResult, backup_source, report};
+use super::command_line::{self, SERVER_HELP, option, server_arg, text};
+use super::{CommandResult, Failure, ToolResult, report};
 use aikv::write_ignoring_errors;
-use aikv_config::Config;
 use aikv_sys::clock::Clock;
-use aikv_sys::util::memsize::human_bytes;
-use aikv_sys::util::text::io_error_text;
-use clap::{Arg, Command, value_parser};
+use clap::{ArgMatches, Command, value_parser};
 use create::{Job, Progress};
 use jiff::{SignedDuration, Timestamp};
-use std::ffi::OsString;
 use std::io::{self, IsTerminal};
 use std::sync::Arc;
 use std::sync::mpsc::{RecvTimeoutError, channel};
@@ -43,39 +38,36 @@ const ABANDONED_AFTER: SignedDuration = SignedDuration::from_hours(24);
 
 const S3_HELP: &str = "S3 uses AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_SESSION_TOKEN, AWS_REGION,\n\
     AWS_ENDPOINT_URL, AWS_S3_ADDRESSING_STYLE and AWS_CA_BUNDLE. See docs/guides/backup.md.";
+const EXAMPLES: &str = "\
+Examples:
+  aikv backup --to /backup/aikv --keep 14
+  aikv backup db-1:6379 --to s3://bucket/aikv --user backup";
 
-fn command() -> Command {
-    let arg = |name: &'static str, value: &'static str| Arg::new(name).long(name).value_name(value);
-    let number = |name, value| arg(name, value).value_parser(value_parser!(u32).range(1..));
-    Command::new("aikv")
-        .about("Backs up an AiKv, Redis or Valkey server or cluster")
-        .override_usage("aikv --backup SERVER --to LOCATION [--keep N] [OPTIONS]")
-        .disable_help_flag(true)
-        .arg(arg("backup", "SERVER").required(true).help("The server, or any node of the cluster"))
+pub(crate) fn command() -> Command {
+    let number = |name, value| option(name, value).value_parser(value_parser!(u32).range(1..));
+    Command::new("backup")
+        .about("Back up an AiKv, Redis or Valkey server or cluster")
+        .arg(server_arg())
         .arg(
-            arg("to", "LOCATION")
+            option("to", "LOCATION")
                 .required(true)
                 .help("A directory, s3://BUCKET/PREFIX, or - for a tar archive"),
         )
         .arg(number("keep", "N").help("Afterward, delete all but the newest N backups of this source"))
         .arg(
-            arg("name", "NAME")
+            option("name", "NAME")
                 .value_parser(clap::builder::NonEmptyStringValueParser::new())
-                .help("Identifies the source for --keep and --restore [default: the ID that AiKv keeps]"),
+                .help("Identifies the source for --keep and restores [default: the ID that AiKv keeps]"),
         )
         .arg(number("timeout", "SECONDS").default_value("3600").help("Fail after this time"))
-        .args(command_line::login_args())
-        .args(command_line::tls_args())
-        .args(SOURCE_ACCESS.args())
-        .after_help(format!("{SERVER_HELP}\n{S3_HELP}"))
+        .args(command_line::connection_args())
+        .after_help(format!("{SERVER_HELP}\n{S3_HELP}\n\n{EXAMPLES}"))
 }
 
-/// Runs `aikv --backup`.
-pub(crate) fn run(args: Vec<OsString>) -> ToolResult<()> {
-    let Some(matches) = command_line::parse("backup", command(), args)? else { return Ok(()) };
-    let [source, location] =
-        ["backup", "to"].map(|name| matches.get_one::<String>(name).cloned().unwrap_or_default());
-    let (endpoint, name) = (SOURCE_ACCESS.endpoint(&source, &matches)?, matches.get_one("name").cloned());
+/// Runs `aikv backup`.
+pub(crate) fn run(matches: &ArgMatches) -> CommandResult {
+    let endpoint = command_line::endpoint(text(matches, "server"), matches)?;
+    let (location, name) = (text(matches, "to").to_owned(), matches.get_one("name").cloned());
     let keep = matches.get_one::<u32>("keep").map(|count| *count as usize);
     let timeout_s = *matches.get_one::<u32>("timeout").expect("the option has a default");
     let progress = Arc::<Progress>::default();
@@ -86,7 +78,9 @@ pub(crate) fn run(args: Vec<OsString>) -> ToolResult<()> {
             back_up_to_store(&connect()?, &location, keep, timeout_s)
         })?);
     } else if keep.is_some() || io::stdout().is_terminal() {
-        return Err("--to - writes one archive. Redirect the output, and do not use --keep".to_owned());
+        return Err(Failure::Usage(
+            "--to - writes one archive. Redirect the output, and do not use --keep".to_owned(),
+        ));
     } else {
         let summary = supervise(timeout_s, &progress, move || {
             let backup = connect()?.run(&archive::Archive)?;
@@ -150,59 +144,4 @@ fn supervise(
             "The backup timed out after {timeout_s} s. Check the server and the store, or raise --timeout"
         )
     })?
-}
-
-/// Runs `aikv --list-backups`.
-pub(crate) fn list(args: Vec<OsString>) -> ToolResult<()> {
-    let location = Arg::new("location").long("list-backups").value_name("LOCATION").required(true);
-    let command = Command::new("aikv")
-        .about("Lists backups, or the times and flushes in the logs of a server, oldest first")
-        .disable_help_flag(true)
-        .arg(
-            location
-                .help("A directory or s3://BUCKET/PREFIX with backups, or the data directory of a server"),
-        )
-        .after_help(S3_HELP);
-    let Some(matches) = command_line::parse("list-backups", command, args)? else { return Ok(()) };
-    let location = matches.get_one::<String>("location").map_or("", String::as_str);
-    let store = store::open(location)?;
-    let mut names = catalog::complete_names(&*store)?;
-    // The location may be one backup.
-    names.extend(catalog::is_complete(&*store, "")?.then(String::new));
-    match list_logs(location) {
-        Ok(false) if names.is_empty() => {
-            return Err(format!("{} has no complete backup, and no log of a server", store.describe("")));
-        }
-        Err(error) if names.is_empty() => return Err(error),
-        Err(error) => super::warn(&error),
-        Ok(_) => {}
-    }
-    for name in names {
-        report(&match catalog::read_manifest(&*store, &name) {
-            Ok(found) => format!(
-                "{name}  {:>10} keys  {:>8}  {}",
-                found.keys(),
-                human_bytes(found.bytes()),
-                found.describe_source()
-            ),
-            Err(error) => format!("{name}  {error}"),
-        });
-    }
-    Ok(())
-}
-
-/// Prints the generations in a server's directory. Returns false if there are none.
-fn list_logs(location: &str) -> ToolResult<bool> {
-    if is_remote(location) {
-        return Ok(false);
-    }
-    let config = Config::default();
-    let logs = backup_source::find_logs(location.as_ref(), &config)
-        .map_err(|error| format!("Cannot list the logs in {location}: {}", io_error_text(&error)))?;
-    if logs.is_empty() {
-        return Ok(false);
-    }
-    let timeline = Timeline::read(&logs, &config, Loss::Refuse);
-    report(&timeline.to_string());
-    if timeline.is_complete() { Ok(true) } else { Err(format!("{location} has an unreadable log")) }
 }

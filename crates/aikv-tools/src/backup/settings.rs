@@ -142,10 +142,10 @@ impl Settings {
             }
         }
         report(&format!(
-            "Restored {} ACL users and {} options. Except in HA mode, save them on each server with \
+            "Restored {} and {}. Except in HA mode, save them on each server with \
              CONFIG REWRITE, and with ACL SAVE if it has an aclfile.",
-            parse_users(&self.users).count(),
-            self.options.len()
+            crate::count(parse_users(&self.users).count() as u64, "ACL user"),
+            crate::count(self.options.len() as u64, "option")
         ));
         Ok(())
     }

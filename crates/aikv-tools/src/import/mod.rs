@@ -1,4 +1,4 @@
-//! `aikv --import`: copies the data of RDB files or running servers (the sources) to a server or cluster (the
+//! `aikv import`: copies the data of RDB files or running servers (the sources) to a server or cluster (the
 //! target).
 //!
 //! The import connects to both sides as a client. Each source has a thread, which decodes a snapshot and
@@ -31,20 +31,24 @@ use super::backup::settings::Settings;
 use super::generation::Loss;
 use super::layout::KeyCounts;
 use super::scratch::Scratch;
-use super::{ToolResult, backup_source, report, warn};
+use super::{CommandResult, ToolResult, backup_source, count, report, warn};
 use aikv_sys::clock::Clock;
 use aikv_sys::signals::Signals;
 use aikv_sys::util::text::io_error_text;
+use clap::ArgMatches;
 use monitor::Monitor;
+pub(crate) use options::command;
 use options::{ImportMode, ImportOptions, Part, SourceName};
 use outcomes::Outcomes;
 use source::{Source, SourceReport};
-use std::ffi::OsString;
 use target::Target;
 
 /// Runs the import that the command line describes.
-pub(crate) fn run(args: Vec<OsString>) -> ToolResult<()> {
-    let Some(mut options) = ImportOptions::parse(args)? else { return Ok(()) };
+pub(crate) fn run(matches: &ArgMatches) -> CommandResult {
+    Ok(import(ImportOptions::parse(matches)?)?)
+}
+
+fn import(mut options: ImportOptions) -> ToolResult<()> {
     let mut target = Target::discover(&options.target.address, &options.target.access)?;
     let _extracted = extract_archives(&mut options.sources)?;
     let mut backups = Vec::new();
@@ -88,7 +92,7 @@ fn extract_archives(sources: &mut [SourceName]) -> ToolResult<Vec<Scratch>> {
         scratch.fill(0, extract).map_err(|error| format!("Cannot extract {}: {error}", path.display()))?;
         if Backup::find(scratch.path())?.is_none() {
             return Err(format!(
-                "{} is not an archive from aikv --backup. Convert it to an RDB file with aikv --restore",
+                "{} is not an archive from aikv backup. Convert it to an RDB file with aikv restore",
                 path.display()
             ));
         }
@@ -139,9 +143,11 @@ fn copy(
     let Outcomes { restored: copied, replaced, failed, .. } = outcomes;
     let (existing, expired) = (outcomes.existing(), sum(|report| report.expired));
     report(&format!(
-        "Copied {copied} keys and {} function libraries. Replaced {replaced} existing keys. Skipped \
-         {expired} expired keys.",
-        reports.iter().map(|report| report.libraries).max().unwrap_or(0),
+        "Copied {} and {}. Replaced {}. Skipped {}.",
+        count(copied, "key"),
+        count(reports.iter().map(|report| report.libraries).max().unwrap_or(0), "function library"),
+        count(replaced, "existing key"),
+        count(expired, "expired key"),
     ));
     outcomes.report_skipped();
     if failed > 0 {
@@ -157,10 +163,9 @@ fn copy(
     let evicted = after.evicted.saturating_sub(before.evicted);
     check_evictions(evicted, copied)?;
     let selected = sum(|report| report.keys) + expired;
-    let tally =
-        format!("of {selected} keys, {copied} are restored, {existing} exist and {expired} have expired");
+    let tally = format!("restored {}, and kept {}", count(copied, "key"), count(existing, "existing key"));
     if copied + existing + expired != selected {
-        return Err(format!("Verification failed: {tally}"));
+        return Err(format!("Verification failed: {tally}, of {} in all", selected - expired));
     }
     // These options are for a target that is in use, whose number of keys proves nothing.
     if options.mode == ImportMode::SkipExisting || options.selection.is_filtered() {
@@ -184,12 +189,11 @@ fn copy(
              another client deletes them"
         ));
     }
+    let keys = count(found, "key");
     report(&match expected.abs_diff(found) {
-        0 => format!("Verified: the target has {found} keys."),
-        fewer if found < expected => format!("Verified: the target has {found} keys; {fewer} have expired."),
-        more => {
-            format!("The target has {found} keys, {more} more than expected. Another client writes to it.")
-        }
+        0 => format!("Verified: the target has {keys}."),
+        fewer if found < expected => format!("Verified: the target has {keys}; {fewer} expired."),
+        more => format!("The target has {keys}, {more} more than expected. Another client writes to it."),
     });
     Ok(())
 }
@@ -241,7 +245,10 @@ fn follow(
     });
     match (result, target.leave_import_mode()) {
         (Ok(keys), Ok(())) => {
-            report(&format!("Verified: both sides have {keys} keys. Point the clients at the target."));
+            report(&format!(
+                "Verified: both sides have {}. Point the clients at the target.",
+                count(keys, "key")
+            ));
             Ok(())
         }
         (Err(first), Err(second)) => Err(format!("{first}\n{second}")),

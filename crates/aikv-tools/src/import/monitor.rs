@@ -5,8 +5,9 @@ use super::keys::KeyWriter;
 use super::options::ImportOptions;
 use super::source::{Progress, ServerSource, Source, SourceReport};
 use super::target::Target;
-use super::{ToolResult, report};
 use crate::connection::Connection;
+use crate::{ToolResult, progress};
+use aikv_persistence::progress_bar::ProgressBar;
 use aikv_sys::clock::Clock;
 use aikv_sys::signals::{Signal, Signals};
 use std::sync::Arc;
@@ -64,7 +65,7 @@ impl Monitor {
         let (sender, results) = channel();
         let (mut all_progress, mut servers) = (Vec::new(), Vec::new());
         for source in sources {
-            report(&format!("Importing {source}"));
+            progress(&format!("Importing {source}"));
             let (progress, sender, target) =
                 (Arc::<Progress>::default(), sender.clone(), target.duplicate()?);
             all_progress.push(Arc::clone(&progress));
@@ -94,6 +95,7 @@ impl Monitor {
     /// Waits until all sources are imported, or until the first error.
     pub(super) fn run(mut self) -> ToolResult<Vec<SourceReport>> {
         let (mut reports, mut polls) = (Vec::new(), 0_u64);
+        let mut bar = ProgressBar::default();
         while reports.len() < self.progress.len() {
             match self.results.recv_timeout(POLL_INTERVAL) {
                 Ok(result) => reports.push(result?),
@@ -102,8 +104,13 @@ impl Monitor {
                     self.poll_sources()?;
                     self.advance_phase()?;
                     polls += 1;
-                    if polls.is_multiple_of(POLLS_PER_LINE) {
-                        report(&self.status());
+                    if let Some(total) = self.expected_keys()
+                        && bar.is_shown()
+                        && self.lag_bytes().is_none()
+                    {
+                        bar.draw(self.copied_keys(), total);
+                    } else if polls.is_multiple_of(POLLS_PER_LINE) {
+                        progress(&self.status());
                     }
                 }
             }
@@ -112,7 +119,7 @@ impl Monitor {
         // the target.
         self.poll_sources()?;
         if self.signals.is_none() {
-            report(&self.status());
+            progress(&self.status());
         }
         Ok(reports)
     }
@@ -148,7 +155,7 @@ impl Monitor {
             if self.phase != Phase::Running || self.lag_bytes().is_none() {
                 return Err("Aborted by a signal".to_owned());
             }
-            report("Ending as soon as the source receives no more writes. Press Ctrl-C again to abort.");
+            progress("Ending as soon as the source receives no more writes. Press Ctrl-C again to abort.");
             self.phase = Phase::Draining;
             self.idle_polls = 0;
         }
@@ -161,17 +168,25 @@ impl Monitor {
         Ok(())
     }
 
+    fn copied_keys(&self) -> u64 {
+        self.progress.iter().map(|progress| progress.keys()).sum()
+    }
+
+    /// Returns `None` if a source is a file, whose own thread draws a bar.
+    fn expected_keys(&self) -> Option<u64> {
+        let total = self.servers.iter().map(|watched| watched.server.initial_keys()).sum();
+        (self.servers.len() == self.progress.len()).then_some(total)
+    }
+
     fn status(&self) -> String {
         if let Some(lag_bytes) = self.lag_bytes() {
             let state =
                 if self.phase == Phase::Draining { "Waiting for writes to stop" } else { "Following" };
             return format!("{state}: lag {lag_bytes} bytes, {} writes applied", self.client_writes);
         }
-        let keys: u64 = self.progress.iter().map(|progress| progress.keys()).sum();
+        let keys = self.copied_keys();
         let elapsed_ms = ((self.clock.mono_ns() - self.started_ns) / 1_000_000).max(1);
-        let total: u64 = self.servers.iter().map(|watched| watched.server.initial_keys()).sum();
-        let has_total = self.servers.len() == self.progress.len();
-        let of_total = if has_total { format!(" of about {total}") } else { String::new() };
+        let of_total = self.expected_keys().map(|total| format!(" of about {total}")).unwrap_or_default();
         format!("Copying: {keys}{of_total} keys, {} keys/s", keys * 1000 / elapsed_ms)
     }
 }

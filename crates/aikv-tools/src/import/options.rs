@@ -1,9 +1,9 @@
-//! The command line of `aikv --import`.
+//! The command line of `aikv import`.
 
-use super::ToolResult;
 use super::selection::Selection;
+use crate::CommandResult;
 use crate::backup::settings::Passwords;
-use crate::command_line::{self, AccessOptions, Endpoint, SERVER_HELP, SOURCE_ACCESS};
+use crate::command_line::{self, AccessOptions, Endpoint, SERVER_HELP, flag, text};
 use crate::generation::Loss;
 use clap::{Arg, ArgAction, ArgMatches, Command};
 use std::ffi::OsString;
@@ -50,14 +50,14 @@ pub(super) enum SourceName {
 }
 
 impl SourceName {
-    fn parse(name: &OsString, matches: &ArgMatches) -> ToolResult<SourceName> {
+    fn parse(name: &OsString, matches: &ArgMatches) -> CommandResult<SourceName> {
         let text = name.to_string_lossy();
         let is_stored =
             Path::new(name).exists() || text.contains('/') || text.ends_with(".rdb") || text == "-";
         if is_stored && !command_line::is_server_url(&text) {
             return Ok(SourceName::Stored(name.into()));
         }
-        SOURCE_ACCESS.endpoint(&text, matches).map(SourceName::Server)
+        SOURCE.endpoint(&text, matches).map(SourceName::Server)
     }
 }
 
@@ -74,6 +74,17 @@ pub(super) struct ImportOptions {
     pub only_checks_room: bool,
 }
 
+const SOURCE: AccessOptions = AccessOptions {
+    heading: "Source",
+    user: "from-user",
+    password: "from-password",
+    password_variable: "IMPORT_FROM_PASSWORD",
+    cacert: "from-cacert",
+    cert: "from-cert",
+    key: "from-key",
+    client_addresses: "from-client-addresses",
+};
+
 const TARGET: AccessOptions = AccessOptions {
     heading: "Target",
     user: "to-user",
@@ -86,10 +97,7 @@ const TARGET: AccessOptions = AccessOptions {
 };
 
 impl ImportOptions {
-    /// Parses the command line. Returns `None` after printing the help.
-    pub(super) fn parse(args: Vec<OsString>) -> ToolResult<Option<ImportOptions>> {
-        let Some(matches) = command_line::parse("import", command(), args)? else { return Ok(None) };
-        let target = matches.get_one::<String>("to").map_or("", String::as_str);
+    pub(super) fn parse(matches: &ArgMatches) -> CommandResult<ImportOptions> {
         let mode = match (matches.get_flag("follow"), matches.get_flag("replace")) {
             (true, _) => ImportMode::Follow,
             (false, true) => ImportMode::Replace,
@@ -101,10 +109,10 @@ impl ImportOptions {
             Some("keep") => Passwords::Keep,
             Some(_) => Passwords::Restore,
         };
-        let sources = matches.get_many::<OsString>("import").into_iter().flatten();
-        Ok(Some(ImportOptions {
-            sources: sources.map(|name| SourceName::parse(name, &matches)).collect::<ToolResult<_>>()?,
-            target: TARGET.endpoint(target, &matches)?,
+        let sources = matches.get_many::<OsString>("source").into_iter().flatten();
+        Ok(ImportOptions {
+            sources: sources.map(|name| SourceName::parse(name, matches)).collect::<CommandResult<_>>()?,
+            target: TARGET.endpoint(text(matches, "to"), matches)?,
             passwords,
             mode,
             selection: Selection {
@@ -115,25 +123,27 @@ impl ImportOptions {
             skipped_suffix: matches.get_one("skipped-suffix").cloned(),
             only_checks_room: matches.get_flag("check-room"),
             parts: matches.get_many("parts").into_iter().flatten().copied().collect(),
-        }))
+        })
     }
 }
 
-fn command() -> Command {
-    let flag = |name: &'static str| Arg::new(name).long(name).action(ArgAction::SetTrue);
-    let sources = Arg::new("import").long("import").value_name("SOURCE").num_args(1..).required(true);
+const AFTER_HELP: &str = "\
+The connection options apply to both sides, unless a side has its own.
+
+Examples:
+  aikv import dump.rdb --to localhost
+  aikv import old.example:6379 --to db-1:6379 --follow";
+
+pub(crate) fn command() -> Command {
+    let sources = Arg::new("source").value_name("SOURCE").num_args(1..).required(true);
     let target = Arg::new("to").long("to").value_name("SERVER").required(true);
     let parts =
         Arg::new("parts").long("parts").value_name("LIST").value_delimiter(',').value_parser(Part::parse);
     let passwords =
         Arg::new("passwords").long("passwords").value_name("CHOICE").value_parser(["keep", "restore"]);
     let filter = |name: &'static str| Arg::new(name).long(name).conflicts_with("follow");
-    Command::new("aikv")
-        .about("Copies keys and functions to a server or cluster")
-        .override_usage(
-            "aikv --import SOURCE... --to SERVER [--follow | --replace | --skip-existing] [OPTIONS]",
-        )
-        .disable_help_flag(true)
+    Command::new("import")
+        .about("Copy keys from files or running servers to a server or cluster")
         .arg(sources.action(ArgAction::Append).value_parser(clap::value_parser!(OsString)).help(
             "A backup or its archive (- for standard input), an RDB file, a server, or any node of a cluster",
         ))
@@ -176,9 +186,8 @@ fn command() -> Command {
             passwords
                 .help("With --parts users: keep the passwords of existing users, or restore the old ones"),
         )
-        .args(command_line::login_args())
-        .args(command_line::tls_args())
-        .args(SOURCE_ACCESS.args())
+        .args(command_line::connection_args())
+        .args(SOURCE.args())
         .args(TARGET.args())
-        .after_help(SERVER_HELP)
+        .after_help(format!("{SERVER_HELP}\n{AFTER_HELP}"))
 }

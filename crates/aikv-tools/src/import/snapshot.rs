@@ -4,7 +4,7 @@ use super::keys::KeyWriter;
 use super::options::ImportMode;
 use super::source::{Progress, SourceReport};
 use super::target::{Target, show};
-use super::{ToolResult, report};
+use super::{ToolResult, report, warn};
 use crate::connection::Value;
 use aikv_config::Config;
 use aikv_db::search::dictionary_rdb;
@@ -126,9 +126,7 @@ impl<'a> SnapshotWriter<'a> {
             Item::Library(source) => self.write_library(source),
             Item::Search(catalog) => self.write_search_catalog(catalog),
             Item::ModuleData(module) => {
-                report(&format!(
-                    "Warning: data of the module {module} that belongs to no key is not copied."
-                ));
+                warn(&format!("data of the module {module} that belongs to no key is not copied."));
                 Ok(())
             }
         }
@@ -200,7 +198,7 @@ impl<'a> SnapshotWriter<'a> {
         if let Err(error) = created {
             let names = self.target.call(b"", &[b"FT._LIST"]).map(Value::into_strings);
             if !names.is_ok_and(|names| names.contains(&index.name)) {
-                report(&format!("Warning: the search index '{name}' is not copied: {error}"));
+                warn(&format!("the search index '{name}' is not copied: {error}"));
                 return Ok(());
             }
             report(&format!("The target already has the search index '{name}', and keeps its schema."));

@@ -7,7 +7,7 @@ use super::selection::Selection;
 use super::snapshot::{self, Item, SnapshotWriter, library_name};
 use super::stream::StreamApplier;
 use super::target::{Target, show};
-use super::{ToolResult, report, scan, warn};
+use super::{ToolResult, scan, warn};
 use crate::backup::catalog::{Backup, StoredFile};
 use crate::command_line::{Endpoint, without_secrets};
 use crate::connection::{Access, Address, Connection};
@@ -197,7 +197,7 @@ impl RdbFile {
         opened.map_err(|error| io_error_text(&error))
     }
 
-    /// Reads the selected items on the main thread, with a progress bar.
+    /// Reads the selected items, with a progress bar.
     pub(super) fn read(&self, selection: &Selection, consume: snapshot::Consumer<'_>) -> ToolResult<()> {
         let bytes = match self {
             RdbFile::Local(path) => path.metadata().map_or(0, |found| found.len()),
@@ -223,9 +223,7 @@ impl RdbFile {
         };
         let mut writer = SnapshotWriter::new(&mut target, progress, keys);
         for is_in_pass in passes {
-            snapshot::read_rdb(&mut self.open()?, &mut |item| {
-                if is_in_pass(&item) { selection.pass(item, &mut |item| writer.write(item)) } else { Ok(()) }
-            })?;
+            self.read(selection, &mut |item| if is_in_pass(&item) { writer.write(item) } else { Ok(()) })?;
             writer.sync()?;
         }
         writer.finish()
@@ -357,7 +355,7 @@ impl Source {
     ) -> ToolResult<()> {
         let result = match self {
             Source::File(file) => {
-                report(&format!("Checking {self}"));
+                crate::progress(&format!("Checking {self}"));
                 file.check(target, options, definitions)
             }
             Source::Server(server) => {

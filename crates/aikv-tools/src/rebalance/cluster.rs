@@ -2,7 +2,7 @@
 
 use crate::connection::{Access, Address, Connection, Value};
 use crate::layout::{Info, Layout, Primary};
-use crate::{ToolResult, report};
+use crate::{ToolResult, progress};
 use aikv_sys::clock::boot_time_us;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -80,7 +80,7 @@ impl Cluster {
             };
             if boot_time_us() > reported_us + REPORT_INTERVAL_US {
                 reported_us = boot_time_us();
-                report(&status);
+                progress(&status);
             }
             std::thread::sleep(POLL_INTERVAL);
         }

@@ -1,4 +1,4 @@
-//! `aikv --rebalance`: spreads the slots of a cluster evenly over its shards, with atomic slot migration.
+//! `aikv rebalance`: spreads the slots of a cluster evenly over its shards, with atomic slot migration.
 //!
 //! The tool keeps no state. The cluster completes a migration without it, and each run plans from the current
 //! owners of the slots. A run can therefore be interrupted and repeated at any time.
@@ -7,56 +7,41 @@ mod cluster;
 mod plan;
 
 use super::backup::settings::find_different_user;
-use super::command_line::{self, AccessOptions};
+use super::command_line::{self, SERVER_HELP, flag, option, text};
 use super::connection::Address;
 use super::layout::{Layout, Node, Primary};
-use super::{ToolResult, report};
+use super::{CommandResult, ToolResult, count, progress, report, warn};
+use aikv_persistence::progress_bar::ProgressBar;
 use aikv_sys::util::hash_slot::SLOTS;
-use clap::{Arg, ArgAction, Command};
+use clap::{Arg, ArgAction, ArgMatches, Command};
 use cluster::{Cluster, MigrationEnd};
 use plan::{Move, Shard};
 use std::collections::BTreeSet;
-use std::ffi::OsString;
 use std::net::ToSocketAddrs;
 
-const ACCESS: AccessOptions = AccessOptions {
-    heading: "Connection",
-    user: "user",
-    password: "password",
-    password_variable: "REDISCLI_AUTH",
-    cacert: "cacert",
-    cert: "cert",
-    key: "key",
-    client_addresses: "client-addresses",
-};
 const ALLOW_DIFFERENT_USERS: &str = "allow-different-users";
+const AFTER_HELP: &str = "\
+The command is safe to interrupt and repeat.
 
-fn command() -> Command {
-    let arg = |name: &'static str| Arg::new(name).long(name);
-    let drain = arg("drain").value_name("NODE").action(ArgAction::Append);
-    Command::new("aikv")
-        .about("Spreads the slots of a cluster evenly over its shards. Safe to interrupt and repeat")
-        .override_usage("aikv --rebalance HOST:PORT [--drain NODE]... [--dry-run] [OPTIONS]")
-        .disable_help_flag(true)
-        .arg(arg("rebalance").value_name("HOST:PORT").required(true).help("Any node of the cluster"))
+Examples:
+  aikv rebalance db-1:7000 --dry-run
+  aikv rebalance db-1:7000 --drain db-4:7000";
+
+pub(crate) fn command() -> Command {
+    let drain = option("drain", "NODE").action(ArgAction::Append);
+    Command::new("rebalance")
+        .about("Spread the slots of a cluster evenly over its shards")
+        .arg(Arg::new("server").value_name("SERVER").required(true).help("Any node of the cluster"))
         .arg(drain.help("Leave no slots on this node's shard. NODE is an ID or HOST:PORT"))
-        .arg(arg("dry-run").action(ArgAction::SetTrue).help("Print the moves, and change nothing"))
-        .arg(
-            arg(ALLOW_DIFFERENT_USERS)
-                .action(ArgAction::SetTrue)
-                .help("Fill a new shard even if its ACL users differ"),
-        )
-        .args(command_line::tls_args())
-        .args(ACCESS.args())
-        .mut_arg(ACCESS.password, |password| password.short('a').alias("pass"))
-        .after_help(command_line::SERVER_HELP)
+        .arg(flag("dry-run").help("Print the moves, and change nothing"))
+        .arg(flag(ALLOW_DIFFERENT_USERS).help("Fill a new shard even if its ACL users differ"))
+        .args(command_line::connection_args())
+        .after_help(format!("{SERVER_HELP}\n{AFTER_HELP}"))
 }
 
 /// Runs the rebalancing that the command line describes.
-pub(crate) fn run(args: Vec<OsString>) -> ToolResult<()> {
-    let Some(matches) = command_line::parse("rebalance", command(), args)? else { return Ok(()) };
-    let seed = matches.get_one::<String>("rebalance").map_or("", String::as_str);
-    let seed = ACCESS.endpoint(seed, &matches)?;
+pub(crate) fn run(matches: &ArgMatches) -> CommandResult {
+    let seed = command_line::endpoint(text(matches, "server"), matches)?;
     let mut cluster = Cluster::connect(&seed.address, seed.access)?;
     cluster.wait_until_stable()?;
     let layout = cluster.layout().clone();
@@ -66,6 +51,7 @@ pub(crate) fn run(args: Vec<OsString>) -> ToolResult<()> {
     check_users(&mut cluster, &layout, &moves, matches.get_flag(ALLOW_DIFFERENT_USERS))?;
     let total: usize = moves.iter().map(|step| step.slots.len()).sum();
     let (is_dry_run, mut done) = (matches.get_flag("dry-run"), 0);
+    let mut bar = ProgressBar::default();
     for Move { source, target, slots } in &moves {
         let (source, target) = (&layout.primaries[*source], &layout.primaries[*target]);
         let subject = format!("{} slots from {} to {}", slots.len(), source.address, target.address);
@@ -73,14 +59,16 @@ pub(crate) fn run(args: Vec<OsString>) -> ToolResult<()> {
             report(&format!("Would move {subject}"));
             continue;
         }
-        report(&format!("[{:3}%] Moving {subject}", 100 * done / total));
+        progress(&format!("[{:3}%] Moving {subject}", 100 * done / total));
+        bar.draw(done as u64, total as u64);
         let incomplete =
             |error| format!("{error}\nMoved {done} of {total} slots. Repeat the command to continue.");
         if cluster.migrate(slots, &target.id).map_err(incomplete)? == MigrationEnd::Canceled {
             return Err(incomplete(format!(
                 "The migration of {subject} was canceled. See the server logs of both nodes, and check the \
                  target's maxmemory"
-            )));
+            ))
+            .into());
         }
         done += slots.len();
     }
@@ -91,7 +79,7 @@ pub(crate) fn run(args: Vec<OsString>) -> ToolResult<()> {
     report(&match total {
         0 => "No slots need to move.".to_owned(),
         _ if is_dry_run => format!("Would move {total} slots in total. Nothing was changed."),
-        _ => format!("[100%] Moved {total} slots."),
+        _ => format!("Moved {}.", count(total as u64, "slot")),
     });
     Ok(())
 }
@@ -104,7 +92,7 @@ fn check_users(cluster: &mut Cluster, layout: &Layout, moves: &[Move], is_allowe
         let (source, target) = (&layout.primaries[source], &layout.primaries[target]);
         let nodes = format!("{} and {}", source.address, target.address);
         let Some((source_users, target_users)) = cluster.users(source)?.zip(cluster.users(target)?) else {
-            report(&format!("Warning: cannot compare the users of {nodes}, because ACL LIST was refused"));
+            warn(&format!("cannot compare the users of {nodes}, because ACL LIST was refused"));
             continue;
         };
         let Some(name) = find_different_user(&source_users, &target_users) else { continue };
@@ -114,7 +102,7 @@ fn check_users(cluster: &mut Cluster, layout: &Layout, moves: &[Move], is_allowe
                  correct the nodes of the new shard, or pass --{ALLOW_DIFFERENT_USERS}"
             ));
         }
-        report(&format!("Warning: the user '{name}' differs between {nodes}. Compare ACL LIST"));
+        warn(&format!("the user '{name}' differs between {nodes}. Compare ACL LIST"));
     }
     Ok(())
 }
@@ -171,7 +159,7 @@ fn plan_moves(layout: &Layout, drained: &[String]) -> ToolResult<Vec<Move>> {
     for (pos, Primary { id, address, .. }) in layout.primaries.iter().enumerate() {
         let has_replica = layout.nodes.iter().any(|node| node.primary_id == *id && node.id != *id);
         if !has_replica && moves.iter().any(|step| step.target == pos) {
-            report(&format!("Warning: {address} has no replica, so it will have the only copy of its keys"));
+            warn(&format!("{address} has no replica, so it will have the only copy of its keys"));
         }
     }
     Ok(moves)

@@ -141,7 +141,7 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} has no recorded backup. Schedule aikv --backup."
+          summary: "{{ $labels.instance }} has no recorded backup. Schedule aikv backup."
 
       - alert: AiKvCertificateExpiring
         expr: aikv_tls_certificate_expiry_timestamp_seconds - time() < 14 * 86400

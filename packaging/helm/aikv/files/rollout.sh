@@ -76,7 +76,7 @@ fill_new_shards() {
     size=$(node "$host" CLUSTER INFO | sed -n 's/^cluster_size://p')
     # shellcheck disable=SC2086 # The variable holds several arguments.
     ((size >= SHARDS)) ||
-        aikv --rebalance "$host:$NODE_PORT" ${REBALANCE_ARGS:-} ${TLS_ARGS:+--cacert ${TLS_ARGS#*--cacert }}
+        aikv rebalance "$host:$NODE_PORT" ${REBALANCE_ARGS:-} ${TLS_ARGS:+--cacert ${TLS_ARGS#*--cacert }}
 }
 
 echo "Waiting until all $REPLICAS pods of $NAME are up to date and ready"

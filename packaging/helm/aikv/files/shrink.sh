@@ -19,7 +19,7 @@ check_remaining_nodes() {
         NF > 8 { has_slots[$1] }
         END { for (id in has_slots) if (count[id] < 2) { print id; exit } }')
     [ -z "$shard" ] || fail "the shard of node $shard would keep fewer than two nodes. First empty it with" \
-        "aikv --rebalance --drain, or give it a remaining node with CLUSTER REPLICATE. $GUIDE"
+        "aikv rebalance --drain, or give it a remaining node with CLUSTER REPLICATE. $GUIDE"
 }
 
 is_down() { ! node "$1" PING >/dev/null 2>&1; }

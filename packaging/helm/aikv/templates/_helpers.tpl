@@ -182,18 +182,17 @@ securityContext: {{- omit .Values.containerSecurityContext "enabled" | toYaml | 
 {{- /* redis-cli needs the root certificate, which the chain from a public CA does not contain. */}}
 {{- $hasNoCA := eq .Values.tls.certCAFilename .Values.tls.certFilename }}
 {{- $switches := ternary "--tls --cacertdir /etc/ssl/certs" "--tls" $hasNoCA }}
-- {name: TLS_ARGS, value: {{ printf "%s %s" $switches (include "aikv.tlsArgs" (list . "")) | quote }}}
+- {name: TLS_ARGS, value: {{ printf "%s %s" $switches (include "aikv.tlsArgs" .) | quote }}}
 {{- end }}
 {{- with .Values.extraEnv }}
 {{ toYaml . }}
 {{- end }}
 {{- end -}}
 
-{{/* Takes the root context and the prefix of the tool's options. */}}
 {{- define "aikv.tlsArgs" -}}
-{{- $tls := (first .).Values.tls -}}
---{{ last . }}cacert /etc/aikv/tls/{{ $tls.certCAFilename }} --{{ last . }}cert /etc/aikv/tls/
-{{- $tls.certFilename }} --{{ last . }}key /etc/aikv/tls/{{ $tls.certKeyFilename }}
+{{- $tls := .Values.tls -}}
+--cacert /etc/aikv/tls/{{ $tls.certCAFilename }} --cert /etc/aikv/tls/
+{{- $tls.certFilename }} --key /etc/aikv/tls/{{ $tls.certKeyFilename }}
 {{- end -}}
 
 {{- define "aikv.clientMounts" -}}

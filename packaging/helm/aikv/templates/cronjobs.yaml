@@ -41,13 +41,12 @@ spec:
             - name: {{ $job }}
               {{- include "aikv.containerSettings" $ | nindent 14 }}
               command: [aikv]
-              {{- $args := list "--import" $location "--to" $server }}
+              {{- $args := list "import" $location "--to" $server }}
               {{- if $isBackup }}
-              {{- $args = list "--backup" $server "--to" $location "--keep" $backup.keep "--name" $source }}
+              {{- $args = list "backup" $server "--to" $location "--keep" $backup.keep "--name" $source }}
               {{- end }}
               {{- if $.Values.tls.enabled }}
-              {{- $tlsArgs := include "aikv.tlsArgs" (list $ (ternary "from-" "to-" $isBackup)) }}
-              {{- $args = concat $args (splitList " " $tlsArgs) }}
+              {{- $args = concat $args (splitList " " (include "aikv.tlsArgs" $)) }}
               {{- end }}
               args: {{ concat $args (get $.Values $job).extraArgs | toStrings | toJson }}
               env: {{- include "aikv.clientEnv" $ | nindent 16 }}

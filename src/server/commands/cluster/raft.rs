@@ -1,9 +1,11 @@
 //! CLUSTER RAFT and INFO raft, which report the Raft groups.
 
 use super::cluster_state;
+use crate::cluster::address::ShownAddress;
 use crate::cluster::state::ClusterState;
 use crate::server::ServerCtx;
 use crate::server::health::risks::{node_risks, placement_risks};
+use aikv_clients::client::ConnInfo;
 use aikv_cluster::health::{ClusterHealth, GroupHealth, MemberHealth, MemberState, RaftRole, node_name};
 use aikv_cluster::ids::GroupId;
 use aikv_cluster::topology::Topology;
@@ -40,7 +42,24 @@ fn group_summary(topology: &Topology, id: GroupId, group: &GroupHealth) -> [Info
     ]
 }
 
-fn member_line(topology: &Topology, member: &MemberHealth) -> String {
+/// Returns the fields with which `aikv status` reaches a member, where those differ from the member's name.
+fn other_addresses(topology: &Topology, member: &MemberHealth, conn: &ConnInfo) -> String {
+    let mut fields = String::new();
+    let Some(node) = topology.nodes.get(&member.node_id) else { return fields };
+    let (internal, client) = (ShownAddress::internal(node, conn), ShownAddress::for_client(node, conn));
+    let client_host = if client.hostname.is_empty() { client.ip } else { client.hostname };
+    for (name, address) in [
+        ("address", format!("{}:{}", internal.ip, internal.port)),
+        ("client_address", format!("{client_host}:{}", client.port)),
+    ] {
+        if address != node_name(topology, &member.node_id) {
+            fields += &format!(" {name}={address}");
+        }
+    }
+    fields
+}
+
+fn member_line(topology: &Topology, member: &MemberHealth, conn: &ConnInfo) -> String {
     let kind = match (member.is_witness, member.is_voter) {
         (true, true) => "witness",
         (true, false) => "joining-witness",
@@ -52,7 +71,9 @@ fn member_line(topology: &Topology, member: &MemberHealth) -> String {
         let role = if member.state == MemberState::Unreachable { "-" } else { report.role.name() };
         format!(" role={role} last_index={} commit_index={}", report.last_index, report.commit_index)
     });
-    format!("  {} {address} {kind} {state}{progress}\n", member.node_id)
+    let lag = member.lag_entries.map_or_else(String::new, |entries| format!(" lag={entries}"));
+    let addresses = other_addresses(topology, member, conn);
+    format!("  {} {address} {kind} {state}{progress}{lag}{addresses}\n", member.node_id)
 }
 
 /// Returns the cluster version, and during an upgrade the last reported versions of each node.
@@ -83,7 +104,7 @@ pub(super) fn raft(ctx: &mut ServerCtx<'_>) -> CmdResult {
         let summary = group_summary(topology, id, group).map(|part| format!("{}={}", part.name, part.value));
         text += &(summary.join(" ") + "\n");
         text.extend(group.waiting_for.iter().map(|cause| format!("  waiting for {cause}\n")));
-        text.extend(group.members.iter().map(|member| member_line(topology, member)));
+        text.extend(group.members.iter().map(|member| member_line(topology, member, &ctx.client.conn)));
     }
     text += &version_lines(topology, &health);
     for risk in placement_risks(topology).into_iter().chain(node_risks(cluster)) {
@@ -127,6 +148,7 @@ pub(crate) fn info_fields(cluster: &ClusterState, info: &mut Info) {
         info.add("raft_meta_leader_changes", health.meta_leader_changes);
         info.add("raft_snapshot_index", data.snapshot_index.0);
     }
+    info.add("raft_node_id", cluster.my_id().to_string());
     info.add("raft_cluster_version", cluster.topology().cluster_version().0);
     info.add("raft_node_version", cluster.versions().release.0);
     info.add("raft_directory_format", cluster.versions().format.0);

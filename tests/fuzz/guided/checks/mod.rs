@@ -81,7 +81,7 @@ pub fn restore(input: &[u8]) {
     }
 }
 
-/// A file that `--check-aof --fix` has repaired must be valid. The checker uses the server's AOF reader.
+/// A file that `aikv check aof --fix` has repaired must be valid. The checker uses the server's AOF reader.
 pub fn aof(input: &[u8]) {
     // A valid manifest would make the checker open the files that it names.
     if Manifest::parse(input).is_ok() {

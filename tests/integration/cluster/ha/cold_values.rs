@@ -35,10 +35,10 @@ fn tiered_data_survives_a_failover_a_replaced_node_a_backup_and_a_restore() {
         assert!(output.status.success(), "{line}: {output:?}");
     };
     let address = format!("127.0.0.1:{}", service.service_ports[new]);
-    run_tool(&format!("--backup {address} --to backups"));
+    run_tool(&format!("backup {address} --to backups"));
     assert_eq!(service.connect(new).line("FLUSHALL"), ok());
-    run_tool(&format!("--import backups --to {address}"));
+    run_tool(&format!("import backups --to {address}"));
     wait_for_digest(&service, &digest);
-    run_tool(&format!("--restore backups --dir . {TIER}"));
+    run_tool(&format!("restore backups --dir . {TIER}"));
     assert_eq!(ServerProcess::aikv(dir.path(), &words(TIER)).connect().line("DEBUG DIGEST"), digest);
 }

@@ -155,7 +155,7 @@ fn definitions_belong_to_the_whole_cluster() {
     let source = crate::start("");
     create_indexes(&mut source.connect());
     let [from, to] = [&source, &cluster.nodes[0]].map(|server| format!("127.0.0.1:{}", server.port));
-    let output = Command::new(AIKV).args(["--import", &from, "--to", &to]).output();
+    let output = Command::new(AIKV).args(["import", &from, "--to", &to]).output();
     assert!(output.as_ref().is_ok_and(|output| output.status.success()), "{output:?}");
     assert_indexes(&mut cluster.nodes[1].connect());
     cluster.run(1, "FT.CREATE books SCHEMA n NUMERIC").assert_error("Index already exists");

@@ -1,5 +1,5 @@
 //! [`SavedCatalog`], the part of a [`Catalog`] that cannot be rebuilt from the keys. RDB files, rewritten
-//! AOFs and `aikv --import` all go through it.
+//! AOFs and `aikv import` all go through it.
 //!
 //! - `codec`: AiKv's own encoding, in RDB aux fields.
 //! - `redisearch`: the module data `ft_index0`, for exchanging files with Redis.

@@ -71,7 +71,7 @@ pub(crate) fn keep_aof(aof_dir: &AofDir, ctx: &PersistCtx<'_>, reason: &str) -> 
     if let Some(path) = kept.path() {
         log::warn!(
             "{reason}, so the AOF files in {} were moved to {}. To load them, stop the server and run \
-             aikv --restore with that directory.",
+             aikv restore with that directory.",
             aof_dir.path().display(),
             path.display()
         );

@@ -343,7 +343,7 @@ impl Persistence {
         }
         let manifest = self.aof.files.dir().manifest_path();
         let repair =
-            format!("Make a backup of the AOF, then run aikv --check-aof --fix {}", manifest.display());
+            format!("Make a backup of the AOF, then run aikv check aof --fix {}", manifest.display());
         match error.kind {
             AofErrorKind::Io(_) => {
                 log::error!("Unrecoverable error reading the AOF file {path}: {error}");
@@ -358,7 +358,7 @@ impl Persistence {
             _ if truncated && !source.may_be_truncated => log::error!(
                 "Unexpected end of file reading the append only file {path}: {error}. Fatal error: the \
                  truncated file is not the last file, so data in the middle of the AOF is missing. Restore a \
-                 backup with aikv --restore FILE."
+                 backup with aikv restore FILE."
             ),
             _ if truncated => log::error!(
                 "Unexpected end of file reading the append only file {path}: {error}. {repair}; or set \

@@ -72,7 +72,7 @@ impl Persistence {
         match self.empty_base() {
             Some(path) if path.extension() == Some("rdb".as_ref()) || aof_dir.rdb_list_path().exists() => {
                 let damage = format!(
-                    "the AOF base file is empty. Restore a backup with aikv --restore FILE. To start without \
+                    "the AOF base file is empty. Restore a backup with aikv restore FILE. To start without \
                      the keys of that file, remove its line from {}",
                     aof_dir.manifest_path().display()
                 );

@@ -189,7 +189,7 @@ impl RdbInstaller {
             let kept = place.keep()?;
             log::warn!(
                 "This server did not write or load {}, so the file was moved to {} before saving. To load \
-                 it, stop the server and run aikv --restore with that file.",
+                 it, stop the server and run aikv restore with that file.",
                 self.name,
                 kept.display()
             );
@@ -282,7 +282,7 @@ impl Persistence {
         match moved {
             Ok(target) => log::warn!(
                 "Moved {name} to {}, because a node does not keep that file current. For backups, use \
-                 aikv --backup",
+                 aikv backup",
                 target.display()
             ),
             Err(error) => log::warn!(
