@@ -41,6 +41,7 @@ class Failover(ComposeTest):
         for service in self.services.values():
             service["image"] = image
         self.up()
+        self.container("aikv-1").execute("aikv", "status", "--wait", "60")
         self.network = f"{self.project}_default"
         self.writers = [Writer(node, self.password) for node in NODE_PORTS]
         for writer in self.writers:

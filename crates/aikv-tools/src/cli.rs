@@ -1,7 +1,9 @@
 //! The entry point: declares the commands, runs one of them or the server, and sets the exit status.
 
 use crate::command_line::{flag, option, path_arg};
-use crate::{CommandResult, Failure, backup, check, import, rebalance, report, restore, server_options};
+use crate::{
+    CommandResult, Failure, backup, check, import, rebalance, report, restore, server_options, status,
+};
 use aikv::{print, serve, write_ignoring_errors};
 use aikv_config::{CliAction, CommandLine};
 use aikv_sys::crash::panic;
@@ -24,6 +26,7 @@ struct Tool {
 
 /// In the order of the help. `packaging/docker/docker-entrypoint.sh` also lists the names.
 const TOOLS: &[Tool] = &[
+    Tool { command: status::command, run: status::run },
     Tool { command: backup::command, run: backup::run },
     Tool { command: backup::list::backups_command, run: backup::list::backups },
     Tool { command: backup::list::history_command, run: backup::list::history },

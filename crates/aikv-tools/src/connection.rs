@@ -192,6 +192,15 @@ impl Read for Socket {
     }
 }
 
+/// The reason why a new connection is not usable.
+pub(super) enum GreetingError {
+    /// The credentials are missing or wrong.
+    Denied(String),
+    /// Any other error reply.
+    NotReady(String),
+    Lost(String),
+}
+
 pub(super) struct Connection {
     address: Address,
     address_kind: AddressKind,
@@ -201,33 +210,48 @@ pub(super) struct Connection {
 impl Connection {
     /// Connects, authenticates and checks that the server responds.
     pub(super) fn open(address: &Address, access: &Access) -> ToolResult<Connection> {
-        let transport =
-            dial(&address.host, address.port, CONNECT_TIMEOUT, access.tls.as_ref()).map_err(|error| {
+        use GreetingError::{Denied, Lost, NotReady};
+        let mut connection = Connection::connect(address, access, IO_TIMEOUT)?;
+        connection.greet(access).map_err(|(Denied(reason) | NotReady(reason) | Lost(reason))| reason)?;
+        Ok(connection)
+    }
+
+    /// Connects without a greeting. `timeout` also limits each later read.
+    pub(super) fn connect(address: &Address, access: &Access, timeout: Duration) -> ToolResult<Connection> {
+        let transport = dial(&address.host, address.port, timeout.min(CONNECT_TIMEOUT), access.tls.as_ref())
+            .map_err(|error| {
                 format!("Cannot connect to {address}: {}{}", describe_error(&error), access.tls_advice())
             })?;
-        let socket = Socket { transport, read_timeout: IO_TIMEOUT, received_bytes: 0 };
+        let socket = Socket { transport, read_timeout: timeout, received_bytes: 0 };
         let input = BufReader::with_capacity(READ_BUFFER_BYTES, socket);
-        let mut connection =
-            Connection { address: address.clone(), address_kind: access.address_kind, input };
+        Ok(Connection { address: address.clone(), address_kind: access.address_kind, input })
+    }
+
+    /// Sends AUTH, or without credentials, PING.
+    pub(super) fn greet(&mut self, access: &Access) -> Result<(), GreetingError> {
+        const DENIALS: [&str; 4] = ["NOAUTH", "WRONGPASS", "DENIED", "ERR invalid password"];
+        let address = self.address.clone();
         let mut greeting: Vec<&[u8]> = vec![if access.login.is_empty() { b"PING" } else { b"AUTH" }];
         greeting.extend(access.login.iter().map(String::as_bytes));
         let Access { password_option, tls_option, .. } = access;
-        match connection.try_call(&greeting) {
+        match self.try_call(&greeting) {
             // As in redis-cli: REDISCLI_AUTH or `-a` may be meant for another server.
-            Ok(Value::Error(error)) if error.contains("without any password configured") => Ok(connection),
-            Ok(Value::Error(error)) if access.login.is_empty() && !error.starts_with("NOAUTH") => {
-                Err(format!("{address} is not ready: {error}"))
+            Ok(Value::Error(error)) if error.contains("without any password configured") => Ok(()),
+            Ok(Value::Error(error)) if DENIALS.iter().any(|code| error.starts_with(code)) => {
+                Err(GreetingError::Denied(format!(
+                    "{address}: {error} Check --{password_option} or REDISCLI_AUTH"
+                )))
             }
             Ok(Value::Error(error)) => {
-                Err(format!("{address}: {error} Check --{password_option} or REDISCLI_AUTH"))
+                Err(GreetingError::NotReady(format!("{address} is not ready: {error}")))
             }
-            Ok(_) => Ok(connection),
+            Ok(_) => Ok(()),
             Err(error) if access.tls.is_none() => {
-                Err(format!("{error}. For TLS, use --{tls_option} or rediss://"))
+                Err(GreetingError::Lost(format!("{error}. For TLS, use --{tls_option} or rediss://")))
             }
-            Err(error) => Err(format!(
+            Err(error) => Err(GreetingError::Lost(format!(
                 "{error}. Check --{tls_option}, and whether the server requires a client certificate"
-            )),
+            ))),
         }
     }
 
@@ -299,9 +323,9 @@ impl Connection {
 
     /// Waits for input or for the end of the stream. Returns false after `timeout`.
     pub(super) fn wait_for_input(&mut self, timeout: Duration) -> ToolResult<bool> {
-        self.input.get_mut().read_timeout = timeout;
+        let usual_timeout = std::mem::replace(&mut self.input.get_mut().read_timeout, timeout);
         let result = self.input.fill_buf().map(drop);
-        self.input.get_mut().read_timeout = IO_TIMEOUT;
+        self.input.get_mut().read_timeout = usual_timeout;
         match result {
             Ok(()) => Ok(true),
             Err(error) if error.kind() == ErrorKind::TimedOut => Ok(false),

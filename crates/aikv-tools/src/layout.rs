@@ -8,7 +8,14 @@ use aikv_sys::util::sort::DynSort;
 use std::ops::RangeInclusive;
 
 /// The reply of INFO.
+#[derive(Clone)]
 pub(super) struct Info(String);
+
+impl From<String> for Info {
+    fn from(reply: String) -> Info {
+        Info(reply)
+    }
+}
 
 #[derive(Clone, Copy, Default)]
 pub(super) struct KeyCounts {

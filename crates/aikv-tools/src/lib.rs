@@ -18,6 +18,7 @@ mod rebalance;
 mod restore;
 mod scratch;
 mod server_options;
+mod status;
 mod timeline;
 
 use aikv_persistence::progress_bar::ProgressBar;

@@ -21,5 +21,6 @@ mod search;
 mod seeds;
 mod shutdown;
 mod slots;
+mod status;
 mod storage;
 mod timeseries;

@@ -118,7 +118,7 @@ impl Operator {
         self.run_under_load(
             "export AIKV_TLS_CLUSTER=yes AIKV_TLS_PORT=$(cat tls-port) AIKV_TLS_CA_CERT_FILE=../new/ca.crt \
              AIKV_TLS_CERT_FILE=../new/server.crt AIKV_TLS_KEY_FILE=../new/server.key
-             stop_node 2; start_node 2; wait_ready 2",
+             stop_node 2; start_node 2; aikv status 127.0.0.1:7002 --wait 300",
         );
     }
 }

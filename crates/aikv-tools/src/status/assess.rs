@@ -1,0 +1,329 @@
+//! Turns a survey into a verdict, without any I/O. The serialized [`Status`] is the output of `--json`.
+
+use super::groups::{Group, Member};
+use super::survey::Survey;
+use crate::count;
+use crate::layout::Info;
+use aikv_sys::util::hash_slot::SLOTS;
+use serde::Serialize;
+use std::collections::BTreeMap;
+use std::fmt;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Verdict {
+    Ok,
+    Degraded,
+    /// The server is not ready, or some slots are not served.
+    Failing,
+}
+
+#[derive(Serialize)]
+pub(super) struct Status {
+    pub verdict: Verdict,
+    pub version: String,
+    /// The minimum of the groups that are needed to serve. `None` for a standalone server.
+    pub failures_tolerated: Option<u64>,
+    pub nodes: Vec<Node>,
+    /// `None` unless a node of each shard has answered.
+    pub data: Option<Data>,
+    /// Empty if and only if the verdict is `Ok`.
+    pub problems: Vec<Finding>,
+    pub warnings: Vec<Finding>,
+    /// The only problem is that a member has not reached the commit index.
+    #[serde(skip)]
+    pub is_only_behind: bool,
+}
+
+#[derive(Default, Serialize)]
+pub(super) struct Node {
+    pub address: String,
+    pub id: Option<String>,
+    pub shard: Option<String>,
+    pub role: Option<String>,
+    pub state: String,
+    pub lag_entries: Option<u64>,
+    /// `None` if the node has not answered, so that the other fields are only the cluster's view.
+    pub figures: Option<Figures>,
+    /// Why the node has not answered.
+    pub error: Option<String>,
+}
+
+/// A node's own answer.
+#[derive(Serialize)]
+pub(super) struct Figures {
+    pub version: String,
+    pub process_id: u64,
+    pub is_ready: bool,
+    pub uptime_seconds: u64,
+    pub used_memory_bytes: u64,
+    /// 0 means no limit.
+    pub maxmemory_bytes: u64,
+    pub disk_free_bytes: Option<u64>,
+}
+
+impl Figures {
+    fn new(info: &Info) -> Figures {
+        Figures {
+            version: info.field("aikv_version").to_owned(),
+            process_id: info.number("process_id"),
+            is_ready: info.number("health_ready") == 1,
+            uptime_seconds: info.number("uptime_in_seconds"),
+            used_memory_bytes: info.number("used_memory"),
+            maxmemory_bytes: info.number("maxmemory"),
+            disk_free_bytes: info.field("data_dir_free_bytes").parse().ok(),
+        }
+    }
+}
+
+/// The times are those of the worst shard, and `None` if a shard has none.
+#[derive(Serialize)]
+pub(super) struct Data {
+    pub keys: u64,
+    pub last_backup_age_seconds: Option<u64>,
+    /// A Unix time in seconds.
+    pub oldest_recoverable_time: Option<u64>,
+}
+
+impl Data {
+    fn new(shards: &[&Info]) -> Data {
+        let largest = |name: &str, min: u64| {
+            let value = |info: &&Info| info.field(name).parse().ok().filter(|value| *value >= min);
+            shards.iter().map(value).collect::<Option<Vec<u64>>>()?.into_iter().max()
+        };
+        Data {
+            keys: shards.iter().map(|info| info.key_counts().keys).sum(),
+            last_backup_age_seconds: largest("last_backup_age_seconds", 0),
+            oldest_recoverable_time: largest("oldest_recoverable_time", 1),
+        }
+    }
+}
+
+/// A problem or a warning, with all nodes or groups that have it.
+#[derive(Serialize)]
+pub(super) struct Finding {
+    subjects: Vec<String>,
+    /// The stable name of a warning.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    name: Option<String>,
+    text: String,
+}
+
+impl fmt::Display for Finding {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}: {}", self.subjects.join(", "), self.text)
+    }
+}
+
+fn add_finding(findings: &mut Vec<Finding>, subject: &str, name: Option<&str>, text: &str) {
+    let subject = subject.to_owned();
+    match findings.iter_mut().find(|finding| finding.text == text) {
+        Some(same) if same.subjects.contains(&subject) => {}
+        Some(same) => same.subjects.push(subject),
+        None => findings.push(Finding {
+            subjects: vec![subject],
+            name: name.map(str::to_owned),
+            text: text.to_owned(),
+        }),
+    }
+}
+
+impl Status {
+    fn add_problem(&mut self, subject: &str, text: &str) {
+        add_finding(&mut self.problems, subject, None, text);
+    }
+
+    fn add_health(&mut self, address: &str, info: &Info) {
+        if info.field("health_status") != "ok" {
+            self.add_problem(address, info.field("health_reason"));
+        }
+        for index in 0..info.number("health_warnings") {
+            let Some((name, text)) = info.field(&format!("health_warning{index}")).split_once(' ') else {
+                break;
+            };
+            add_finding(&mut self.warnings, address, Some(name), text);
+        }
+    }
+
+    fn add_standalone(&mut self, Survey { address, info, .. }: &Survey) {
+        let role = match info.field("master_host") {
+            "" => "primary".to_owned(),
+            host => format!("replica of {host}:{}", info.field("master_port")),
+        };
+        self.add_health(address, info);
+        self.data = Some(Data::new(&[info]));
+        self.nodes.push(Node {
+            address: address.clone(),
+            role: Some(role),
+            state: "online".to_owned(),
+            figures: Some(Figures::new(info)),
+            ..Node::default()
+        });
+    }
+
+    fn add_node(&mut self, survey: &Survey, group: &Group, member: &Member) {
+        let info = survey.info_of(member);
+        if let Some(info) = info {
+            self.add_health(&member.address, info);
+        }
+        self.nodes.push(Node {
+            address: member.address.clone(),
+            id: Some(member.node_id.clone()),
+            shard: Some(group.name.clone()),
+            role: member.role.clone(),
+            state: member.state.clone(),
+            lag_entries: member.lag_entries,
+            figures: info.map(Figures::new),
+            error: survey.answers[&member.node_id].as_ref().err().cloned(),
+        });
+    }
+}
+
+/// The least that counts as proof that a member is well.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Evidence {
+    /// That view lags a failure.
+    ClusterView,
+    DirectAnswer,
+}
+
+/// Assesses the surveys of one run.
+pub(super) struct Judge {
+    evidence: Evidence,
+    /// The commit index that was first seen, by group. Under load, no member ever has the current one.
+    goals: BTreeMap<String, u64>,
+}
+
+impl Judge {
+    pub(super) fn new(evidence: Evidence) -> Judge {
+        Judge { evidence, goals: BTreeMap::new() }
+    }
+
+    pub(super) fn assess(&mut self, survey: &Survey) -> Status {
+        let needed = survey.groups.iter().filter(|group| group.slots > 0 || !group.is_shard());
+        let mut status = Status {
+            verdict: Verdict::Ok,
+            version: survey.info.field("aikv_version").to_owned(),
+            failures_tolerated: needed.map(|group| group.failures_tolerated).min(),
+            nodes: Vec::new(),
+            data: None,
+            problems: Vec::new(),
+            warnings: Vec::new(),
+            is_only_behind: false,
+        };
+        if survey.groups.is_empty() {
+            status.add_standalone(survey);
+        } else {
+            self.add_cluster(&mut status, survey);
+        }
+        if !status.problems.is_empty() {
+            status.verdict = if is_serving(survey) { Verdict::Degraded } else { Verdict::Failing };
+        }
+        status
+    }
+
+    fn add_cluster(&mut self, status: &mut Status, survey: &Survey) {
+        // A forgotten node may be in none of its own groups.
+        if !survey.answers.contains_key(survey.info.field("raft_node_id")) {
+            status.add_health(&survey.address, &survey.info);
+        }
+        for group in &survey.groups {
+            for member in &group.members {
+                if let Some(problem) = self.member_problem(survey, group, member) {
+                    status.add_problem(&member.address, &problem);
+                }
+            }
+            if let Some(cause) = &group.waiting_for {
+                status.add_problem(&format!("group {}", group.name), &format!("waiting for {cause}"));
+            }
+            for member in group.data_members() {
+                status.add_node(survey, group, member);
+            }
+        }
+        let has_other_problems = !status.problems.is_empty();
+        for group in &survey.groups {
+            self.check_progress(status, survey, group);
+        }
+        status.is_only_behind = !has_other_problems && !status.problems.is_empty();
+        let best_answer = |group: &Group| {
+            let answers = group.data_members().filter_map(|member| survey.info_of(member));
+            answers.max_by_key(|info| info.field("raft_role") == "leader")
+        };
+        let shards: Option<Vec<_>> =
+            survey.groups.iter().filter(|group| group.slots > 0).map(best_answer).collect();
+        status.data = shards.map(|shards| Data::new(&shards));
+    }
+
+    fn member_problem(&self, survey: &Survey, group: &Group, member: &Member) -> Option<String> {
+        match survey.answers.get(&member.node_id) {
+            _ if member.state != "online" => Some(member.state.clone()),
+            Some(Err(_)) if self.evidence == Evidence::DirectAnswer => Some("no direct answer".to_owned()),
+            Some(Ok(info)) if info.number("raft_recovering") == 1 => Some("recovering".to_owned()),
+            // The metadata group has permanent learners.
+            _ if group.is_shard() && !member.is_voter => Some("still joining a shard".to_owned()),
+            _ => None,
+        }
+    }
+
+    fn check_progress(&mut self, status: &mut Status, survey: &Survey, group: &Group) {
+        let Some(current) = group.commit_index() else { return };
+        // The index can fall if a node joins a cluster, and so gets another metadata group.
+        let goal = current.min(*self.goals.entry(group.name.clone()).or_insert(current));
+        for member in group.members.iter().filter(|member| member.state == "online") {
+            let info = survey.info_of(member).filter(|info| info.field("raft_shard") == group.name);
+            let reached = info.map_or(member.commit_index, |info| info.number("raft_applied_index"));
+            if reached < goal {
+                status
+                    .add_problem(&member.address, &format!("{} behind", count(goal - reached, "log entry")));
+            }
+        }
+    }
+}
+
+fn is_serving(survey: &Survey) -> bool {
+    if survey.groups.is_empty() {
+        return survey.info.number("health_ready") == 1;
+    }
+    let serving = survey.groups.iter().filter(|group| group.waiting_for.is_none());
+    serving.map(|group| group.slots).sum::<u64>() == u64::from(SLOTS)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::connection::AddressKind;
+    use crate::status::groups;
+
+    /// The cluster sees both nodes online at `commit_index`. `applied_index` is the follower's own answer.
+    fn survey(commit_index: u64, applied_index: Option<u64>) -> Survey {
+        let info = |index| Info::from(format!("health_status:ok\nraft_shard:1\nraft_applied_index:{index}"));
+        let view = format!(
+            "group=1 slots=16384 leader=a:1\n  a a:1 voter online commit_index={commit_index}\n  \
+             b b:1 voter online commit_index={commit_index}\ncluster_version=1\n  a:1 node_version=1"
+        );
+        let follower = applied_index.map(info).ok_or_else(String::new);
+        Survey {
+            address: "a:1".to_owned(),
+            info: info(commit_index),
+            groups: groups::parse(&view, AddressKind::Internal),
+            answers: [("a".to_owned(), Ok(info(commit_index))), ("b".to_owned(), follower)].into(),
+        }
+    }
+
+    #[test]
+    fn gate_does_not_trust_the_view_of_a_silent_member() {
+        let verdict = |evidence| Judge::new(evidence).assess(&survey(10, None)).verdict;
+        assert_eq!(
+            [Evidence::ClusterView, Evidence::DirectAnswer].map(verdict),
+            [Verdict::Ok, Verdict::Degraded]
+        );
+    }
+
+    #[test]
+    fn member_must_apply_the_commit_index_that_was_first_seen() {
+        let mut judge = Judge::new(Evidence::DirectAnswer);
+        assert!(judge.assess(&survey(10, Some(5))).is_only_behind);
+        assert_eq!(judge.assess(&survey(20, Some(9))).problems[0].to_string(), "b:1: 1 log entry behind");
+        assert_eq!(judge.assess(&survey(30, Some(10))).verdict, Verdict::Ok);
+    }
+}

@@ -1,0 +1,96 @@
+//! `aikv status`: says whether a server or cluster is well, and what is not. The tool has no thresholds of
+//! its own. See `docs/design/command-line.md`.
+//!
+//! - `survey`: asks the servers. `groups`: parses CLUSTER RAFT.
+//! - `assess`: judges the answers. `render`: the report for a person.
+
+mod assess;
+mod groups;
+mod render;
+mod survey;
+
+use crate::command_line::{self, Endpoint, SERVER_HELP, flag, option, server_arg, text};
+use crate::{CommandResult, Failure, ToolResult, progress, report};
+use aikv_sys::clock::boot_time_us;
+use assess::{Evidence, Judge, Status};
+use clap::{ArgMatches, Command, value_parser};
+use std::time::Duration;
+use survey::{Survey, SurveyError};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
+/// The time that a member has to answer. Without `--wait`, it has the same time to catch up.
+const SHORT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Applies where the cluster's view cannot replace an answer.
+const LONG_TIMEOUT: Duration = Duration::from_secs(10);
+
+const AFTER_HELP: &str = "\
+Exits with 0 if the server is healthy, and every member is online and has caught up. Warnings do not count.
+An ACL user needs +info +cluster|raft. In a rolling restart, use --wait after each node, the leader last.
+
+Examples:
+  aikv status
+  aikv status db-1:6379 --wait 300";
+
+pub(crate) fn command() -> Command {
+    let wait = option("wait", "SECONDS").value_parser(value_parser!(u32));
+    Command::new("status")
+        .about("Say whether a server or cluster is well, and what is not")
+        .arg(server_arg())
+        .arg(wait.help("Wait until every member answers directly, is ready and has caught up"))
+        .arg(flag("json").help("Print JSON, with full IDs, versions and process IDs"))
+        .args(command_line::connection_args())
+        .after_help(format!("{SERVER_HELP}\n{AFTER_HELP}"))
+}
+
+/// Runs `aikv status`.
+pub(crate) fn run(matches: &ArgMatches) -> CommandResult {
+    let server = command_line::endpoint(text(matches, "server"), matches)?;
+    let status = match matches.get_one::<u32>("wait") {
+        Some(seconds) => wait(&server, Duration::from_secs((*seconds).into()))?,
+        None => check(&server)?,
+    };
+    if matches.get_flag("json") {
+        report(&serde_json::to_string_pretty(&status).expect("the status is serializable"));
+    } else {
+        report(&render::render(&status));
+    }
+    if status.problems.is_empty() { Ok(()) } else { Err(Failure::Reported) }
+}
+
+fn now() -> Duration {
+    Duration::from_micros(boot_time_us())
+}
+
+/// Asks again only for a member that is behind, which under load is the normal state for a moment.
+fn check(server: &Endpoint) -> ToolResult<Status> {
+    let (mut judge, mut deadline) = (Judge::new(Evidence::ClusterView), None);
+    loop {
+        let survey = Survey::take(server, SHORT_TIMEOUT).map_err(SurveyError::into_reason)?;
+        let status = judge.assess(&survey);
+        if !status.is_only_behind || now() >= *deadline.get_or_insert(now() + SHORT_TIMEOUT) {
+            return Ok(status);
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}
+
+/// Returns the first status without a problem, or the last one within `limit`.
+fn wait(server: &Endpoint, limit: Duration) -> ToolResult<Status> {
+    let mut judge = Judge::new(Evidence::DirectAnswer);
+    let (deadline, mut next_progress) = (now() + limit, now() + PROGRESS_INTERVAL);
+    loop {
+        let timeout = deadline.saturating_sub(now()).clamp(SHORT_TIMEOUT, LONG_TIMEOUT);
+        let reason = match Survey::take(server, timeout).map(|survey| judge.assess(&survey)) {
+            Ok(status) if status.problems.is_empty() || now() >= deadline => return Ok(status),
+            Ok(status) => status.problems[0].to_string(),
+            Err(SurveyError::Temporary(reason)) if now() < deadline => reason,
+            Err(error) => return Err(error.into_reason()),
+        };
+        if now() >= next_progress {
+            next_progress = now() + PROGRESS_INTERVAL;
+            progress(&format!("Waiting: {reason}"));
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}

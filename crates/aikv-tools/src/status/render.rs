@@ -1,0 +1,99 @@
+//! Formats a [`Status`] for a person.
+
+use super::assess::{Data, Figures, Node, Status, Verdict};
+use crate::{count, describe_duration};
+use aikv_sys::util::memsize::human_bytes;
+use jiff::Timestamp;
+
+const HEADINGS: [&str; 8] = ["SHARD", "NODE", "ID", "ROLE", "STATE", "LAG", "MEMORY", "DISK FREE"];
+
+pub(super) fn render(status: &Status) -> String {
+    let mut paragraphs = vec![headline(status), table(&status.nodes)];
+    paragraphs.extend(status.data.as_ref().map(data_line));
+    let errors: Vec<String> = status.nodes.iter().filter_map(|node| node.error.clone()).collect();
+    for (title, lines) in [
+        ("No direct answer", errors),
+        ("Warnings", status.warnings.iter().map(ToString::to_string).collect()),
+        ("Problems", status.problems.iter().map(ToString::to_string).collect()),
+    ] {
+        if !lines.is_empty() {
+            paragraphs.push(format!("{title}:\n  {}", lines.join("\n  ")));
+        }
+    }
+    paragraphs.join("\n\n")
+}
+
+fn headline(status: &Status) -> String {
+    let verdict = match (status.verdict, status.failures_tolerated) {
+        (Verdict::Ok, None) => "OK.".to_owned(),
+        (Verdict::Ok, Some(0)) => "OK, but the failure of one node can stop it.".to_owned(),
+        (Verdict::Ok, Some(nodes)) => {
+            format!("OK. It would survive the failure of {}.", count(nodes, "node"))
+        }
+        (Verdict::Degraded, Some(0)) => {
+            "DEGRADED. It serves, but may not survive another failure.".to_owned()
+        }
+        (Verdict::Degraded, _) => "DEGRADED. See the problems below.".to_owned(),
+        (Verdict::Failing, _) => "FAILING. See the problems below.".to_owned(),
+    };
+    let size = match status.failures_tolerated {
+        Some(_) => count(status.nodes.len() as u64, "node"),
+        None => "standalone".to_owned(),
+    };
+    format!("AiKv {}, {size}: {verdict}", status.version)
+}
+
+/// Leaves out the empty columns.
+fn table(nodes: &[Node]) -> String {
+    let is_sharded = nodes.iter().any(|node| node.shard != nodes[0].shard);
+    let mut rows = vec![HEADINGS.map(str::to_owned)];
+    rows.extend(nodes.iter().map(|node| row(node, node.shard.as_deref().filter(|_| is_sharded))));
+    let mut lines = vec![String::new(); rows.len()];
+    for column in (0..HEADINGS.len()).filter(|column| rows[1..].iter().any(|row| !row[*column].is_empty())) {
+        let width = rows.iter().map(|row| row[column].len()).max().unwrap_or(0);
+        for (line, row) in lines.iter_mut().zip(&rows) {
+            *line += &format!("{:width$}  ", row[column]);
+        }
+    }
+    lines.iter().map(|line| line.trim_end()).collect::<Vec<_>>().join("\n")
+}
+
+fn row(node: &Node, shard: Option<&str>) -> [String; HEADINGS.len()] {
+    let shorten = |id: Option<&str>| format!("{:.8}", id.unwrap_or_default());
+    let figures = node.figures.as_ref();
+    let state = match figures {
+        None => format!("{} (cluster's view)", node.state),
+        Some(_) if node.state != "online" => node.state.clone(),
+        Some(figures) if figures.is_ready => format!("up {}", describe_duration(figures.uptime_seconds)),
+        Some(_) => "not ready".to_owned(),
+    };
+    [
+        shorten(shard),
+        node.address.clone(),
+        shorten(node.id.as_deref()),
+        node.role.clone().unwrap_or_default(),
+        state,
+        node.lag_entries.map(|entries| entries.to_string()).unwrap_or_default(),
+        figures.map(memory).unwrap_or_default(),
+        figures.and_then(|figures| figures.disk_free_bytes).map(human_bytes).unwrap_or_default(),
+    ]
+}
+
+fn memory(figures: &Figures) -> String {
+    match figures.maxmemory_bytes {
+        0 => human_bytes(figures.used_memory_bytes),
+        limit => format!("{} of {}", human_bytes(figures.used_memory_bytes), human_bytes(limit)),
+    }
+}
+
+fn data_line(data: &Data) -> String {
+    let backup = match data.last_backup_age_seconds {
+        Some(seconds) => format!("{} ago", describe_duration(seconds)),
+        None => "none recorded".to_owned(),
+    };
+    let undo = match data.oldest_recoverable_time.and_then(|time| Timestamp::from_second(time as i64).ok()) {
+        Some(time) => format!("back to {time}"),
+        None => "no history".to_owned(),
+    };
+    format!("Data: {}. Last backup: {backup}. Undo: {undo}.", count(data.keys, "key"))
+}

@@ -1,0 +1,91 @@
+//! `aikv status` on each kind of deployment.
+
+use super::ha::{ServiceCluster, ok};
+use super::harness::{Cluster, text};
+use crate::{AIKV, start};
+use aikv_testkit::port::free_port;
+use aikv_testkit::wait_until;
+use std::io::{BufRead, BufReader};
+use std::process::{Command, Stdio};
+
+fn command(port: u16, args: &str) -> Command {
+    let mut command = Command::new(AIKV);
+    command.args(["status", &format!("127.0.0.1:{port}")]).args(args.split_whitespace());
+    command
+}
+
+/// Returns both streams, followed by the exit status.
+fn status(port: u16, args: &str) -> String {
+    let output = command(port, args).output().unwrap();
+    format!("{}{}", String::from_utf8_lossy(&[output.stdout, output.stderr].concat()), output.status)
+}
+
+#[track_caller]
+fn assert_status(port: u16, args: &str, code: i32, part: &str) {
+    let output = status(port, args);
+    assert!(output.ends_with(&format!("status: {code}")) && output.contains(part), "{output}");
+}
+
+#[test]
+fn wait_outlasts_a_missing_server_but_not_wrong_credentials() {
+    let (server, port) = (start("--requirepass secret --user blind on >b"), free_port());
+    assert_status(port, "", 1, "Cannot connect");
+    assert_status(server.port, "--wait 100000 -a wrong", 1, "WRONGPASS");
+    assert_status(server.port, "--wait 100000 --user blind -a b", 1, "+info");
+    let mut waiting =
+        command(port, "--wait 100 -a secret").stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
+    let first_line = BufReader::new(waiting.stderr.take().unwrap()).lines().next().unwrap().unwrap();
+    assert!(first_line.starts_with("Waiting: Cannot connect"), "{first_line}");
+    let mut client = server.connect();
+    assert_eq!([client.line("AUTH secret"), client.line(&format!("CONFIG SET port {port}"))], [ok(), ok()]);
+    assert!(waiting.wait().unwrap().success());
+}
+
+#[test]
+fn replica_is_well_only_with_a_link() {
+    let mut primary = start("");
+    primary.connect().line("SET a 1");
+    let replica = start(&format!("--replicaof 127.0.0.1 {}", primary.port));
+    assert_status(primary.port, "", 0, "standalone: OK");
+    assert_status(replica.port, "--wait 100", 0, "Data: 1 key.");
+    primary.kill();
+    wait_until("the lost link", || status(replica.port, "").contains("FAILING"));
+    assert_status(replica.port, "", 1, "the link to the primary is down");
+}
+
+#[test]
+fn stopped_node_closes_the_gate_until_it_is_back() {
+    let mut service = ServiceCluster::start(&["--user", "watch", "on", ">w", "+info", "+cluster|raft"]);
+    let (port, node_port) = (service.service_ports[0], service.cluster.nodes[0].port);
+    wait_until("the warning", || status(port, "").contains("the loss of host"));
+    assert_status(port, "--wait 100 --user watch -a w", 0, "3 nodes: OK");
+    let process_id = format!("\"process_id\": {}", service.cluster.nodes[2].child.id());
+    assert_status(port, "--wait 100 --json", 0, &process_id);
+
+    service.cluster.nodes[2].kill();
+    let stopped = format!("127.0.0.1:{}", service.cluster.nodes[2].port);
+    assert_status(node_port, "--wait 0", 1, &format!("Cannot connect to {stopped}"));
+    wait_until("the verdict", || status(port, "").contains("may not survive another failure"));
+    assert_status(node_port, "", 1, &format!("{stopped}: unreachable"));
+
+    service.cluster.nodes[1].kill();
+    wait_until("the outage", || status(node_port, "").contains("FAILING"));
+    wait_until("the advice", || status(port, "").contains("try a node port"));
+    service.restart(1, &[]);
+    service.restart(2, &[]);
+    assert_status(port, "--wait 100", 0, "3 nodes: OK");
+}
+
+#[test]
+fn shards_are_summed_and_a_node_out_of_reach_is_labeled() {
+    let cluster = Cluster::with_replicas(2);
+    let port = cluster.nodes[0].port;
+    cluster.run_ok(0, "SET b 1");
+    cluster.run_ok(1, "SET a 1");
+    assert_status(port, "--wait 100", 0, "Data: 2 keys.");
+    cluster.run_ok(3, &format!("CONFIG SET cluster-announce-client-port {port}"));
+    wait_until("the address", || text(cluster.run(0, "CLUSTER RAFT")).contains("client_address"));
+    assert_status(port, "--wait 100", 0, "SHARD");
+    assert_status(port, "--client-addresses", 0, "online (cluster's view)");
+    assert_status(port, "--client-addresses --wait 0", 1, "Another server answers");
+}
