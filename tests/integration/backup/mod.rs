@@ -105,7 +105,7 @@ impl Shell {
     }
 
     fn restore(&self, location: &str) -> ServerProcess {
-        self.run(&format!("aikv restore {location} --dir data"));
+        self.run(&format!("aikv restore --dir data {location}"));
         ServerProcess::aikv(&self.dir.path().join("data"), OPTIONS)
     }
 

@@ -28,7 +28,8 @@ fn assert_status(port: u16, args: &str, code: i32, part: &str) {
 
 #[test]
 fn wait_outlasts_a_missing_server_but_not_wrong_credentials() {
-    let (server, port) = (start("--requirepass secret --user blind on >b"), free_port());
+    let (server, port) = (start("--user blind on >b"), free_port());
+    assert_eq!(server.connect().line("CONFIG SET requirepass secret"), ok());
     assert_status(port, "", 1, "Cannot connect");
     assert_status(server.port, "--wait 100000 -a wrong", 1, "WRONGPASS");
     assert_status(server.port, "--wait 100000 --user blind -a b", 1, "+info");

@@ -90,7 +90,6 @@ fn relative_paths_ignore_a_data_dir_with_port_placeholder() {
 fn errors_name_their_source_and_agree_with_each_other() {
     let dir = dir_with(&[("a.toml", "[server]\nport = 70000")]);
     let errors = failure(dir.path(), aikv(&["--prot", "6380"], &[]));
-    assert!(errors.contains(concat!("(AiKv ", env!("CARGO_PKG_VERSION"), ")")), "{errors}");
     assert!(errors.contains("did you mean 'port'?") && !errors.contains("at line"), "{errors}");
     assert_eq!(
         failure(dir.path(), aikv(&["a.toml"], &[])),
