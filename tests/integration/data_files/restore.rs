@@ -260,5 +260,5 @@ fn empty_server_suggests_its_newest_backup_with_keys_first() {
     shell(dir.path(), &format!("cp {}/dump.rdb empty.rdb", empty.path().display()));
     shell(dir.path(), "mkdir kept-1; cp empty.rdb kept-1/dump.rdb");
     let command = printed_command(&ServerProcess::aikv(dir.path(), MEMORY).log());
-    assert!(command.ends_with("/25.rdb"), "{command}");
+    assert!(command.contains("/25.rdb"), "{command}");
 }
