@@ -1,13 +1,17 @@
 //! The state that all steps of a query share.
 
+use std::borrow::Cow;
+use std::collections::BTreeSet;
+
 use aikv_sys::budget::{Budget, Exceeded};
 use roaring::RoaringBitmap;
 
 use super::ExecError;
-use crate::analysis::{FuzzyMatch, Matcher};
-use crate::document::DocumentSource;
-use crate::index::Index;
+use crate::analysis::{self, FuzzyMatch, Matcher};
+use crate::document::{Attribute, DocumentSource};
 use crate::index::documents::Snapshot;
+use crate::index::{DocId, Index, record};
+use crate::schema::{FieldId, FieldKind};
 use crate::work::Progress;
 
 pub(super) type Step = Result<Progress, ExecError>;
@@ -45,6 +49,8 @@ pub(super) struct Context<'a> {
     /// The current time slice.
     pub(super) work: &'a Budget,
     pub(super) max_pause_work: usize,
+    /// False in a pass over a few changed documents.
+    pub(super) can_pause: bool,
     pub(super) expansions_left: &'a mut usize,
 }
 
@@ -54,6 +60,29 @@ impl Context<'_> {
         let steps = matcher.steps(term);
         self.work.spend(steps);
         if steps > self.max_pause_work { Err(ExecError::TooMuchWork) } else { Ok(matcher.check(term)) }
+    }
+
+    /// Returns true if expanding a pattern from the index would compare every term or tag, without a pause.
+    pub(super) fn would_stall(&self, matcher: &Matcher) -> bool {
+        !self.can_pause && matcher.prefix().is_empty()
+    }
+
+    /// Adds every word that a document may have put into the dictionary.
+    pub(super) fn collect_words(&self, id: DocId, words: &mut BTreeSet<Vec<u8>>) -> Result<(), ExecError> {
+        let Some(document) = self.source.document(self.index.key(id)) else { return Ok(()) };
+        let fields = self.index.schema().fields.iter().enumerate();
+        for (number, field) in fields.filter(|(_, field)| matches!(field.kind, FieldKind::Text(_))) {
+            let values = document.values(Attribute::Field(FieldId(number)), &field.path, self.work)?;
+            for text in record::strings(values, field).unwrap_or_default() {
+                self.work.spend(text.len());
+                words.extend(analysis::whole_words(&text).map(Cow::into_owned));
+                for token in analysis::tokenize(&text) {
+                    words.extend(analysis::cjk_pair(&text, &token).map(<[u8]>::to_vec));
+                    words.insert(token.text.into_owned());
+                }
+            }
+        }
+        Ok(())
     }
 
     pub(super) fn add_expansion(&mut self) -> Result<(), ExecError> {

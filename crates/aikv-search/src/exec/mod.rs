@@ -84,6 +84,7 @@ struct State {
     criterion: Criterion,
     request: Request,
     has_lost_hits: bool,
+    can_pause: bool,
     phase: Phase,
     /// The documents that can match. `None` means the whole snapshot.
     candidates: Option<RoaringBitmap>,
@@ -111,6 +112,7 @@ impl Execution {
             scoring,
             criterion,
             has_lost_hits: false,
+            can_pause: true,
             phase: Phase::Expire(None),
             candidates: request.in_keys.as_ref().map(ids),
             matches: RoaringBitmap::new(),
@@ -147,8 +149,18 @@ impl Execution {
         }
         let (snapshot, budget, expansions_left) = (&self.snapshot, &self.budget, &mut self.expansions_left);
         let (needs, max_pause_work) = (self.needs, self.state.request.limits.max_pause_work);
-        let mut cx =
-            Context { index, source, snapshot, needs, budget, work, max_pause_work, expansions_left };
+        let can_pause = self.state.can_pause;
+        let mut cx = Context {
+            index,
+            source,
+            snapshot,
+            needs,
+            budget,
+            work,
+            max_pause_work,
+            can_pause,
+            expansions_left,
+        };
         work.spend(std::mem::take(&mut self.state.plan.unspent_steps));
         while !matches!(self.state.phase, Phase::Done) {
             if self.state.run_phase(&mut cx)? == Progress::Pending {
@@ -198,6 +210,7 @@ impl Execution {
         source: &dyn DocumentSource,
     ) -> Result<usize, ExecError> {
         self.state.candidates = Some(candidates);
+        self.state.can_pause = false;
         let planning_steps = std::mem::take(&mut self.state.plan.unspent_steps);
         let work = Budget::with_steps(self.state.request.limits.max_pause_work);
         match self.step(index, source, &work)? {

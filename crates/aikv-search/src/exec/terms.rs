@@ -1,6 +1,7 @@
 //! The plan node for a word or a pattern: the union of the posting lists of several terms.
 
 use std::cell::Cell;
+use std::collections::BTreeSet;
 use std::ops::Bound;
 
 use roaring::RoaringBitmap;
@@ -137,7 +138,7 @@ impl TermsLeaf {
         within: &RoaringBitmap,
         out: &mut RoaringBitmap,
     ) -> Step {
-        if self.expand(cx)? == Progress::Pending {
+        if self.expand(cx, within)? == Progress::Pending {
             return Ok(Progress::Pending);
         }
         while let Some(term) = self.terms.get(self.finished_terms) {
@@ -166,11 +167,14 @@ impl TermsLeaf {
         Ok(Progress::Done)
     }
 
-    fn expand(&mut self, cx: &mut Context<'_>) -> Step {
+    fn expand(&mut self, cx: &mut Context<'_>, within: &RoaringBitmap) -> Step {
         let Some(Expansion { matcher, fields, from }) = &mut self.expansion else {
             return Ok(Progress::Done);
         };
         let dictionary = cx.index.text();
+        if cx.would_stall(matcher) && dictionary.has_more_words_than(within) {
+            return self.expand_from_documents(cx, within);
+        }
         let mut words = dictionary.words(Bound::Included(from));
         while let Some(word) = words.next().filter(|word| word.starts_with(matcher.prefix())) {
             if cx.work.is_exhausted() {
@@ -197,6 +201,26 @@ impl TermsLeaf {
             }
         }
         self.expansion = None;
+        Ok(Progress::Done)
+    }
+
+    /// Finds only the matching terms that the documents `ids` contain.
+    fn expand_from_documents(&mut self, cx: &mut Context<'_>, ids: &RoaringBitmap) -> Step {
+        let Some(Expansion { matcher, fields, .. }) = self.expansion.take() else {
+            return Ok(Progress::Done);
+        };
+        let mut words = BTreeSet::new();
+        for id in ids {
+            cx.collect_words(DocId(id), &mut words)?;
+        }
+        let dictionary = cx.index.text();
+        let is_indexed = |word: &[u8]| dictionary.words(Bound::Included(word)).next() == Some(word);
+        for word in &words {
+            if cx.check(&matcher, word)? == FuzzyMatch::Yes && is_indexed(word) {
+                cx.add_expansion()?;
+                self.terms.push(Term::new(SmallBytes::new(word), fields));
+            }
+        }
         Ok(Progress::Done)
     }
 

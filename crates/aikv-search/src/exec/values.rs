@@ -1,6 +1,6 @@
 //! The plan nodes for tags, numbers, points and shapes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, RangeInclusive};
 
 use aikv_sys::util::geohash::{self, Point};
@@ -103,6 +103,17 @@ impl TagsLeaf {
                 TagQuery::Exact(tag) => {
                     if let Some((tag, ids)) = tags.sets().get_key_value(&tag[..]) {
                         add(cx, tag, ids)?;
+                    }
+                }
+                TagQuery::Pattern { matcher, .. }
+                    if cx.would_stall(matcher) && within.len() < tags.sets().len() as u64 =>
+                {
+                    for tag in BTreeSet::from_iter(within.iter().flat_map(|id| tags.values(DocId(id)))) {
+                        if cx.check(matcher, tag)? == FuzzyMatch::Yes
+                            && let Some(ids) = tags.sets().get(tag)
+                        {
+                            add(cx, tag, ids)?;
+                        }
                     }
                 }
                 TagQuery::Pattern { matcher, from } => {

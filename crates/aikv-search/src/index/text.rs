@@ -322,6 +322,14 @@ impl TextIndex {
         self.sizes.memory_bytes()
     }
 
+    /// Returns true if reading the texts of `ids` takes less work than a pass over the dictionary.
+    pub(crate) fn has_more_words_than(&self, ids: &RoaringBitmap) -> bool {
+        const BYTES_PER_WORD: usize = 8;
+        let bytes: usize =
+            ids.iter().filter_map(|id| self.sizes.get(DocId(id))).map(|size| *size as usize).sum();
+        bytes < self.term_count() * BYTES_PER_WORD
+    }
+
     pub(super) fn term_count(&self) -> usize {
         self.dictionary.len()
     }

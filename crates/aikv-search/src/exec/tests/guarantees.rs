@@ -195,6 +195,25 @@ fn patterns_and_fuzzy_words_are_split_like_documents() {
 }
 
 #[test]
+fn retest_of_a_pattern_does_not_read_the_dictionary() {
+    const TERMS: usize = 5000;
+    let mut db = Db::new(vec![text("t"), tag("g")]);
+    let filler = Vec::from_iter((0..TERMS).map(|number| format!("w{number}"))).join(",");
+    db.set("filler", &[("t", &filler), ("g", &filler)]);
+    for query in ["*ell*", "%hello%", "@g:{*ell*}"] {
+        for (new_word, is_match) in [("Cello", true), ("viola", false)] {
+            db.set("a", &[("t", "hello"), ("g", "hello")]);
+            let results = db.run(db.request(query));
+            db.set("a", &[("t", new_word), ("g", new_word)]);
+            let (id, work) = (db.index.doc_id(b"a").unwrap(), Budget::with_steps(TERMS));
+            let retest = Retest::new(&results, [id].into_iter(), &db.index, &db, &work).unwrap();
+            assert_eq!(retest.is_match(id), is_match, "{query}");
+            assert!(!work.is_exhausted(), "{query}");
+        }
+    }
+}
+
+#[test]
 fn explicit_language_other_than_chinese_keeps_cjk_runs_whole() {
     for (language, inner_match) in [(Language::Chinese, "a"), (Language::English, "")] {
         let flags = IndexFlags::NAMES_LANGUAGE;
