@@ -5,8 +5,9 @@ use super::aggregate::AggregateCall;
 use super::hybrid::{Candidates, HybridCall};
 use super::merge::merge_rows;
 use super::pipeline::LocalQuery;
+use super::start_with_timeout;
 use aikv_db::command::cluster_scope::Distributed;
-use aikv_db::command::task::{Progress, Task, continue_with};
+use aikv_db::command::task::{Progress, Task};
 use aikv_db::command::{CmdError, CmdResult, Ctx};
 use aikv_search::aggregate::{Value, decode_row, encode_rows};
 use bytes::Bytes;
@@ -18,7 +19,8 @@ fn aggregate_part(ctx: &mut Ctx<'_>) -> CmdResult {
     let call = AggregateCall::parse(ctx)?;
     let request = call.engine_request(ctx);
     let query = LocalQuery::new(call.id, request, call.request.options.json_format(ctx.config));
-    continue_with(AggregatePart { call, query, encoded: Vec::new() })
+    let timeout_ms = call.request.timeout_ms(ctx.config);
+    start_with_timeout(ctx, call.id, AggregatePart { call, query, encoded: Vec::new() }, timeout_ms)
 }
 
 struct AggregatePart {
@@ -62,7 +64,13 @@ fn merge_aggregate(ctx: &mut Ctx<'_>, parts: &[Bytes]) -> CmdResult {
 fn hybrid_part(ctx: &mut Ctx<'_>) -> CmdResult {
     let call = HybridCall::parse(ctx)?;
     let queries = call.local_queries(ctx)?;
-    continue_with(HybridPart { call, candidates: Candidates::new(queries, Vec::new()) })
+    let timeout_ms = call.request.timeout_ms(ctx.config);
+    start_with_timeout(
+        ctx,
+        call.id,
+        HybridPart { call, candidates: Candidates::new(queries, Vec::new()) },
+        timeout_ms,
+    )
 }
 
 struct HybridPart {

@@ -52,9 +52,9 @@ pub(super) fn hybrid(ctx: &mut Ctx<'_>) -> CmdResult {
 
 /// A parsed FT.HYBRID command.
 pub(super) struct HybridCall {
-    id: IndexId,
+    pub(super) id: IndexId,
     clauses: Hybrid,
-    request: PipelineRequest,
+    pub(super) request: PipelineRequest,
     plan: Plan,
     metric: DistanceMetric,
 }

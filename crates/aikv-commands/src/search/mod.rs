@@ -85,23 +85,39 @@ pub(crate) fn prepare_index(ctx: &mut Ctx<'_>, id: IndexId) -> Result<Readiness,
 
 /// Returns the task of a query that can have a time limit.
 fn start_query(ctx: &mut Ctx<'_>, id: IndexId, query: impl Task + 'static) -> CmdResult {
-    if query.timeout_ms().is_some() && prepare_index(ctx, id)? == Readiness::Building {
-        return continue_with(DelayedQuery(query));
+    let timeout_ms = query.timeout_ms();
+    start_with_timeout(ctx, id, query, timeout_ms)
+}
+
+/// Applies `timeout_ms` if the query must wait for its index, even if the task has no limit of its own.
+fn start_with_timeout(
+    ctx: &mut Ctx<'_>,
+    id: IndexId,
+    query: impl Task + 'static,
+    timeout_ms: Option<u64>,
+) -> CmdResult {
+    if let Some(timeout_ms) = timeout_ms
+        && prepare_index(ctx, id)? == Readiness::Building
+    {
+        return continue_with(DelayedQuery { query, timeout_ms });
     }
     continue_with(query)
 }
 
 /// A query that must first wait for its index. The wait can take all or nearly all of the time limit, so such
 /// a query has no partial result, which would look as if nothing matched.
-struct DelayedQuery<T>(T);
+struct DelayedQuery<T> {
+    query: T,
+    timeout_ms: u64,
+}
 
 impl<T: Task> Task for DelayedQuery<T> {
     fn step(&mut self, ctx: &mut Ctx<'_>) -> Result<Progress, CmdError> {
-        self.0.step(ctx)
+        self.query.step(ctx)
     }
 
     fn timeout_ms(&self) -> Option<u64> {
-        self.0.timeout_ms()
+        Some(self.timeout_ms)
     }
 
     fn on_timeout(&mut self, ctx: &mut Ctx<'_>) -> Result<Progress, CmdError> {
