@@ -124,7 +124,7 @@ impl CacheLimit {
     }
 }
 
-fn can_evict(config: &Config) -> bool {
+pub(crate) fn can_evict(config: &Config) -> bool {
     config.maxmemory.bytes() > 0
         && config.maxmemory_policy != MaxmemoryPolicy::Noeviction
         && !config.import_mode

@@ -4,7 +4,7 @@
 
 pub(crate) mod big_keys;
 mod breakdown;
-mod cache_limit;
+pub(crate) mod cache_limit;
 pub(crate) mod defrag;
 pub(crate) mod eviction;
 mod forced_defrag;

@@ -2,6 +2,7 @@
 //! pays nothing for it. The thresholds equal those of the alerts in `packaging/prometheus/alerts.yaml`.
 
 use super::risks::{impaired_nodes, node_risks, placement_risks};
+use crate::memory::cache_limit::can_evict;
 use crate::memory::eviction::unevictable_percent;
 use crate::server::Server;
 use crate::server::connections::client_limit;
@@ -74,6 +75,8 @@ pub(in crate::server) struct Warnings {
     /// One entry for each update within [`RECENT_MS`], oldest first.
     fsyncs: VecDeque<FsyncTotals>,
     placement: Option<Placement>,
+    /// Since when every estimate has found `maxmemory` nearly full.
+    full_since: Option<MonoMs>,
 }
 
 impl Server {
@@ -85,7 +88,7 @@ impl Server {
         let mut found = self.warnings.check_refusals(&self.stats.errors, now.mono());
         found.extend(self.resources.disk_space().and_then(|space| check_disk(space, &self.config)));
         found.extend(check_resident_memory(self.stats.memory.rss, self.resources.memory_limit_bytes()));
-        found.extend(check_maxmemory(&mut self.keyspace, &self.config));
+        found.extend(self.warnings.check_maxmemory(&mut self.keyspace, &self.config, now.mono()));
         found.extend(check_clients(self.clients.len() + service.relay_connections(), &self.config));
         found.extend(self.warnings.check_fsyncs(fsyncs, running_fsync_ms, now.mono()));
         found.extend(self.env.tls_expiries.iter().filter_map(|expiry| check_certificate(expiry, now.unix())));
@@ -133,6 +136,18 @@ impl Warnings {
             }
         }
         found
+    }
+
+    /// One sample can miss the few large values that make up a cache, so a minute of samples must agree.
+    fn check_maxmemory(&mut self, keyspace: &mut Keyspace, config: &Config, now: MonoMs) -> Option<Warning> {
+        let since = self.full_since.take().unwrap_or(now);
+        let percent = unevictable_percent(keyspace, config, WARNING_PERCENT)?;
+        self.full_since = Some(since);
+        (!can_evict(config) || now.ms_since(since) >= RECENT_MS).then(|| {
+            WarningKind::MaxmemoryNearLimit.warn(format!(
+                "data that cannot be evicted fills {percent}% of maxmemory; delete keys, or raise maxmemory"
+            ))
+        })
     }
 
     fn check_fsyncs(&mut self, fsyncs: &Durations, running_ms: u64, now: MonoMs) -> Option<Warning> {
@@ -187,13 +202,6 @@ fn check_resident_memory(rss_bytes: u64, limit_bytes: u64) -> Option<Warning> {
             "the server fills {percent}% of its machine or container; set a lower maxmemory, or add memory"
         ))
     })
-}
-
-fn check_maxmemory(keyspace: &mut Keyspace, config: &Config) -> Option<Warning> {
-    let percent = unevictable_percent(keyspace, config, WARNING_PERCENT)?;
-    Some(WarningKind::MaxmemoryNearLimit.warn(format!(
-        "data that cannot be evicted fills {percent}% of maxmemory; delete keys, or raise maxmemory"
-    )))
 }
 
 fn check_clients(count: usize, config: &Config) -> Option<Warning> {

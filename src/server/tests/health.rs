@@ -75,7 +75,8 @@ fn maxmemory_warns_of_a_growing_queue_but_not_of_a_full_cache() {
         for job in 0..server.keyspace.db(0).len() * 95 / 100 {
             server.run(client, &format!("SELECT 1\r\nSETRANGE {job} 60000 x"));
         }
-        assert_eq!(warnings_after(server, 0), "maxmemory_near_limit", "{policy}");
+        assert_eq!(warnings_after(server, 0), "", "one sample proves nothing");
+        assert_eq!(warnings_after(server, 60_000), "maxmemory_near_limit", "{policy}");
         server.run(client, "FLUSHDB SYNC");
         assert_eq!(warnings_after(server, 0), "", "{policy}");
     }
