@@ -129,7 +129,7 @@ image:
 	CARGO='$(CARGO)' scripts/build-image $(IMAGE) $(BINARY)
 
 test-containers: image
-	cd tests/containers && IMAGE=$(IMAGE) python3 -B -m unittest -v $(TESTS) test_migration test_server test_memory test_failover
+	cd tests/containers && IMAGE=$(IMAGE) python3 -B -m unittest -v $(TESTS) test_migration test_server test_memory test_failover test_undo
 
 test-kubernetes:
 	cd tests/containers && IMAGE=$(IMAGE) python3 -B -m unittest -v $(TESTS) test_kubernetes

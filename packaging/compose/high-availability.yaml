@@ -53,6 +53,28 @@ services:
     ports: ["${PUBLISH_ON:-127.0.0.1}:6383:6379", "${PUBLISH_ON:-127.0.0.1}:8383:8379"]
     volumes: ["data-3:/data"]
 
+  # Brings back deleted keys: docker compose run --rm undo [OPTIONS]
+  undo:
+    profiles: [undo]
+    image: ${IMAGE:-aikv}
+    user: "999:999"
+    entrypoint: [aikv, undo, "aikv:6379", --data-dir, /data]
+    environment:
+      REDISCLI_AUTH_FILE: /run/secrets/password
+    secrets: [password]
+    volumes: ["data-${UNDO_NODE:-1}:/data:ro", "undo:/var/tmp"]
+  # Serves the data that an undo has kept, so that a worker can drain a queue. The undo prints the command.
+  recovered:
+    profiles: [undo]
+    image: ${IMAGE:-aikv}
+    user: "999:999"
+    entrypoint: [aikv]
+    environment:
+      AIKV_METRICS_PORT: "0"
+      AIKV_REQUIREPASS_FILE: /run/secrets/password
+    secrets: [password]
+    volumes: ["undo:/var/tmp"]
+
 secrets:
   cluster-secret:
     file: secrets/cluster-secret
@@ -65,3 +87,4 @@ volumes:
   data-1:
   data-2:
   data-3:
+  undo:

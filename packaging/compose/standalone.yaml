@@ -26,6 +26,28 @@ services:
     ports: ["${PUBLISH_ON:-127.0.0.1}:6379:6379", "${PUBLISH_ON:-127.0.0.1}:8379:8379"]
     volumes: ["data:/data"]
 
+  # Brings back deleted keys: docker compose run --rm undo [OPTIONS]
+  undo:
+    profiles: [undo]
+    image: ${IMAGE:-aikv}
+    user: "999:999"
+    entrypoint: [aikv, undo, "aikv:6379", --data-dir, /data]
+    environment:
+      REDISCLI_AUTH_FILE: /run/secrets/password
+    secrets: [password]
+    volumes: ["data:/data:ro", "undo:/var/tmp"]
+  # Serves the data that an undo has kept, so that a worker can drain a queue. The undo prints the command.
+  recovered:
+    profiles: [undo]
+    image: ${IMAGE:-aikv}
+    user: "999:999"
+    entrypoint: [aikv]
+    environment:
+      AIKV_METRICS_PORT: "0"
+      AIKV_REQUIREPASS_FILE: /run/secrets/password
+    secrets: [password]
+    volumes: ["undo:/var/tmp"]
+
 secrets:
   password:
     file: secrets/password
@@ -34,3 +56,4 @@ secrets:
 
 volumes:
   data:
+  undo:

@@ -22,6 +22,7 @@ if [ "${1##*/}" = aikv-server ]; then
         # These commands take the server's options, so aikv-server appends REDIS_ARGS. After `--`, even --user is
         # the server's.
         restore:* | check:config)
+            [[ " $* " != *' --to'[\ =]* ]] || exec aikv "${@:2}"
             [ "$2" != restore ] || is_restore=yes
             [[ " $* " == *' -- '* ]] || set -- "$@" -- ;;
         status:* | backup:* | backups:* | history:* | undo:* | import:* | rebalance:* | check:* | help:*)

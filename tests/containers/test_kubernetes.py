@@ -106,6 +106,15 @@ class ChartTest(unittest.TestCase):
         self.assert_serves_and_lost_nothing()
         wait_until("the pod's return", lambda: len(self.ready_pods()) == 3)
 
+    def test_pod_of_the_guide_undoes_a_flush(self):
+        self.start()
+        self.call("SET", "greeting", "hello")
+        self.call("FLUSHALL")
+        script = (ROOT / "docs/guides/kubernetes.md").read_text().split("```sh undo-pod\n")[1].split("\n```")[0]
+        script = script.replace("kubectl", f"kubectl --namespace {self.namespace}").replace(" -it ", " ")
+        run("bash", "-ec", f"{script} --exclude numbers --yes")
+        self.assertEqual(self.call("GET", "greeting"), "hello")
+
     def test_upgrade_restarts_one_pod_at_a_time_and_keeps_the_mode(self):
         self.start()
         with self.assertRaisesRegex(AssertionError, "mode=ha, which cannot change"):

@@ -31,6 +31,7 @@ const TOOLS: &[Tool] = &[
     Tool { command: backup::list::backups_command, run: backup::list::backups },
     Tool { command: backup::list::history_command, run: backup::list::history },
     Tool { command: restore::command, run: restore::run },
+    Tool { command: import::undo::command, run: import::undo::run },
     Tool { command: import::command, run: import::run },
     Tool { command: rebalance::command, run: rebalance::run },
     Tool { command: check::command, run: check::run },

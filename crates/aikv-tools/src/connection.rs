@@ -8,6 +8,7 @@ use aikv_sys::util::num;
 use aikv_tls::{TlsContext, describe_error};
 use std::fmt;
 use std::io::{self, BufRead, BufReader, ErrorKind, Read};
+use std::net::IpAddr;
 use std::time::Duration;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -26,6 +27,12 @@ pub(super) struct Address {
 }
 
 impl Address {
+    /// Returns true if the host can only be this machine.
+    pub(super) fn is_local(&self) -> bool {
+        self.host == "localhost"
+            || self.host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback() || ip.is_unspecified())
+    }
+
     /// Parses `HOST:PORT`. An IPv6 address may be in brackets.
     pub(super) fn parse(text: &str) -> Option<Address> {
         let (host, port) = text.rsplit_once(':').filter(|_| !text.contains('/'))?;
@@ -302,6 +309,12 @@ impl Connection {
             Some(error) => Err(format!("{} rejected {}: {error}", self.address, args[0].escape_ascii())),
             None => Ok(reply),
         }
+    }
+
+    /// Returns the value of an option, or an empty string if the server lacks it or refuses CONFIG GET.
+    pub(super) fn option(&mut self, name: &str) -> ToolResult<String> {
+        let value = self.try_call(&[b"CONFIG", b"GET", name.as_bytes()])?.into_strings().pop();
+        Ok(String::from_utf8_lossy(&value.unwrap_or_default()).into_owned())
     }
 
     /// Runs SCAN, and returns the keys. Advances `cursor`, which is `0` at the start and at the end.

@@ -47,8 +47,30 @@ impl Info {
         !self.field("aikv_version").is_empty()
     }
 
+    /// In an exempt database, `maxmemory_policy` hides the policy of the other databases.
+    pub(super) fn eviction_policy(&self) -> &str {
+        match self.field("configured_eviction_policy") {
+            "" => self.field("maxmemory_policy"),
+            policy => policy,
+        }
+    }
+
     pub(super) fn repl_offset(&self) -> u64 {
         self.number("master_repl_offset")
+    }
+
+    /// Returns true if the data has changed since `earlier`. A save lowers the counter, and expiry leaves it.
+    pub(super) fn has_writes_since(&self, earlier: &Info) -> bool {
+        self.number("rdb_changes_since_last_save") > earlier.number("rdb_changes_since_last_save")
+    }
+
+    /// Returns the connected replicas, without tools such as an import, which announce no port.
+    pub(super) fn replica_addresses(&self) -> impl Iterator<Item = Address> {
+        self.0.lines().filter_map(|line| {
+            let (host, rest) = line.strip_prefix("slave")?.split_once(":ip=")?.1.split_once(",port=")?;
+            let port = rest.split(',').next()?.parse().ok().filter(|port| *port != 0)?;
+            Some(Address { host: host.to_owned(), port })
+        })
     }
 
     /// Returns the databases that have keys.

@@ -6,8 +6,9 @@
 use super::backup_source::{self, Dataset};
 use super::command_line::{flag, option, path, path_arg};
 use super::generation::{Generation, Loss, open_with_retries};
+use super::import::rollback;
 use super::scratch::Scratch;
-use super::timeline::{Cut, CutKind, Timeline, Until};
+use super::timeline::{Cut, Timeline, Until};
 use super::{CommandResult, Failure, ToolResult, count, progress, report, server_options, warn};
 use aikv::NetOp;
 use aikv::Server;
@@ -26,6 +27,7 @@ use aikv_persistence::progress_bar::ProgressBar;
 use aikv_sys::alloc::headroom;
 use aikv_sys::background::Background;
 use aikv_sys::clock::Clock;
+use aikv_sys::signals::{self, SignalMode};
 use aikv_sys::util::text::io_error_text;
 use aikv_sys::{file, fork, logging, process};
 use clap::{ArgMatches, Command};
@@ -39,8 +41,8 @@ pub(super) const UNKNOWN_INDEXES: &str =
     "the search indexes have a newer format, and must be created again with FT.CREATE";
 
 /// A verified dataset, saved in the scratch directory.
-struct Verified {
-    rdb: PathBuf,
+pub(super) struct Verified {
+    pub rdb: PathBuf,
     keys: usize,
     /// The instructions for the operator.
     next_step: String,
@@ -49,15 +51,17 @@ struct Verified {
 const UNTIL_HELP: &str = "Replay a server's log only up to `flush`, a time such as 2027-01-31T14:05:00Z,\n\
     or a position from aikv history. Needs an empty --data-dir";
 const AFTER_HELP: &str = "\
-The backup is verified first, and the previous data is kept. Pass the server's file and options.
+The backup is verified first. For a stopped server, pass its file and options; the previous data is kept.
+For a running server or cluster, pass --to. That prints a plan, and asks before it deletes anything.
 
 Examples:
   aikv restore /backup/aikv --config /etc/aikv/config.toml
+  aikv restore /backup/aikv --to db-1:6379 --save-to /backup/before-rollback
   aikv restore /var/lib/aikv --until flush --data-dir /var/tmp/rescued";
 
 pub(crate) fn command() -> Command {
     Command::new("restore")
-        .about("Replace the data of a stopped server with a backup")
+        .about("Return a stopped or running server, or a cluster, to a backup")
         .override_usage("aikv restore <BACKUP> [OPTIONS] [--OPTION VALUE]...")
         .arg(
             path_arg("backup", "BACKUP").help("A file, a directory, s3://BUCKET/PREFIX, or - for an archive"),
@@ -65,19 +69,28 @@ pub(crate) fn command() -> Command {
         .args(server_options::args())
         .arg(option("until", "MOMENT").help(UNTIL_HELP))
         .arg(flag("accept-loss").help("Leave out the search indexes and writes that cannot be loaded"))
+        .args(rollback::args())
         .after_help(AFTER_HELP)
 }
 
 /// Runs `aikv restore`.
 pub(crate) fn run(matches: &ArgMatches) -> CommandResult {
+    if matches.contains_id("to") {
+        return rollback::run(matches);
+    }
     let until = matches.get_one::<String>("until").map(|text| Until::parse(text));
     let until = until.transpose().map_err(Failure::Usage)?;
     let line = server_options::command_line(matches)?;
     let (config, _) = server_options::load(&line)?;
-    let quiet = Config { loglevel: LogLevel::Warning, ..Config::default() };
-    logging::init(quiet.log_options()).map_err(|error| format!("log: {}", io_error_text(&error)))?;
+    start_quiet_log()?;
     let loss = Loss::from_flag(matches.get_flag("accept-loss"));
     Ok(restore(config, &line, path(matches, "backup"), until, loss)?)
+}
+
+/// Shows only the warnings of the server that loads the data.
+pub(super) fn start_quiet_log() -> ToolResult<()> {
+    let quiet = Config { loglevel: LogLevel::Warning, ..Config::default() };
+    logging::init(quiet.log_options()).map_err(|error| format!("log: {}", io_error_text(&error)))
 }
 
 /// Replaces the data in the configured directory with that of the source.
@@ -123,8 +136,8 @@ fn has_option(line: &CommandLine, name: &str) -> bool {
 /// Fails if the working directory belongs to a cluster node, which would ignore the restored file. A
 /// standalone server can share its directory with the node of another port, but only `--port` shows that.
 fn check_not_node(config: &Config, line: &CommandLine) -> ToolResult<()> {
-    const USE_IMPORT: &str = "a cluster node keeps its data in the Raft log. Use aikv import, as described \
-        in docs/guides/backup.md";
+    const USE_IMPORT: &str = "a cluster node keeps its data in the Raft log. Use aikv restore --to, as \
+        described in docs/guides/backup.md";
     let nodes = node_file::find_node_dirs();
     // In a node's container, the variables describe that node, and not a directory on the command line.
     let has_cluster_option = line
@@ -190,16 +203,26 @@ fn remove_stale_scratch_dirs() {
 /// Replays a log of `source` up to `until`, and saves the result in `scratch`.
 fn rescue(config: &Config, source: &Path, scratch: &Path, until: &Until, loss: Loss) -> ToolResult<Verified> {
     let extracted = scratch.join("archive");
-    let logs = file::create_dirs_durably(&extracted)
+    let is_archive = file::create_dirs_durably(&extracted)
         .and_then(|()| backup_source::extract_if_archive(source, &extracted))
-        .and_then(|is_archive| backup_source::find_logs(if is_archive { &extracted } else { source }, config))
         .map_err(|error| io_error_text(&error))?;
+    let cut = find_cut(config, if is_archive { &extracted } else { source }, until, loss)?;
+    report(&format!("Stopping {}", cut.description));
+    replay(config, cut, scratch, loss)
+}
+
+/// Finds the place of `until` in the logs below `dir`.
+pub(super) fn find_cut(config: &Config, dir: &Path, until: &Until, loss: Loss) -> ToolResult<Cut> {
+    let logs = backup_source::find_logs(dir, config).map_err(|error| io_error_text(&error))?;
     if logs.is_empty() {
-        return Err("--until needs a directory with an AOF, a Raft log or a history".to_owned());
+        return Err("this needs a directory with an AOF, a Raft log or a history".to_owned());
     }
-    let Cut { generation, position, description, kind, earlier_flushes } =
-        Timeline::read(&logs, config, loss).cut(until)?;
-    report(&format!("Stopping {description}"));
+    Timeline::read(&logs, config, loss).cut(until)
+}
+
+/// Saves the data at `cut` in `scratch`. Changes the working directory.
+pub(super) fn replay(config: &Config, cut: Cut, scratch: &Path, loss: Loss) -> ToolResult<Verified> {
+    let Cut { generation, position, earlier_flushes, .. } = cut;
     let loading = loading_config(config, &scratch.join("0"));
     let aof_dir = aof_dir_in(loading.dir.clone(), &loading);
     generation.copy_to(&aof_dir, Some(position), config, loss).map_err(|error| io_error_text(&error))?;
@@ -211,7 +234,7 @@ fn rescue(config: &Config, source: &Path, scratch: &Path, until: &Until, loss: L
         warn("the result has no keys");
         "Check the time and its zone with aikv history, and try an earlier --until.".to_owned()
     } else {
-        import_advice(&config.dir.join(&config.dbfilename), kind)
+        "To copy keys back to a running server, see aikv undo and aikv import.".to_owned()
     };
     let saved = save(server)?;
     // The destination is usually a public directory, such as `/var/tmp`.
@@ -232,37 +255,16 @@ fn warn_about_flushes(lines: &[String]) {
     }
 }
 
-fn import_advice(rdb: &Path, kind: CutKind) -> String {
-    let path = rdb.display().to_string();
-    let is_plain = path.chars().all(|c| c.is_alphanumeric() || "/._-".contains(c));
-    let path = if is_plain { path } else { format!("'{}'", path.replace('\'', r"'\''")) };
-    let db = match kind {
-        CutKind::BeforeFlush { db: Some(db) } => format!(" --db {db}"),
-        _ => String::new(),
-    };
-    let mut advice = format!(
-        "To copy the missing keys back, run this with the address of the server:\n    \
-         aikv import {path}{db} --skip-existing --skipped-suffix :rescued --to HOST:PORT"
-    );
-    if kind == CutKind::AtTime {
-        advice += &format!(
-            "\nThat leaves overwritten keys as they are. To give those their old values, run:\n    \
-             aikv import {path} --match 'PATTERN' --replace --to HOST:PORT"
-        );
-    }
-    advice
-}
-
 /// Prints the keys of each database, and the expired ones. Returns the number of keys that have not expired.
 fn report_databases(server: &Server) -> usize {
     let (keyspace, now_ms, mut total) = (&server.keyspace, Clock::real().wall_ms(), 0);
     for db in (0..keyspace.databases()).filter(|db| !keyspace.db(*db).is_empty()) {
         let keys = keyspace.entries(db).filter(|entry| entry.expiry().is_none_or(|at| at > now_ms)).count();
-        report(&format!("Database {db}: {keys} keys"));
+        progress(&format!("Database {db}: {}", count(keys as u64, "key")));
         total += keys;
     }
     let expired = keyspace.stats.expired + (keyspace.total_keys() - total) as u64;
-    report(&format!("{expired} more keys have expired since."));
+    progress(&format!("{} expired since.", count(expired, "more key")));
     total
 }
 
@@ -383,6 +385,8 @@ fn load_aof(config: Config, loss: Loss) -> ToolResult<Server> {
     check_tier_dir(&config)?;
     let mut server = Server::new(config, Clock::real(), process::os_random_u64(), Background::inline())?;
     server.start_with_data(|| {});
+    // A loading server would exit with status 0 on a signal.
+    signals::set_mode(SignalMode::Normal);
     let mut bar = ProgressBar::default();
     loop {
         for request in server.env.take_net_requests() {

@@ -1,21 +1,37 @@
 //! A temporary directory that does not fill its disk, which a running server may share.
 
 use super::ToolResult;
-use aikv::write_ignoring_errors;
 use aikv_cluster::multi_raft::disk_reserve_bytes;
 use aikv_sys::file;
 use aikv_sys::util::memsize::human_bytes;
 use aikv_sys::util::text::io_error_text;
 use std::fs::{self, DirBuilder, File};
-use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{RecvTimeoutError, channel};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(5);
 
-/// The directory is deleted on drop.
+/// Returns the directories that are still to be deleted.
+fn temporary_dirs() -> MutexGuard<'static, Vec<PathBuf>> {
+    static DIRS: Mutex<Vec<PathBuf>> = Mutex::new(Vec::new());
+    DIRS.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Fails the process from another thread than the one that owns the directories.
+pub(super) fn delete_all_and_exit(error: &str) -> ! {
+    // The lock stops the owner before it can report its missing files.
+    let dirs = temporary_dirs();
+    for dir in dirs.iter().rev() {
+        let _nothing_depends_on_it = fs::remove_dir_all(dir);
+    }
+    super::progress(&format!("Error: {error}"));
+    std::process::exit(1)
+}
+
+/// The directory is deleted on drop, unless it is kept.
 pub(super) struct Scratch {
     path: PathBuf,
 }
@@ -23,7 +39,10 @@ pub(super) struct Scratch {
 impl Scratch {
     pub(super) fn create(path: PathBuf) -> ToolResult<Scratch> {
         match DirBuilder::new().mode(0o700).create(&path) {
-            Ok(()) => Ok(Scratch { path }),
+            Ok(()) => {
+                temporary_dirs().push(path.clone());
+                Ok(Scratch { path })
+            }
             Err(error) => Err(io_error_text(&file::error_at("mkdir", &path)(error))),
         }
     }
@@ -42,9 +61,7 @@ impl Scratch {
             scope.spawn(move || {
                 while ended.recv_timeout(CHECK_INTERVAL) == Err(RecvTimeoutError::Timeout) {
                     if let Err(error) = self.check_space(reserve_option) {
-                        self.delete();
-                        write_ignoring_errors(&mut io::stderr(), &format!("Error: {error}\n"));
-                        std::process::exit(1);
+                        delete_all_and_exit(&error);
                     }
                 }
             });
@@ -68,13 +85,23 @@ impl Scratch {
         ))
     }
 
-    fn delete(&self) {
+    pub(super) fn keep(&self) {
+        temporary_dirs().retain(|dir| *dir != self.path);
+    }
+
+    pub(super) fn is_kept(&self) -> bool {
+        !temporary_dirs().contains(&self.path)
+    }
+
+    pub(super) fn delete(&self) {
         let _nothing_depends_on_it = fs::remove_dir_all(&self.path);
     }
 }
 
 impl Drop for Scratch {
     fn drop(&mut self) {
-        self.delete();
+        if !self.is_kept() {
+            self.delete();
+        }
     }
 }

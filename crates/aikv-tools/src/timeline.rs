@@ -5,7 +5,7 @@ use super::{ToolResult, warn};
 use aikv_config::Config;
 use aikv_db::resp::Args;
 use aikv_persistence::history::PRECISION_MS;
-use aikv_sys::clock::UnixMs;
+use aikv_sys::clock::{Clock, UnixMs};
 use aikv_sys::util::num::parse_u64;
 use aikv_sys::util::text::io_error_text;
 use jiff::Timestamp;
@@ -63,6 +63,12 @@ fn parse_time(text: &str) -> Option<Timestamp> {
 /// Formats a time as the server log does.
 fn show(time: UnixMs) -> String {
     format!("{:.3}", Timestamp::from_millisecond(time.as_ms()).unwrap_or(Timestamp::MAX))
+}
+
+/// Returns a text such as "3 hours ago".
+pub(super) fn describe_age(time: UnixMs) -> String {
+    let seconds = Clock::real().wall_ms().saturating_sub(time.as_ms()).max(0).unsigned_abs() / 1000;
+    format!("{} ago", super::describe_duration(seconds))
 }
 
 fn plus_ms(time: UnixMs, ms: i64) -> UnixMs {
@@ -368,7 +374,9 @@ impl Timeline {
     }
 
     fn place_before(&self, index: usize, flush: &Flush) -> Place {
-        let description = format!("before the {flush} ({}@{})", self.surveys[index].name, flush.position);
+        let age = flush.time.map(|time| format!(", {}", describe_age(time))).unwrap_or_default();
+        let description =
+            format!("before the {flush}{age} ({}@{})", self.surveys[index].name, flush.position);
         Place { index, position: flush.position, description, kind: CutKind::BeforeFlush { db: flush.db } }
     }
 

@@ -50,7 +50,7 @@ fn search_indexes_of_an_unknown_version_are_dropped_only_on_request() {
     let import = format!("aikv import new.rdb --to 127.0.0.1:{}", target.port);
     for line in ["aikv restore new.rdb --data-dir data", &import] {
         shell.fails(line, "search indexes have a newer format");
-        assert!(shell.run(&format!("{line} --accept-loss")).contains(" 1 key "));
+        assert!(shell.run(&format!("{line} --accept-loss")).contains(" 1 key"));
     }
 }
 

@@ -90,7 +90,7 @@ fn filters_select_from_an_archive_and_existing_keys_are_skipped() {
     let import = format!("aikv import --to 127.0.0.1:{} --skip-existing", target.port);
     shell.fails(&format!("{import} backup.tgz --replace"), "cannot be used with");
     let output = shell.run(&format!("{import} backup.tgz --db 1 --match 'a*'"));
-    assert!(output.contains("'a1'") && output.contains("restored 1 key, and kept 1 "), "{output}");
+    assert!(output.contains("'a1'") && output.contains("Copied 1 key. Kept 1 "), "{output}");
     assert!(shell.run(&format!("{import} backup.tgz --match typo 2>&1")).contains("no key matches"));
     for line in ["KEYS *", "FT._LIST", "FUNCTION LIST"] {
         assert_eq!(send(&target, line), Reply::Array(Vec::new()), "{line}");
@@ -99,46 +99,14 @@ fn filters_select_from_an_archive_and_existing_keys_are_skipped() {
     for line in ["FT.CREATE i SCHEMA other TAG", "FT.CREATE newer SCHEMA t TAG", "FT.ALIASADD moved newer"] {
         send(&target, line);
     }
-    assert!(shell.run(&format!("{import} - < backup.tgz")).contains("restored 2 keys, and kept 2 "));
+    assert!(
+        shell
+            .run(&format!("{import} - < backup.tgz"))
+            .contains("Copied 2 keys and 1 function library. Kept 2 ")
+    );
     assert_eq!([to.line("GET a1"), to.line("FCALL f 0")], [Reply::Text("new".into()), Reply::Int(2)]);
     assert!(format!("{:?}", send(&target, "FT.INFO moved")).contains("newer"));
     assert_eq!(send(&target, "FT.ALIASDEL lost"), ok());
-}
-
-#[test]
-#[ignore = "needs redis-cli"]
-fn rollback_of_a_full_server_checks_the_room_before_the_flush() {
-    let (shell, server) = (Shell::new(), start(""));
-    send(&server, "DEBUG POPULATE 16000 key 1000");
-    shell.run(&backup_line(server.port, "backups"));
-    let used: u64 = server.connect().info("used_memory").parse().unwrap();
-    let limit = format!("CONFIG SET maxmemory {}", used - (1 << 20));
-    // The variables are those of a node's container.
-    let rollback = format!(
-        "export AIKV_CLUSTER_MODE=ha AIKV_PORT=7000 AIKV_SERVICE_PORT=6379
-         NODE=127.0.0.1:{} BACKUP=backups UNDO=undo\n{}",
-        server.port,
-        super::scripts::script("cluster-rollback")
-    );
-    send(&server, &format!("{limit} maxmemory-policy allkeys-lru maxmemory-exempt-databases 0"));
-    let error = String::from_utf8(shell.command(&rollback).output().unwrap().stderr).unwrap();
-    let (_, needed) = error.trim().split_once("It needs maxmemory ").expect(&error);
-    assert_eq!(send(&server, "DBSIZE"), Reply::Int(16000));
-    send(&server, &format!("CONFIG SET maxmemory {needed}"));
-    shell.run(&rollback);
-    send(&server, &format!("{limit} maxmemory-exempt-databases 2"));
-    assert!(shell.run(&format!("exec 2>&1; {rollback}")).contains("Warning: the target evicts keys"));
-}
-
-#[test]
-fn import_sees_the_real_policy_from_an_exempt_database() {
-    let options = "--maxmemory 8mb --maxmemory-policy allkeys-lru --maxmemory-exempt-databases 0";
-    let (shell, source, target) = (Shell::new(), start(""), start(options));
-    let mut from = source.connect();
-    assert_eq!([from.line("SELECT 1"), from.line("DEBUG POPULATE 100 key 100000")], [ok(), ok()]);
-    shell.run(&backup_line(source.port, "backups"));
-    let output = shell.run(&format!("aikv import backups --check-room --to 127.0.0.1:{} 2>&1", target.port));
-    assert!(output.contains("has room"), "{output}");
 }
 
 #[test]

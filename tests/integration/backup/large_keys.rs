@@ -23,7 +23,7 @@ fn large_values_arrive_in_pieces_with_their_expire_times() {
     let import = |rest| import_line(source.port, &target, rest);
     send(&target, "SET set newer EX 9999");
     shell.fails(&import("--match set"), "BUSYKEY");
-    assert!(shell.run(&import("--skip-existing 2>&1")).contains("set of length 500, not restored"));
+    assert!(shell.run(&import("--skip-existing 2>&1")).contains("set of length 500"));
     assert!(shell.run(&import("--skip-existing --match text 2>&1")).contains("Warning: no key was missing"));
     assert_eq!(send(&target, "GET set"), Reply::Text("newer".into()));
     shell.run(&import("--replace --match set"));

@@ -18,7 +18,9 @@ fn source_without_replication_is_scanned_but_not_followed_or_backed_up() {
     let import = |rest| import_line(source.port, &target, rest);
     shell.fails(&import("--follow"), "--follow needs REPLCONF and PSYNC");
     shell.fails(&backup_line(source.port, "backups"), "backup needs REPLCONF and PSYNC");
-    assert!(shell.run(&import("--db 3 --match '[qt]*'")).contains("Copied 1 key and 0 function"));
+    assert!(
+        shell.run(&import("--db 3 --match '[qt]*' --match json --exclude 'j*'")).contains("Copied 1 key.")
+    );
     let output = shell.run(&import("--replace 2>&1"));
     for text in ["no snapshot", "Not copied", "1 function library", "the target has 3003 keys"] {
         assert!(output.contains(text), "{output}");
@@ -45,14 +47,22 @@ fn each_primary_is_scanned_and_an_unreadable_key_is_named() {
     assert_eq!(send(&target, "EXISTS a b"), Reply::Int(2));
 }
 
-/// Starts a source whose keys are named after their replies to PTTL. Returns its port.
-fn fake_source(psync_error: &'static str) -> u16 {
+/// Starts a source whose keys are named after their replies to PTTL. Its INFO has `fields`, in which `$` is 0
+/// before a connection's first DUMP, and 1 afterward. `!` is the reverse. Returns its port.
+fn fake_source(psync_error: &'static str, fields: &'static str) -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = listener.local_addr().unwrap().port();
     let serve = move |mut client: Client| {
+        let mut has_dumped = false;
         while let Some(Reply::Array(args)) = client.read() {
             let args: Vec<String> = args.into_iter().map(text).collect();
+            has_dumped |= args[0] == "DUMP";
             let reply = match args[0].as_str() {
+                "INFO" => {
+                    let [rising, falling] = if has_dumped { ["1", "0"] } else { ["0", "1"] };
+                    let info = fields.replace('$', rising).replace('!', falling).replace(' ', "\r\n");
+                    format!("${}\r\n{info}", info.len())
+                }
                 "PSYNC" | "FUNCTION" | "FT._LIST" => format!("-{psync_error}"),
                 "SCAN" if args[1] == "0" => "*2\r\n+1\r\n*3\r\n+-1\r\n+-2\r\n+0".to_owned(),
                 "SCAN" => "*2\r\n+0\r\n*2\r\n+-1\r\n+5".to_owned(),
@@ -77,9 +87,29 @@ fn fake_source(psync_error: &'static str) -> u16 {
 fn scan_tolerates_repeated_and_vanished_keys_and_never_follows_a_temporary_error() {
     let (shell, target) = (Shell::new(), start(""));
     for error in ["LOADING the dataset", "NOMASTERLINK no link", "ERR BGSAVE failed"] {
-        shell.fails(&import_line(fake_source(error), &target, ""), error);
+        shell.fails(&import_line(fake_source(error, ""), &target, ""), error);
     }
-    let output = shell.run(&import_line(fake_source("ERR command is not allowed"), &target, "2>&1"));
+    let output = shell.run(&import_line(fake_source("ERR command is not allowed", ""), &target, "2>&1"));
     assert!(output.contains("3 keys that expired") && output.contains("no functions are copied"), "{output}");
     assert_eq!(send(&target, "KEYS *"), Reply::Array(vec![Reply::Text("-1".into())]));
+}
+
+#[test]
+fn scan_is_verified_only_if_the_source_neither_evicts_nor_takes_writes() {
+    let (shell, target) = (Shell::new(), start(""));
+    let import = |fields| import_line(fake_source("NOPERM", fields), &target, "--replace");
+    for (fields, finding) in [
+        ("evicted_keys:$ rdb_changes_since_last_save:0", "has evicted 1 key"),
+        ("evicted_keys:0 rdb_changes_since_last_save:$", "takes writes"),
+    ] {
+        shell.fails(&import(fields), finding);
+        let output = shell.run(&format!("{} --allow-live-source 2>&1", import(fields)));
+        assert!(output.contains(finding) && !output.contains("Verified"), "{output}");
+    }
+    let output = shell.run(&format!("{} 2>&1", import("evicted_keys:0")));
+    assert!(output.contains("could not be checked") && !output.contains("Verified"), "{output}");
+    let saving =
+        "evicted_keys:7 rdb_changes_since_last_save:! maxmemory:10 used_memory:9 maxmemory_policy:lru";
+    let output = shell.run(&format!("{} 2>&1", import(saving)));
+    assert!(output.contains("90% full") && output.contains("Verified"), "{output}");
 }

@@ -1,5 +1,5 @@
 //! Backups: `aikv backup` with each kind of source (`sources`) and of store (`directory`, `s3`), restores
-//! into a running server (`import`), and the classic shell scripts (`scripts`).
+//! into a running server (`import`, `rollback`), and the classic shell scripts (`scripts`).
 //! Also files that cannot be loaded completely (`formats`), and `--until` (`undo`, `history`).
 //! Also imports of large keys (`large_keys`), and from a source without replication (`managed`).
 
@@ -9,6 +9,7 @@ mod history;
 mod import;
 mod large_keys;
 mod managed;
+mod rollback;
 mod s3;
 pub mod scripts;
 mod sources;

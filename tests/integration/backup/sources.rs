@@ -228,13 +228,11 @@ fn assert_documented_rollback_works(ports: &[u16]) {
     for port in ports {
         ServerProcess::try_connect(*port).unwrap().call(&[b"FUNCTION", b"LOAD", LIBRARY]);
     }
-    let script = super::scripts::script("cluster-rollback");
-    for (variables, error) in
-        [("BACKUP=typo UNDO=undo", "typo"), ("BACKUP=backups UNDO=backups", "another location")]
-    {
-        shell.fails(&format!("NODE=127.0.0.1:{port} {variables}\n{script}"), error);
-    }
-    let output = shell.run(&format!("NODE=127.0.0.1:{port} BACKUP=backups UNDO=undo\n{script}"));
+    let script = super::scripts::script("rollback")
+        .replace("/backup/aikv", "backups")
+        .replace("/backup/before-rollback", "undo")
+        .replace("db-1:6379", &format!("127.0.0.1:{port}"));
+    let output = shell.run(&format!("{script} --yes"));
     assert!(output.contains("Verified"), "{output}");
     for port in ports {
         assert_eq!(route(&[*port], "FUNCTION LIST"), Reply::Array(Vec::new()));
@@ -246,7 +244,6 @@ fn assert_documented_rollback_works(ports: &[u16]) {
 }
 
 #[test]
-#[ignore = "needs redis-cli"]
 fn documented_rollback_removes_later_changes_in_both_cluster_modes() {
     assert_documented_rollback_works(&start_shards(3).ports());
     assert_documented_rollback_works(&ServiceCluster::start(&OPTIONS[2..]).service_ports[..1]);

@@ -1,7 +1,7 @@
-//! Undoes a flush as the README and the troubleshooting guide describe, and restores the directory of a node.
+//! `aikv undo`, `aikv restore --until`, and restores of the directory of a node.
 
 use super::scripts::script_in;
-use super::{Shell, import_line, run_all, send, start};
+use super::{Shell, digest, run_all, send, start};
 use crate::cluster::ha::ServiceCluster;
 use crate::cluster::harness::Cluster;
 use aikv_cluster::ids::{GroupId, MemberId};
@@ -19,90 +19,119 @@ fn readme_undoes_a_flush_with_the_shipped_configuration() {
     send(&server, "SET greeting hello");
     let script = script_in("README.md", "undo")
         .replace("redis-cli", &format!("redis-cli -p {}", server.port))
-        .replace("localhost", &format!("127.0.0.1:{}", server.port));
+        .replace("undo", &format!("undo 127.0.0.1:{}", server.port));
     let output = shell.run(&script);
-    assert!(output.contains("FLUSHALL at about") && output.ends_with("hello\n"), "{output}");
-    // A second paste into an interactive shell must not import the old file.
-    shell.fails(&format!("set +e\n{script}"), "new or empty directory");
+    assert!(output.contains(" ago") && output.ends_with("Restored 1 key.\nhello\n"), "{output}");
+    shell.fails(&script, "several flushes");
 }
 
-fn guide_script(dir: &Path, port: u16, steps: &[&str]) -> String {
-    let mut script = format!("DATA={} HOST=127.0.0.1 PORT={port} RESCUED=rescued", dir.display());
-    for step in steps {
-        let commands = script_in("docs/TROUBLESHOOTING.md", step);
-        assert_eq!(commands, script_in("docs/TROUBLESHOOTING.zh-CN.md", step));
-        script = format!("{script}\n{commands}");
-    }
-    script
+const HISTORY: &str = "--engine aidb --history-max-size 1gb";
+
+fn undo_line(port: u16, rest: &str) -> String {
+    format!("aikv undo 127.0.0.1:{port} --work-dir . {rest}")
 }
 
-/// Runs the steps while a client keeps writing.
-fn follow_guide(mut client: Client, dir: &Path, port: u16, steps: &[&str]) {
-    let script = guide_script(dir, port, steps);
+fn undo_while_a_client_writes(mut client: Client, port: u16) {
     run_all(
         &mut client,
         "SET zero 1,SELECT 3,MSET a 1 counter 1000000,MULTI,SET half 1,FLUSHALL,EXEC,SET counter 0",
     );
-    let list = format!("aikv history {}", dir.display());
-    wait_until("the flush in the log", || Shell::new().run(&list).contains("FLUSHALL at about"));
-    let (operator, mut count) = (std::thread::spawn(move || Shell::new().run(&script)), 0);
+    // A leader can acknowledge a write that only its followers have stored so far.
+    let is_logged = || Shell::new().command(&undo_line(port, "--dry-run")).output().unwrap().status.success();
+    wait_until("the flush in the log", is_logged);
+    let (operator, mut count) = (std::thread::spawn(move || Shell::new().run(&undo_line(port, "--yes"))), 0);
     while !operator.is_finished() {
         count += 1;
         assert_eq!(client.line("INCR counter"), Reply::Int(count));
     }
     let output = operator.join().unwrap();
-    assert!(output.contains("Verified: restored 2 keys, and kept 1 existing key."), "{output}");
+    assert!(output.contains("Database 3: 1 key missing, 1 existing"), "{output}");
+    assert!(output.ends_with("Restored 2 keys. Kept 1 existing key.\n"), "{output}");
     assert_eq!([client.line("EXISTS a"), client.line("EXISTS half")], [Reply::Int(1), Reply::Int(0)]);
 }
 
 #[test]
-#[ignore = "needs redis-cli"]
-fn guide_undoes_a_flush_standalone_and_in_ha_mode() {
-    let steps = ["undo-hold", "undo-restore", "undo-import", "undo-release"];
-    let server = start("--engine aidb --aof-timestamp-enabled yes");
-    follow_guide(server.connect(), server.dir(), server.port, &steps);
+fn flush_is_undone_standalone_and_in_ha_mode() {
+    let server = start(HISTORY);
+    undo_while_a_client_writes(server.connect(), server.port);
     let service = ServiceCluster::start(&[]);
-    follow_guide(service.connect(0), service.cluster.dirs[1].path(), service.service_ports[1], &steps[1..3]);
+    undo_while_a_client_writes(service.connect(0), service.service_ports[1]);
 }
 
 #[test]
-#[ignore = "needs redis-cli"]
-fn guide_merges_collections_that_exist_again() {
-    let (shell, server) = (Shell::new(), start("--appendonly yes"));
-    let client = &mut server.connect();
-    run_all(
-        client,
-        "SELECT 1,RPUSH l a b c,SADD s 1,ZADD z 1 a 2 b,SET text old,SELECT 2,SET other 1,FLUSHALL",
-    );
-    run_all(client, "SELECT 1,RPUSH l d,SADD s 2,ZADD z 3 a,SET text new,WAITAOF 1 0 0");
-    let steps = guide_script(
-        server.dir(),
-        server.port,
-        &["undo-restore", "undo-import", "undo-copies", "undo-merge"],
-    );
-    let output = shell.run(&format!("exec 2>&1\n{steps}\nDB=1; merge l; merge s; merge z"));
-    for text in [
-        "largest:\n    'l' in database 1: list of length 3, restored as 'l:rescued'",
-        "DB=1 zset z:rescued",
-        "until you merge",
-    ] {
-        assert!(output.contains(text) && !output.contains("Verified"), "{output}");
+fn undo_takes_only_the_shard_of_the_named_node() {
+    let cluster = Cluster::start(2, &[]);
+    cluster.meet();
+    cluster.assign_slots(2);
+    run_all(&mut cluster.nodes[0].connect(), "SET b 1,FLUSHALL");
+    run_all(&mut cluster.nodes[1].connect(), "SET a 1,FLUSHALL");
+    assert!(Shell::new().run(&undo_line(cluster.nodes[1].port, "--yes")).contains("only the shard"));
+    assert_eq!([0, 1].map(|node| cluster.run(node, "DBSIZE")), [Reply::Int(0), Reply::Int(1)]);
+}
+
+#[test]
+fn undo_needs_consent_takes_only_the_flushed_database_and_cleans_up() {
+    let (shell, server) = (Shell::new(), start(&format!("{HISTORY} --databases 32")));
+    run_all(&mut server.connect(), "SET other 1,SELECT 20,SET a 1,FLUSHDB,SELECT 0,DEL other,WAITAOF 1 0 0");
+    let (undo, empty) = (|rest| undo_line(server.port, rest), digest(&server));
+    shell.run(&undo("--dry-run --yes"));
+    shell.fails(&format!("yes | {}", undo("")), "no terminal");
+    shell.fails(&undo("--yes --match typo"), "No key");
+    shell.fails(&undo("--yes --data-dir missing"), "sudo");
+    shell.fails(&undo("--yes --data-dir ."), "outside of the data directory");
+    assert_eq!(digest(&server), empty);
+    assert!(shell.run(&undo("--yes")).ends_with("Restored 1 key.\n"));
+    assert_eq!(send(&server, "DBSIZE"), Reply::Int(0));
+    assert!(shell.subdirectories(".").is_empty());
+    send(&server, "CONFIG SET history-max-size 0");
+    shell.run(&undo("--dry-run"));
+    assert_eq!(shell.subdirectories(".").len(), 1);
+}
+
+#[test]
+fn queue_that_exists_again_stops_the_undo_and_is_served_by_the_printed_command() {
+    let (shell, server) = (Shell::new(), start(HISTORY));
+    run_all(&mut server.connect(), "RPUSH q a b c,SET id 3,SET user 1,FT.CREATE i SCHEMA t TAG");
+    run_all(&mut server.connect(), "FLUSHALL,RPUSH q d,WAITAOF 1 0 0");
+    let undo = |rest| undo_line(server.port, rest);
+    shell.fails(&undo("--yes >&2"), "'q' in database 0: list of length 3");
+    assert_eq!(send(&server, "DBSIZE"), Reply::Int(1));
+    let output = shell.run(&undo("--yes --exclude q --exclude id"));
+    assert_eq!(["EXISTS id user", "LLEN q"].map(|line| send(&server, line)), [Reply::Int(1), Reply::Int(1)]);
+    send(&server, "FT.INFO i");
+
+    let port = aikv_testkit::port::free_port();
+    let line = output.lines().rfind(|line| line.contains("--port 6390")).expect(&output);
+    let line = line.replace("--port 6390", &format!("--port {port}")).replace("&& ", "&& exec ");
+    let second = ServerProcess::spawn(&mut shell.command(&line), shell.dir.path(), port);
+    wait_until("the second server", || second.log().contains("Ready to accept"));
+    assert_eq!(send(&second, "LLEN q"), Reply::Int(3));
+    assert_eq!(second.connect().info("aof_enabled"), "1");
+    assert!(shell.run(&undo("--yes --skip-existing")).ends_with("Restored 1 key. Kept 2 existing keys.\n"));
+}
+
+#[test]
+fn undo_to_a_time_changes_only_the_matching_keys() {
+    let (shell, server) = (Shell::new(), start(HISTORY));
+    write_timed_aof(&shell, &[(0, "MSET a 1 b 1 job 1"), (0, "RPUSH c old"), (30, "DEL a b job")]);
+    send(&server, "RPUSH c x y");
+    let undo = |rest: &str| undo_line(server.port, &format!("--data-dir log --yes --until {rest}"));
+    for rest in ["1600000020", "0-0@2", "flush --replace"] {
+        shell.fails(&undo(rest), "--match");
     }
-    for (line, expected) in [
-        ("LRANGE l 0 -1", "a b c d"),
-        ("SMEMBERS s", "1 2"),
-        ("ZRANGE z 0 -1", "b a"),
-        ("MGET text", "new"),
-        ("KEYS *:*", ""),
-    ] {
-        let expected = expected.split_whitespace().map(|text| Reply::Text(text.into()));
-        assert_eq!(client.line(line), Reply::Array(expected.collect()), "{line}");
-    }
-    let output = shell.run(&format!(
-        "aikv import rescued/imported.rdb --skip-existing --to 127.0.0.1:{} 2>&1",
-        server.port
-    ));
-    assert!(output.contains("length 3, not restored") && !output.contains("Verified"), "{output}");
+    shell.run(&undo("1600000020 --match a --match '[bc]'"));
+    assert_eq!(["DBSIZE", "LLEN c"].map(|line| send(&server, line)), [Reply::Int(3), Reply::Int(2)]);
+    shell.run(&undo("1600000020 --match c --replace"));
+    assert_eq!(send(&server, "LLEN c"), Reply::Int(1));
+    assert_eq!(shell.subdirectories(".").len(), 1);
+}
+
+#[test]
+fn failed_undo_keeps_the_recovered_data() {
+    let (shell, server) = (Shell::new(), start(HISTORY));
+    run_all(&mut server.connect(), "SET a 1,FLUSHALL,WAITAOF 1 0 0,ACL SETUSER default -restore");
+    shell.fails(&undo_line(server.port, "--yes"), "is kept in");
+    assert_eq!(shell.run("stat -c %a aikv-undo-*; ls aikv-undo-*"), "700\ndump.rdb\n");
 }
 
 #[test]
@@ -120,17 +149,6 @@ fn queue_returns_after_the_data_of_its_jobs() {
         .map(|line| format!("{line:?}"))
         .find(|line| line.contains("RESTORE"));
     assert!(!first.unwrap().contains("queue"));
-}
-
-#[test]
-fn large_skipped_collection_stays_in_its_slot() {
-    let (shell, source, cluster) = (Shell::new(), start(""), Cluster::start(1, &[]));
-    cluster.assign_slots(1);
-    let target = &cluster.nodes[0];
-    wait_until("the first write", || target.connect().line("RPUSH q new") == Reply::Int(1));
-    source.connect().call(&[b"RPUSH", b"q", &vec![0; 5 << 20], b"old"]);
-    shell.run(&import_line(source.port, target, "--skip-existing --skipped-suffix :old"));
-    assert_eq!(send(target, "LMOVE {q}:old q RIGHT LEFT"), Reply::Text("old".into()));
 }
 
 /// Writes an AOF to the directory `log`. Each command has its second after 2020-09-13T12:26:40Z.
@@ -160,13 +178,12 @@ fn time_after_a_flush_is_warned_about() {
     {
         let output = restore_until(&shell, time);
         assert!(output.contains("up to 2020-09-13T12:27:00.000Z") && !output.contains("Warning"), "{output}");
-        assert!(output.contains("--match 'PATTERN' --replace"), "{output}");
     }
     let output = restore_until(&shell, "1600000040");
     assert!(output.contains("FLUSHALL at about") && output.contains("has no keys"), "{output}");
     let target = start("");
     let import = format!("aikv import new/dump.rdb --skip-existing --to 127.0.0.1:{} 2>&1", target.port);
-    assert!(shell.run(&import).ends_with("Warning: the source has no keys\n"));
+    assert!(shell.run(&import).contains("Warning: the source has no keys"));
 }
 
 #[test]
@@ -211,8 +228,8 @@ fn until_never_guesses_and_explains_its_result() {
     shell.fails("aikv restore copy --data-dir whole", "unexpected end");
     let _lock = aikv_sys::file::try_lock(&shell.dir.path().join("copy/appendonlydir/appendonly.aof.lock"));
     shell.run("aikv restore copy --data-dir whole");
-    let output = shell.run(&format!("aikv restore copy {until} --data-dir new"));
-    for text in ["Database 0: 1 keys\nDatabase 2: 2 keys\n1 more keys have expired", "dump.rdb --db 2"] {
+    let output = shell.run(&format!("aikv restore copy {until} --data-dir new 2>&1"));
+    for text in ["Database 0: 1 key\nDatabase 2: 2 keys\n1 more key expired", "aikv undo"] {
         assert!(output.contains(text), "{output}");
     }
     shell.run("mkdir both; mv copy new both");

@@ -7,7 +7,7 @@ use aikv_testkit::{Client, Reply, ServerProcess, reference, wait_until};
 use std::collections::BTreeMap;
 use std::net::TcpListener;
 use std::path::Path;
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::sync::mpsc::{Receiver, Sender, channel};
 
 const OPTIONS: &[&str] = &["--bind", "127.0.0.1", "--save", "", "--enable-debug-command", "yes"];
@@ -73,7 +73,7 @@ impl Import {
     fn start(source: &str, target: &ServerProcess, options: &[&str]) -> Import {
         let dir = tempfile::tempdir().unwrap();
         let mut command = Command::new(AIKV);
-        command.args(["import", source, "--to", &address(target)]).args(options);
+        command.args(["import", source, "--to", &address(target)]).args(options).stdin(Stdio::null());
         Import { process: ServerProcess::spawn(&mut command, dir.path(), 0), _dir: dir }
     }
 
@@ -275,6 +275,79 @@ fn follow_copies_redis_cluster_and_stops_when_primary_fails() {
     source[1].kill();
     import.expect(false, "The source has failed over or stopped");
     assert!(format!("{:?}", target[0].connect().line("CONFIG GET import-mode")).contains("\"no\""));
+}
+
+const CUTOVER: &[&str] = &["--follow", "--cutover", "--yes"];
+
+#[test]
+fn cutover_pauses_every_primary_and_loses_no_write() {
+    let (source, target) = (start_cluster(2), start(""));
+    let writers = [(0, "b"), (1, "a")].map(|(node, key)| {
+        let mut client = source.nodes[node].connect();
+        assert_eq!(client.line(&format!("INCR {key}")), Reply::Int(1));
+        std::thread::spawn(move || while client.try_call(&[b"INCR", key.as_bytes()]).is_some() {})
+    });
+    Import::start(&address(&source.nodes[0]), &target, CUTOVER).expect(true, "Switch the clients");
+    assert_eq!(
+        [source.run(0, "GET b"), source.run(1, "GET a")],
+        ["GET b", "GET a"].map(|line| target.connect().line(line))
+    );
+    drop(source);
+    for writer in writers {
+        writer.join().unwrap();
+    }
+}
+
+#[test]
+fn cutover_refuses_an_unsafe_source_before_it_copies() {
+    let (source, replica, target) = ([start("")], [start("")], [start("")]);
+    run(&source, &["SET a 1", "ACL SETUSER nopause on nopass ~* +@all -client|pause"]);
+    run(&source, &["ACL SETUSER scanner on nopass ~* +@all -psync"]);
+    run(&replica, &[&format!("REPLICAOF 127.0.0.1 {}", source[0].port)]);
+    wait_until("the replica", || replica[0].connect().info("master_link_status") == "up");
+    let import = |options: &[&str]| Import::start(&address(&source[0]), &target[0], options);
+    Import::start(&address(&replica[0]), &target[0], CUTOVER).expect(false, "Name its primary");
+    import(&CUTOVER[..2]).expect(false, "no terminal");
+    import(&[CUTOVER, &["--from-user", "nopause"]].concat()).expect(false, "Cannot pause");
+    import(&[CUTOVER, &["--from-user", "scanner"]].concat()).expect(false, "PSYNC");
+    let mut sentinel = source[0].connect();
+    sentinel.line("SUBSCRIBE __sentinel__:hello");
+    import(CUTOVER).expect(false, &format!("-p {} CONFIG SET replica-priority 0", replica[0].port));
+    assert!(dataset(&target).is_empty());
+    run(&replica, &["CONFIG SET replica-priority 0"]);
+    import(CUTOVER).expect(true, "Switch the clients");
+}
+
+#[test]
+fn failed_cutover_resumes_the_source() {
+    let (source, target) = ([start("--repl-diskless-sync-delay 99999")], [start("")]);
+    let import = Import::start(&address(&source[0]), &target[0], CUTOVER);
+    wait_until("the copy", || import.process.log().contains("Importing"));
+    run(&target, &["SET stray 1"]);
+    run(&source, &["CONFIG SET repl-diskless-sync-delay 0"]);
+    import.expect(false, "Resumed the writes");
+    run(&source, &["SET a 1"]);
+}
+
+#[test]
+fn cutover_fails_after_a_signal_or_a_write_during_the_pause() {
+    for reason in ["Aborted by a signal", "in spite of the pause"] {
+        let (source, target) = ([start("--repl-diskless-sync-delay 99999")], start(""));
+        let import = Import::start(&address(&source[0]), &target, CUTOVER);
+        wait_until("the PSYNC", || source[0].connect().info("connected_slaves") == "1");
+        // With no keys to copy, the import next needs the target for the verification.
+        target.signal(libc::SIGSTOP);
+        run(&source, &["CONFIG SET repl-diskless-sync-delay 0"]);
+        wait_until("the end of the stream", || source[0].connect().info("connected_slaves") == "0");
+        if reason.contains("signal") {
+            import.process.signal(libc::SIGHUP);
+        } else {
+            run(&source, &["CLIENT UNPAUSE", "SET late 1"]);
+        }
+        target.signal(libc::SIGCONT);
+        import.expect(false, reason);
+        run(&source, &["SET a 1"]);
+    }
 }
 
 /// Starts a server that must exit with an error, and returns its log.

@@ -124,7 +124,7 @@ fn restore_is_rejected_in_the_directory_of_a_stopped_node() {
     node.connect().line("CLUSTER ADDSLOTSRANGE 0 16383");
     node.shut_down(b"NOSAVE");
     let args = ["restore", backup.path().to_str().unwrap(), "--data-dir", "."];
-    assert_contains(&failure_of(dir.path(), &args), "Use aikv import");
+    assert_contains(&failure_of(dir.path(), &args), "Use aikv restore --to");
     // A server that became a node at run time has its port in the name.
     fs::rename(dir.path().join("cluster"), dir.path().join("cluster-1")).unwrap();
     assert_contains(&run(Command::new(AIKV).current_dir(&dir).args(args)).text, "pass its --port");

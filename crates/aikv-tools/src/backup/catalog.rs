@@ -8,6 +8,7 @@ use super::manifest::{
 use super::store::{self, Listed, Store, is_remote, join, write_file};
 use crate::{ToolResult, warn};
 use aikv_persistence::progress_bar::ProgressReader;
+use aikv_sys::clock::UnixMs;
 use aikv_sys::util::sort::DynSort;
 use jiff::{SignedDuration, Timestamp};
 use std::fmt;
@@ -200,6 +201,10 @@ pub(super) fn expire(store: &dyn Store, newest: &Created, keep: usize) -> ToolRe
 /// A complete backup in a store.
 pub(crate) struct Backup {
     pub location: String,
+    /// The name or ID of the server.
+    pub source: String,
+    /// `None` if the manifest has no valid time.
+    pub time: Option<UnixMs>,
     pub shards: Vec<StoredFile>,
     pub users: Option<StoredFile>,
     pub options: Option<StoredFile>,
@@ -233,6 +238,8 @@ impl Backup {
             |info: FileInfo| StoredFile { store: Arc::clone(&store), path: join(&name, &info.name), info };
         Ok(Some(Backup {
             location: store.describe(&name),
+            source: manifest.source,
+            time: manifest.time.parse().ok().map(|time: Timestamp| UnixMs::from_ms(time.as_millisecond())),
             shards: manifest.shards.into_iter().map(|shard| file(shard.file)).collect(),
             users: manifest.users.map(file),
             options: manifest.options.map(file),

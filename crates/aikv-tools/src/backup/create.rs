@@ -18,7 +18,6 @@ use aikv_sys::version::AIKV_VERSION;
 use jiff::Timestamp;
 use std::fmt;
 use std::io::{self, Read};
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
@@ -261,9 +260,11 @@ impl Job {
 
 /// Several machines may back up their own 127.0.0.1:6379 to one location.
 fn describe_address(address: &Address) -> String {
-    let is_local = address.host == "localhost"
-        || address.host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback() || ip.is_unspecified());
-    if is_local { format!("{address} on {}", aikv_sys::process::hostname()) } else { address.to_string() }
+    if address.is_local() {
+        format!("{address} on {}", aikv_sys::process::hostname())
+    } else {
+        address.to_string()
+    }
 }
 
 /// Writes everything that the parser reads.

@@ -18,7 +18,7 @@ mod s3;
 pub(super) mod settings;
 mod store;
 
-use super::command_line::{self, SERVER_HELP, option, server_arg, text};
+use super::command_line::{self, Endpoint, SERVER_HELP, option, server_arg, text};
 use super::{CommandResult, Failure, ToolResult, report};
 use aikv::write_ignoring_errors;
 use aikv_sys::clock::Clock;
@@ -74,9 +74,8 @@ pub(crate) fn run(matches: &ArgMatches) -> CommandResult {
     let counters = Arc::clone(&progress);
     let connect = move || Job::new(endpoint, name, keep.is_some(), counters);
     if location != "-" {
-        report(&supervise(timeout_s, &progress, move || {
-            back_up_to_store(&connect()?, &location, keep, timeout_s)
-        })?);
+        let work = move || back_up_to_store(&connect()?, &location, keep, timeout_s);
+        report(&supervise(timeout_s, &progress, work)?.summary);
     } else if keep.is_some() || io::stdout().is_terminal() {
         return Err(Failure::Usage(
             "--to - writes one archive. Redirect the output, and do not use --keep".to_owned(),
@@ -92,12 +91,32 @@ pub(crate) fn run(matches: &ArgMatches) -> CommandResult {
     Ok(())
 }
 
+/// Backs up a server without a time limit, and returns the location of that one backup.
+pub(crate) fn save(endpoint: &Endpoint, location: &str) -> ToolResult<String> {
+    let (progress, location) = (Arc::<Progress>::default(), location.to_owned());
+    let job = Job::new(endpoint.clone(), None, false, Arc::clone(&progress))?;
+    let stored = supervise(u32::MAX, &progress, move || back_up_to_store(&job, &location, None, u32::MAX))?;
+    report(&stored.summary);
+    Ok(stored.location)
+}
+
+/// Returns the source that the backups of a server have, unless they are made with `--name`.
+pub(crate) fn source_of(endpoint: &Endpoint) -> ToolResult<String> {
+    Ok(Job::new(endpoint.clone(), None, false, Arc::default())?.source().to_owned())
+}
+
+/// A backup that has just been written to a store.
+struct Stored {
+    location: String,
+    summary: String,
+}
+
 fn now() -> Timestamp {
     Timestamp::from_microsecond(Clock::real().wall_us()).expect("the clock is before the year 10000")
 }
 
-/// Creates a backup, records it on the server, and applies the retention. Returns the summary line.
-fn back_up_to_store(job: &Job, location: &str, keep: Option<usize>, timeout_s: u32) -> ToolResult<String> {
+/// Creates a backup, records it on the server, and applies the retention.
+fn back_up_to_store(job: &Job, location: &str, keep: Option<usize>, timeout_s: u32) -> ToolResult<Stored> {
     let store = store::open(location)?;
     let lock =
         store.lock(&manifest::source_tag(job.source())).map_err(|error| store.error("use", "", &error))?;
@@ -105,22 +124,23 @@ fn back_up_to_store(job: &Job, location: &str, keep: Option<usize>, timeout_s: u
     let abandoned_before = if lock.is_some() { Timestamp::MAX } else { now() - margin };
     catalog::delete_abandoned(&*store, job.source(), abandoned_before)?;
     let backup = job.run(&*store)?;
-    let summary = backup.manifest.summary(&store.describe(&backup.name));
+    let location = store.describe(&backup.name);
+    let summary = backup.manifest.summary(&location);
     let recorded = job.record();
     let deleted = keep.map_or(Ok(0), |keep| catalog::expire(&*store, &backup, keep));
     match recorded.and(deleted) {
-        Ok(0) => Ok(summary),
-        Ok(count) => Ok(format!("{summary}. Old backups deleted: {count}")),
+        Ok(0) => Ok(Stored { location, summary }),
+        Ok(count) => Ok(Stored { location, summary: format!("{summary}. Old backups deleted: {count}") }),
         Err(error) => Err(format!("{error}. The new backup is complete. {summary}")),
     }
 }
 
 /// Runs `work` on a thread, so that the timeout also ends a blocked system call, and draws the progress.
-fn supervise(
+fn supervise<T: Send + 'static>(
     timeout_s: u32,
     progress: &Progress,
-    work: impl FnOnce() -> ToolResult<String> + Send + 'static,
-) -> ToolResult<String> {
+    work: impl FnOnce() -> ToolResult<T> + Send + 'static,
+) -> ToolResult<T> {
     let (sender, receiver) = channel();
     let thread = std::thread::Builder::new().name("aikv-backup".to_owned());
     thread

@@ -1,10 +1,10 @@
 //! Writes keys to the target, and judges the reply for each: the key is restored, is skipped or has failed.
 
 use super::ToolResult;
-use super::options::{ImportMode, ImportOptions};
+use super::options::ImportMode;
 use super::outcomes::{Collection, Outcomes};
 use super::pieces;
-use super::target::{Batch, KeyReply, Target, show};
+use super::target::{Batch, KeyReply, Target};
 use crate::connection::{Value, is_refusal};
 use crate::warn;
 use aikv_db::value::{self, DigitBuffer, Entry, hash};
@@ -27,8 +27,6 @@ pub(super) struct Key {
     /// The field TTLs that are not in the payload.
     field_ttls: Vec<FieldTtl>,
     collection: Option<Collection>,
-    /// The name in the source, if that was taken, and `name` has the suffix.
-    skipped_name: Option<Vec<u8>>,
 }
 
 /// The expire time of a hash field.
@@ -52,7 +50,7 @@ impl FieldTtl {
 }
 
 impl Key {
-    fn new(entry: &Entry, mode: ImportMode) -> Key {
+    pub(super) fn new(entry: &Entry, mode: ImportMode) -> Key {
         Key {
             name: entry.key().to_vec(),
             expiry: entry.expiry().map_or(0, |at| at.max(1)).to_string(),
@@ -60,7 +58,6 @@ impl Key {
             payload: Vec::new(),
             field_ttls: Vec::new(),
             collection: Collection::of(entry),
-            skipped_name: None,
         }
     }
 
@@ -70,6 +67,10 @@ impl Key {
 
     pub(super) fn expiry(&self) -> &[u8] {
         self.expiry.as_bytes()
+    }
+
+    pub(super) fn collection(&self) -> Option<Collection> {
+        self.collection
     }
 
     pub(super) fn is_replacing(&self) -> bool {
@@ -108,29 +109,18 @@ impl Key {
         }
         target.run_alone(&self.name, &Batch::of(&Vec::from_iter(self.restore_command())))
     }
-
-    /// In a cluster, the old name becomes the hash tag if necessary, so that commands can merge both keys.
-    fn add_suffix(&mut self, suffix: &str, target: &Target) {
-        let mut name = [&self.name, suffix.as_bytes()].concat();
-        if target.is_cluster() && key_slot(&name) != key_slot(&self.name) {
-            name = [b"{", &self.name[..], b"}", suffix.as_bytes()].concat();
-        }
-        self.skipped_name = Some(std::mem::replace(&mut self.name, name));
-    }
 }
 
 /// Writes the keys of one source.
 pub(super) struct KeyWriter {
     mode: ImportMode,
-    skipped_suffix: Option<String>,
     outcomes: Outcomes,
     consecutive_failures: u32,
 }
 
 impl KeyWriter {
-    pub(super) fn new(options: &ImportOptions) -> KeyWriter {
-        let (mode, skipped_suffix) = (options.mode, options.skipped_suffix.clone());
-        KeyWriter { mode, skipped_suffix, outcomes: Outcomes::default(), consecutive_failures: 0 }
+    pub(super) fn new(mode: ImportMode) -> KeyWriter {
+        KeyWriter { mode, outcomes: Outcomes::default(), consecutive_failures: 0 }
     }
 
     pub(super) fn mode(&self) -> ImportMode {
@@ -154,42 +144,36 @@ impl KeyWriter {
                 return self.judge_replies(target);
             }
         }
-        let mut next = Some(key);
-        while let Some(mut key) = next {
-            let reply = key.send_alone(entry, target)?;
-            next = self.judge(KeyReply { key, reply }, target)?;
-        }
-        Ok(())
+        let reply = key.send_alone(entry, target)?;
+        self.judge(KeyReply { key, reply }, target)
     }
 
     /// Waits for the outcome of every key. Must precede a change of the database, because a reply can cause
     /// further commands.
     pub(super) fn sync(&mut self, target: &mut Target) -> ToolResult<()> {
         target.sync()?;
-        while !target.replies().keys.is_empty() {
-            self.judge_replies(target)?;
-            target.sync()?;
-        }
-        Ok(())
+        self.judge_replies(target)?;
+        target.sync()
     }
 
     fn judge_replies(&mut self, target: &mut Target) -> ToolResult<()> {
         for reply in std::mem::take(&mut target.replies().keys) {
-            if let Some(renamed) = self.judge(reply, target)? {
-                target.push_key(renamed)?;
-            }
+            self.judge(reply, target)?;
         }
         Ok(())
     }
 
-    /// Returns the key if it must be sent again, under another name.
-    fn judge(&mut self, KeyReply { key, reply }: KeyReply, target: &mut Target) -> ToolResult<Option<Key>> {
-        let Some(error) = reply.error() else { return self.on_restored(&key, target).map(|()| None) };
+    fn judge(&mut self, KeyReply { key, reply }: KeyReply, target: &mut Target) -> ToolResult<()> {
+        let Some(error) = reply.error() else { return self.on_restored(&key, target) };
         match error.split(' ').next() {
-            Some("BUSYKEY") if self.mode == ImportMode::SkipExisting => Ok(self.on_existing(key, target)),
+            Some("BUSYKEY") if self.mode == ImportMode::SkipExisting => {
+                self.consecutive_failures = 0;
+                self.outcomes.record_skipped(target.selected_db(), &key);
+                Ok(())
+            }
             // The replication stream must not be applied to a missing key.
             Some("ERR" | "OOM" | "NOPERM") if self.mode != ImportMode::Follow => {
-                self.record_failure(&target.describe_rejected_key(&key.name, error)).map(|()| None)
+                self.record_failure(&target.describe_rejected_key(&key.name, error))
             }
             _ => Err(target.describe_rejected_key(&key.name, error)),
         }
@@ -197,27 +181,8 @@ impl KeyWriter {
 
     fn on_restored(&mut self, key: &Key, target: &mut Target) -> ToolResult<()> {
         self.consecutive_failures = 0;
-        match &key.skipped_name {
-            Some(name) => self.outcomes.record_skipped(
-                target.selected_db(),
-                name,
-                key.collection,
-                Some(show(&key.name)),
-            ),
-            None => self.outcomes.restored += 1,
-        }
+        self.outcomes.restored += 1;
         key.field_ttls.iter().try_for_each(|ttl| target.push(key_slot(&key.name), &ttl.command(&key.name)))
-    }
-
-    fn on_existing(&mut self, mut key: Key, target: &Target) -> Option<Key> {
-        self.consecutive_failures = 0;
-        if let (Some(suffix), Some(_), None) = (&self.skipped_suffix, key.collection, &key.skipped_name) {
-            key.add_suffix(suffix, target);
-            return Some(key);
-        }
-        let name = key.skipped_name.as_ref().unwrap_or(&key.name);
-        self.outcomes.record_skipped(target.selected_db(), name, key.collection, None);
-        None
     }
 
     /// Prints `message`, which names a key that is not copied.

@@ -6,25 +6,33 @@
 //! applies the source's replication stream. The main thread reports progress, watches the topology of the
 //! sources and verifies the key counts.
 //!
-//! - `options`: the command line. `selection`: the filters. `room`: `--check-room`.
+//! - `options`: the command line. `selection`: the filters.
 //! - `source`: the sources and their threads. `snapshot`: copies a source's RDB. `stream`: applies a source's
 //!   replication stream. `scan`: reads a source that refuses replication.
 //! - `keys`: writes each key and judges its reply. `pieces`: sends a large key. `outcomes`: the totals.
 //! - `target`: the pipelined writer. `monitor`: reports progress and lag, and decides when an import with
-//!   `--follow` may end.
+//!   `--follow` may end. `cutover`: ends it by pausing the source.
+//! - `undo` (with `survey`) and `rollback` (with `room`): the commands that end in an import. `consent` and
+//!   `interrupt`: their question and their signals. See docs/design/procedures.md.
 
+mod consent;
+mod cutover;
+mod interrupt;
 mod keys;
 mod monitor;
 mod options;
 mod outcomes;
 mod pieces;
+pub(crate) mod rollback;
 mod room;
 mod scan;
 mod selection;
 mod snapshot;
 mod source;
 mod stream;
+mod survey;
 mod target;
+pub(crate) mod undo;
 
 use super::backup::catalog::Backup;
 use super::backup::settings::Settings;
@@ -36,11 +44,12 @@ use aikv_sys::clock::Clock;
 use aikv_sys::signals::Signals;
 use aikv_sys::util::text::io_error_text;
 use clap::ArgMatches;
+use cutover::Cutover;
 use monitor::Monitor;
 pub(crate) use options::command;
 use options::{ImportMode, ImportOptions, Part, SourceName};
 use outcomes::Outcomes;
-use source::{Source, SourceReport};
+use source::{Definitions, Source, SourceReport};
 use target::Target;
 
 /// Runs the import that the command line describes.
@@ -48,33 +57,26 @@ pub(crate) fn run(matches: &ArgMatches) -> CommandResult {
     Ok(import(ImportOptions::parse(matches)?)?)
 }
 
-fn import(mut options: ImportOptions) -> ToolResult<()> {
-    let mut target = Target::discover(&options.target.address, &options.target.access)?;
-    let _extracted = extract_archives(&mut options.sources)?;
-    let mut backups = Vec::new();
-    let sources = source::discover(&options, &mut backups)?;
-    if options.only_checks_room {
-        return room::check(&sources, &mut target, &options.selection);
-    }
-    let settings = load_settings(&options.parts, &backups)?;
-    settings.iter().try_for_each(|settings| settings.check(&options.target, options.passwords))?;
-    if options.parts.contains(&Part::Data) {
-        let mut definitions = source::Definitions::default();
-        sources.iter().try_for_each(|source| source.check(&mut target, &options, &mut definitions))?;
-        definitions.check_existing_indexes(&mut target, options.mode)?;
-        let before = target.key_counts()?;
-        if options.mode == ImportMode::Follow {
-            follow(sources, &mut target, before, &options)?;
+fn import(options: ImportOptions) -> ToolResult<()> {
+    let mut target = Target::discover(&options.target)?;
+    let mut import = Import::open(options)?;
+    let (endpoint, passwords) = (import.options.target.clone(), import.options.passwords);
+    let settings = load_settings(&import.options.parts, &import.backups)?;
+    settings.iter().try_for_each(|settings| settings.check(&endpoint, passwords))?;
+    if import.options.parts.contains(&Part::Data) {
+        import.check(&mut target)?;
+        if import.options.mode == ImportMode::Follow {
+            import.follow(&mut target)?;
         } else {
-            copy(sources, &mut target, before, &options)?;
+            import.copy(&mut target)?.report(&import.options);
         }
-        match definitions.verify_indexes(&mut target) {
-            Err(error) if options.selection.loss == Loss::Accept => warn(&error),
-            verified => verified?,
-        }
-        target.wait_for_indexing()?;
     }
-    settings.map_or(Ok(()), |settings| settings.apply(&options.target, options.passwords))
+    settings.map_or(Ok(()), |settings| settings.apply(&endpoint, passwords))
+}
+
+fn spawn(work: impl FnOnce() + Send + 'static) -> ToolResult<()> {
+    let thread = std::thread::Builder::new().name("aikv-import".to_owned());
+    thread.spawn(work).map(drop).map_err(|error| format!("Cannot start a thread: {error}"))
 }
 
 /// Replaces each archive with a temporary directory, because an import reads its sources twice.
@@ -127,70 +129,217 @@ fn load_settings(parts: &[Part], backups: &[Backup]) -> ToolResult<Option<Settin
     Ok(settings)
 }
 
-/// Copies one snapshot of each source.
-fn copy(
+/// An import whose sources are resolved.
+struct Import {
+    options: ImportOptions,
     sources: Vec<Source>,
-    target: &mut Target,
-    before: KeyCounts,
-    options: &ImportOptions,
-) -> ToolResult<()> {
-    let reports = Monitor::start(sources, target, options, None)?.run().map_err(incomplete)?;
-    let sum = |count: fn(&SourceReport) -> u64| reports.iter().map(count).sum::<u64>();
+    backups: Vec<Backup>,
+    extracted: Vec<Scratch>,
+    /// Filled by [`Import::check`], like the number of selected keys in the files.
+    definitions: Definitions,
+    stored_keys: u64,
+}
+
+/// The result of [`Import::copy`].
+struct Copied {
+    outcomes: Outcomes,
+    libraries: u64,
+    expired: u64,
+    /// The number of keys on the target afterward.
+    target_keys: u64,
+}
+
+impl Copied {
+    /// Returns the last line of a command, which starts with `verb`.
+    fn summary(&self, verb: &str) -> String {
+        let mut line = format!("{verb} {}", count(self.outcomes.restored, "key"));
+        if self.libraries > 0 {
+            line += &format!(" and {}", count(self.libraries, "function library"));
+        }
+        for (verb, number, noun) in [
+            ("Replaced", self.outcomes.replaced, "existing key"),
+            ("Kept", self.outcomes.existing(), "existing key"),
+            ("Skipped", self.expired, "expired key"),
+        ] {
+            if number > 0 {
+                line += &format!(". {verb} {}", count(number, noun));
+            }
+        }
+        line + "."
+    }
+
+    fn report(&self, options: &ImportOptions) {
+        self.outcomes.report_skipped();
+        if self.outcomes.collections() > 0 {
+            warn("the elements of the skipped collections, such as waiting jobs, are not copied");
+        } else if self.outcomes.restored + self.expired == 0 {
+            warn(match self.outcomes.existing() {
+                1.. => "no key was missing",
+                0 if options.selection.is_filtered() => "no key matches --db and --match",
+                0 => "the source has no keys to copy",
+            });
+        }
+        report(&self.summary("Copied"));
+    }
+}
+
+impl Import {
+    fn open(mut options: ImportOptions) -> ToolResult<Import> {
+        let (extracted, mut backups) = (extract_archives(&mut options.sources)?, Vec::new());
+        let sources = source::discover(&options, &mut backups)?;
+        Ok(Import {
+            options,
+            sources,
+            backups,
+            extracted,
+            definitions: Definitions::default(),
+            stored_keys: 0,
+        })
+    }
+
+    /// Must precede the copy. Writes nothing.
+    fn check(&mut self, target: &mut Target) -> ToolResult<()> {
+        for source in &self.sources {
+            self.stored_keys += source.check(target, &self.options, &mut self.definitions)?;
+        }
+        Ok(())
+    }
+
+    /// Copies one snapshot of each source, and verifies the result.
+    fn copy(&self, target: &mut Target) -> ToolResult<Copied> {
+        let Import { options, definitions, .. } = self;
+        definitions.check_existing_indexes(target, options.mode)?;
+        let before = target.key_counts()?;
+        let reports = Monitor::start(&self.sources, target, options, None)?.run(None).map_err(incomplete)?;
+        let outcomes = add_outcomes(&reports)?;
+        // The target may have closed the idle connections.
+        *target = target.duplicate()?;
+        let after = target.key_counts()?;
+        check_evictions(after.evicted.saturating_sub(before.evicted), outcomes.restored)?;
+        // These options are for a target that is in use, whose number of keys proves nothing.
+        if options.mode != ImportMode::SkipExisting && !options.selection.is_filtered() {
+            verify_key_count(&reports, &outcomes, before, after)?;
+        }
+        match definitions.verify_indexes(target) {
+            Err(error) if options.selection.loss == Loss::Accept => warn(&error),
+            verified => verified?,
+        }
+        target.wait_for_indexing(&mut || Ok(()))?;
+        Ok(Copied {
+            outcomes,
+            libraries: reports.iter().map(|report| report.libraries).max().unwrap_or(0),
+            expired: reports.iter().map(|report| report.expired).sum(),
+            target_keys: after.keys,
+        })
+    }
+
+    /// Copies the sources and applies their replication streams until the operator ends the import.
+    fn follow(&self, target: &mut Target) -> ToolResult<()> {
+        if let keys @ 1.. = target.key_counts()?.keys {
+            return Err(format!(
+                "--follow needs an empty target, because the source's writes could overwrite its keys, but \
+                 the target has {}. If they are from an earlier attempt, run FLUSHALL on each primary",
+                count(keys, "key")
+            ));
+        }
+        let address = &self.options.target.address;
+        let prepare = |consent| Cutover::prepare(&self.sources, address, consent);
+        let mut cutover = self.options.cutover.map(prepare).transpose()?;
+        let signals = Signals::install().map_err(|error| format!("signals: {error}"))?;
+        let mut error = match self.follow_and_verify(target, &signals, &mut cutover) {
+            Ok(keys) => {
+                let mut state = "";
+                if cutover.is_some() {
+                    report(&cutover::next_steps(address));
+                    state = ", and the source is paused";
+                }
+                let keys = count(keys, "key");
+                report(&format!("Verified: both sides have {keys}{state}. Point the clients at the target."));
+                return Ok(());
+            }
+            Err(error) => error,
+        };
+        // The source comes first, because its clients wait, and the target may not respond.
+        if let Some(cutover) = &mut cutover {
+            error = cutover.resume(error);
+        }
+        if let Err(second) = target.leave_import_mode() {
+            error = format!("{error}\n{second}");
+        }
+        Err(error)
+    }
+
+    /// Returns the number of keys. An error can leave the target in import mode, and the sources paused.
+    fn follow_and_verify(
+        &self,
+        target: &mut Target,
+        signals: &Signals,
+        cutover: &mut Option<Cutover>,
+    ) -> ToolResult<u64> {
+        target.enter_import_mode()?;
+        let monitor = Monitor::start(&self.sources, target, &self.options, Some(signals))?;
+        let reports = monitor.run(cutover.as_mut()).map_err(incomplete)?;
+        let mut reconnected = target.duplicate()?;
+        // Count the keys while the target still has `import-mode yes`, which stops keys from expiring.
+        let (expected, found) =
+            (reports.iter().map(|report| report.keys).sum::<u64>(), reconnected.key_counts()?.keys);
+        if found != expected {
+            return Err(format!(
+                "Verification failed: the source has {expected} keys, but the target has {found}. No other \
+                 client may write to the target before the import has ended"
+            ));
+        }
+        target.leave_import_mode()?;
+        reconnected
+            .wait_for_indexing(&mut || cutover.as_mut().map_or(Ok(()), |cutover| cutover.check(signals)))?;
+        Ok(found)
+    }
+}
+
+/// Fails unless each key that was sent is restored or skipped.
+fn add_outcomes(reports: &[SourceReport]) -> ToolResult<Outcomes> {
     let mut outcomes = Outcomes::default();
-    for report in &reports {
+    for report in reports {
         outcomes.add(&report.outcomes);
     }
-    let Outcomes { restored: copied, replaced, failed, .. } = outcomes;
-    let (existing, expired) = (outcomes.existing(), sum(|report| report.expired));
-    report(&format!(
-        "Copied {} and {}. Replaced {}. Skipped {}.",
-        count(copied, "key"),
-        count(reports.iter().map(|report| report.libraries).max().unwrap_or(0), "function library"),
-        count(replaced, "existing key"),
-        count(expired, "expired key"),
-    ));
-    outcomes.report_skipped();
-    if failed > 0 {
-        if let Some(advice) = outcomes.advice() {
-            warn(&advice);
-        }
+    if outcomes.failed > 0 {
+        outcomes.report_skipped();
         return Err(incomplete(format!(
-            "{failed} keys are not copied, and are named above. Remove the cause, and repeat the command \
-             with --match for those keys"
+            "Could not copy {}, named above. Once the cause is gone, aikv import --match copies single keys",
+            count(outcomes.failed, "key")
         )));
     }
-    let after = target.key_counts()?;
-    let evicted = after.evicted.saturating_sub(before.evicted);
-    check_evictions(evicted, copied)?;
-    let selected = sum(|report| report.keys) + expired;
-    let tally = format!("restored {}, and kept {}", count(copied, "key"), count(existing, "existing key"));
-    if copied + existing + expired != selected {
-        return Err(format!("Verification failed: {tally}, of {} in all", selected - expired));
+    let (sent, done) =
+        (reports.iter().map(|report| report.keys).sum::<u64>(), outcomes.restored + outcomes.existing());
+    if sent != done {
+        return Err(format!("Verification failed: the target has confirmed {done} of {sent} keys"));
     }
-    // These options are for a target that is in use, whose number of keys proves nothing.
-    if options.mode == ImportMode::SkipExisting || options.selection.is_filtered() {
-        match outcomes.advice() {
-            Some(advice) => warn(&format!("{tally}. {advice}")),
-            None if copied > 0 => report(&format!("Verified: {tally}.")),
-            None if selected > 0 => warn(&format!("no key was missing: {tally}")),
-            None if options.selection.is_filtered() => warn("no key matches --db and --match"),
-            None => warn("the source has no keys"),
-        }
-        return Ok(());
-    }
-    let (expected, found) = ((before.keys + copied).saturating_sub(replaced + evicted), after.keys);
+    Ok(outcomes)
+}
+
+fn verify_key_count(
+    reports: &[SourceReport],
+    outcomes: &Outcomes,
+    before: KeyCounts,
+    after: KeyCounts,
+) -> ToolResult<()> {
+    let lost = outcomes.replaced + after.evicted.saturating_sub(before.evicted);
+    let (expected, found) = ((before.keys + outcomes.restored).saturating_sub(lost), after.keys);
     // A key that is due when it arrives is not created, and so not counted as expired.
     let now_ms = Clock::real().wall_ms();
     let may_have_expired = after.expired.saturating_sub(before.expired).min(before.volatile)
         + reports.iter().map(|report| report.keys_due_by(now_ms)).sum::<u64>();
+    let keys = count(found, "key");
     if found + may_have_expired < expected {
         return Err(format!(
-            "Verification failed: the target has {found} keys, but should have {expected}. Check whether \
-             another client deletes them"
+            "Verification failed: the target has {keys}, but should have {expected}. Check whether another \
+             client deletes them"
         ));
     }
-    let keys = count(found, "key");
     report(&match expected.abs_diff(found) {
+        _ if reports.iter().any(|report| report.is_doubtful) => {
+            format!("The target has {keys}, but may differ from the source. See the warnings.")
+        }
         0 => format!("Verified: the target has {keys}."),
         fewer if found < expected => format!("Verified: the target has {keys}; {fewer} expired."),
         more => format!("The target has {keys}, {more} more than expected. Another client writes to it."),
@@ -212,48 +361,6 @@ fn check_evictions(evicted: u64, copied: u64) -> ToolResult<()> {
         warn(&finding);
     }
     Ok(())
-}
-
-/// Copies the sources and applies their replication streams until the operator ends the import.
-fn follow(
-    sources: Vec<Source>,
-    target: &mut Target,
-    before: KeyCounts,
-    options: &ImportOptions,
-) -> ToolResult<()> {
-    if before.keys > 0 {
-        return Err(format!(
-            "--follow needs an empty target, because the source's writes could overwrite its keys, but the \
-             target has {} keys. If they are from an earlier attempt, run FLUSHALL on each of its primaries",
-            before.keys
-        ));
-    }
-    let signals = Signals::install().map_err(|error| format!("signals: {error}"))?;
-    let result = target.enter_import_mode().and_then(|()| {
-        let monitor = Monitor::start(sources, target, options, Some(signals))?;
-        let reports = monitor.run().map_err(incomplete)?;
-        // Count the keys while the target still has `import-mode yes`, which stops keys from expiring.
-        let (expected, found) =
-            (reports.iter().map(|report| report.keys).sum::<u64>(), target.key_counts()?.keys);
-        if found == expected {
-            return Ok(found);
-        }
-        Err(format!(
-            "Verification failed: the source has {expected} keys, but the target has {found}. No other \
-             client may write to the target before the import has ended"
-        ))
-    });
-    match (result, target.leave_import_mode()) {
-        (Ok(keys), Ok(())) => {
-            report(&format!(
-                "Verified: both sides have {}. Point the clients at the target.",
-                count(keys, "key")
-            ));
-            Ok(())
-        }
-        (Err(first), Err(second)) => Err(format!("{first}\n{second}")),
-        (Err(error), Ok(())) | (Ok(_), Err(error)) => Err(error),
-    }
 }
 
 fn incomplete(error: String) -> String {

@@ -1,6 +1,7 @@
 //! The main thread of an import: starts the threads of the sources, prints the progress and the lag, watches
 //! for failovers and resharding, and decides when an import with `--follow` may end.
 
+use super::cutover::Cutover;
 use super::keys::KeyWriter;
 use super::options::ImportOptions;
 use super::source::{Progress, ServerSource, Source, SourceReport};
@@ -29,22 +30,25 @@ struct WatchedServer {
     offset: u64,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
 enum Phase {
     Running,
+    /// The question of `--cutover` is open.
+    Asking(Receiver<ToolResult<()>>),
+    /// The pause follows once the import has caught up again.
+    Confirmed,
     /// The operator has asked the import to end, but clients may still write to the source.
     Draining,
     /// The source threads apply the rest of their replication streams and then exit.
     Finishing,
 }
 
-pub(super) struct Monitor {
+pub(super) struct Monitor<'a> {
     results: Receiver<ToolResult<SourceReport>>,
     progress: Vec<Arc<Progress>>,
     servers: Vec<WatchedServer>,
     /// `Some` with `--follow`. Without that option, no signal handler is installed, so a signal ends the
     /// process.
-    signals: Option<Signals>,
+    signals: Option<&'a Signals>,
     phase: Phase,
     clock: Clock,
     started_ns: u64,
@@ -54,17 +58,17 @@ pub(super) struct Monitor {
     idle_polls: u32,
 }
 
-impl Monitor {
+impl<'a> Monitor<'a> {
     /// Starts one thread per source.
     pub(super) fn start(
-        sources: Vec<Source>,
+        sources: &[Source],
         target: &Target,
         options: &ImportOptions,
-        signals: Option<Signals>,
-    ) -> ToolResult<Monitor> {
+        signals: Option<&'a Signals>,
+    ) -> ToolResult<Self> {
         let (sender, results) = channel();
         let (mut all_progress, mut servers) = (Vec::new(), Vec::new());
-        for source in sources {
+        for source in sources.iter().cloned() {
             progress(&format!("Importing {source}"));
             let (progress, sender, target) =
                 (Arc::<Progress>::default(), sender.clone(), target.duplicate()?);
@@ -73,10 +77,8 @@ impl Monitor {
                 let (connection, progress) = (server.connect()?, Arc::clone(&progress));
                 servers.push(WatchedServer { server: Arc::clone(server), connection, progress, offset: 0 });
             }
-            let (keys, selection) = (KeyWriter::new(options), options.selection.clone());
-            let work = move || drop(sender.send(source.run(target, &progress, keys, &selection)));
-            let thread = std::thread::Builder::new().name("aikv-import".to_owned());
-            thread.spawn(work).map_err(|error| format!("Cannot start a thread: {error}"))?;
+            let (keys, selection) = (KeyWriter::new(options.mode), options.selection.clone());
+            super::spawn(move || drop(sender.send(source.run(target, &progress, keys, &selection))))?;
         }
         let clock = Clock::real();
         Ok(Monitor {
@@ -93,7 +95,7 @@ impl Monitor {
     }
 
     /// Waits until all sources are imported, or until the first error.
-    pub(super) fn run(mut self) -> ToolResult<Vec<SourceReport>> {
+    pub(super) fn run(mut self, mut cutover: Option<&mut Cutover>) -> ToolResult<Vec<SourceReport>> {
         let (mut reports, mut polls) = (Vec::new(), 0_u64);
         let mut bar = ProgressBar::default();
         while reports.len() < self.progress.len() {
@@ -101,15 +103,20 @@ impl Monitor {
                 Ok(result) => reports.push(result?),
                 Err(RecvTimeoutError::Disconnected) => return Err("An import thread has crashed".to_owned()),
                 Err(RecvTimeoutError::Timeout) => {
+                    let has_caught_up = self.lag_bytes() == Some(0);
                     self.poll_sources()?;
-                    self.advance_phase()?;
+                    match &mut cutover {
+                        Some(cutover) => self.advance_cutover(cutover, has_caught_up)?,
+                        None => self.advance_phase()?,
+                    }
                     polls += 1;
                     if let Some(total) = self.expected_keys()
                         && bar.is_shown()
                         && self.lag_bytes().is_none()
                     {
                         bar.draw(self.copied_keys(), total);
-                    } else if polls.is_multiple_of(POLLS_PER_LINE) {
+                    } else if polls.is_multiple_of(POLLS_PER_LINE) && !matches!(self.phase, Phase::Asking(_))
+                    {
                         progress(&self.status());
                     }
                 }
@@ -150,22 +157,47 @@ impl Monitor {
         /// One idle check is not enough, because it may have used source offsets that were read before the
         /// operator's signal.
         const IDLE_POLLS_NEEDED: u32 = 2;
-        let signals = self.signals.as_ref().map(Signals::take).unwrap_or_default();
+        let signals = self.signals.map(Signals::take).unwrap_or_default();
         if signals.iter().any(|signal| matches!(signal, Signal::Interrupt | Signal::Terminate)) {
-            if self.phase != Phase::Running || self.lag_bytes().is_none() {
+            if !matches!(self.phase, Phase::Running) || self.lag_bytes().is_none() {
                 return Err("Aborted by a signal".to_owned());
             }
             progress("Ending as soon as the source receives no more writes. Press Ctrl-C again to abort.");
             self.phase = Phase::Draining;
             self.idle_polls = 0;
         }
-        if self.phase == Phase::Draining && self.idle_polls >= IDLE_POLLS_NEEDED {
-            self.phase = Phase::Finishing;
-            for progress in &self.progress {
-                progress.request_finish();
-            }
+        if matches!(self.phase, Phase::Draining) && self.idle_polls >= IDLE_POLLS_NEEDED {
+            self.finish();
         }
         Ok(())
+    }
+
+    fn advance_cutover(&mut self, cutover: &mut Cutover, has_caught_up: bool) -> ToolResult<()> {
+        if let Some(signals) = self.signals {
+            cutover.check(signals)?;
+        }
+        match &self.phase {
+            Phase::Running if has_caught_up => self.phase = Phase::Asking(cutover.ask()?),
+            Phase::Asking(answer) => {
+                if let Ok(answer) = answer.try_recv() {
+                    answer?;
+                    self.phase = Phase::Confirmed;
+                }
+            }
+            Phase::Confirmed if has_caught_up => {
+                cutover.pause()?;
+                self.finish();
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn finish(&mut self) {
+        self.phase = Phase::Finishing;
+        for progress in &self.progress {
+            progress.request_finish();
+        }
     }
 
     fn copied_keys(&self) -> u64 {
@@ -180,8 +212,11 @@ impl Monitor {
 
     fn status(&self) -> String {
         if let Some(lag_bytes) = self.lag_bytes() {
-            let state =
-                if self.phase == Phase::Draining { "Waiting for writes to stop" } else { "Following" };
+            let state = if matches!(self.phase, Phase::Draining) {
+                "Waiting for writes to stop"
+            } else {
+                "Following"
+            };
             return format!("{state}: lag {lag_bytes} bytes, {} writes applied", self.client_writes);
         }
         let keys = self.copied_keys();

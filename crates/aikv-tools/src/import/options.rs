@@ -1,10 +1,11 @@
 //! The command line of `aikv import`.
 
+use super::consent::Consent;
+use super::scan::LiveSource;
 use super::selection::Selection;
 use crate::CommandResult;
 use crate::backup::settings::Passwords;
 use crate::command_line::{self, AccessOptions, Endpoint, SERVER_HELP, flag, text};
-use crate::generation::Loss;
 use clap::{Arg, ArgAction, ArgMatches, Command};
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -68,10 +69,9 @@ pub(super) struct ImportOptions {
     pub mode: ImportMode,
     pub parts: Vec<Part>,
     pub selection: Selection,
-    /// `--skipped-suffix`.
-    pub skipped_suffix: Option<String>,
-    /// `--check-room`.
-    pub only_checks_room: bool,
+    pub live_source: LiveSource,
+    /// `Some` with `--cutover`.
+    pub cutover: Option<Consent>,
 }
 
 const SOURCE: AccessOptions = AccessOptions {
@@ -97,6 +97,25 @@ const TARGET: AccessOptions = AccessOptions {
 };
 
 impl ImportOptions {
+    /// Returns the options that copy only the data of one backup or RDB file.
+    pub(super) fn for_stored(
+        path: PathBuf,
+        target: Endpoint,
+        mode: ImportMode,
+        selection: Selection,
+    ) -> Self {
+        ImportOptions {
+            sources: vec![SourceName::Stored(path)],
+            target,
+            passwords: Passwords::Refuse,
+            mode,
+            parts: vec![Part::Data],
+            selection,
+            live_source: LiveSource::Refuse,
+            cutover: None,
+        }
+    }
+
     pub(super) fn parse(matches: &ArgMatches) -> CommandResult<ImportOptions> {
         let mode = match (matches.get_flag("follow"), matches.get_flag("replace")) {
             (true, _) => ImportMode::Follow,
@@ -115,13 +134,13 @@ impl ImportOptions {
             target: TARGET.endpoint(text(matches, "to"), matches)?,
             passwords,
             mode,
-            selection: Selection {
-                db: matches.get_one("db").copied(),
-                pattern: matches.get_one::<OsString>("match").map(|text| text.as_encoded_bytes().to_vec()),
-                loss: Loss::from_flag(matches.get_flag("accept-loss")),
+            selection: Selection::parse(matches),
+            live_source: if matches.get_flag("allow-live-source") {
+                LiveSource::Allow
+            } else {
+                LiveSource::Refuse
             },
-            skipped_suffix: matches.get_one("skipped-suffix").cloned(),
-            only_checks_room: matches.get_flag("check-room"),
+            cutover: matches.get_flag("cutover").then(|| Consent::parse(matches)),
             parts: matches.get_many("parts").into_iter().flatten().copied().collect(),
         })
     }
@@ -132,7 +151,7 @@ The connection options apply to both sides, unless a side has its own.
 
 Examples:
   aikv import dump.rdb --to localhost
-  aikv import old.example:6379 --to db-1:6379 --follow";
+  aikv import old.example:6379 --to db-1:6379 --follow --cutover";
 
 pub(crate) fn command() -> Command {
     let sources = Arg::new("source").value_name("SOURCE").num_args(1..).required(true);
@@ -141,7 +160,8 @@ pub(crate) fn command() -> Command {
         Arg::new("parts").long("parts").value_name("LIST").value_delimiter(',').value_parser(Part::parse);
     let passwords =
         Arg::new("passwords").long("passwords").value_name("CHOICE").value_parser(["keep", "restore"]);
-    let filter = |name: &'static str| Arg::new(name).long(name).conflicts_with("follow");
+    // clap waives the need for `--follow` if an option conflicts with that, so `--cutover` is named too.
+    let filter = |arg: Arg| arg.conflicts_with_all(["follow", "cutover"]);
     Command::new("import")
         .about("Copy keys from files or running servers to a server or cluster")
         .arg(sources.action(ArgAction::Append).value_parser(clap::value_parser!(OsString)).help(
@@ -149,37 +169,29 @@ pub(crate) fn command() -> Command {
         ))
         .arg(target.help("The target server, or any node of the target cluster"))
         .arg(flag("follow").help("Keep applying the source's writes until Ctrl-C or SIGTERM"))
-        .arg(flag("replace").conflicts_with("follow").help("Overwrite existing keys, functions and indexes"))
+        .arg(
+            flag("cutover")
+                .requires("follow")
+                .help("Once caught up, ask, pause the source's writes, and verify"),
+        )
+        .arg(Consent::yes_arg().requires("cutover"))
+        .arg(filter(flag("replace")).help("Overwrite existing keys, functions and indexes"))
         .arg(
             flag("skip-existing")
-                .conflicts_with_all(["follow", "replace"])
+                .conflicts_with_all(["follow", "cutover", "replace"])
                 .help("Keep existing keys, functions and indexes"),
         )
         .arg(
-            filter("skipped-suffix")
-                .value_name("SUFFIX")
-                .value_parser(clap::builder::NonEmptyStringValueParser::new())
-                .requires("skip-existing")
-                .conflicts_with("replace")
-                .help("Restore each skipped collection, such as a queue, under its name plus this suffix"),
-        )
-        .arg(
-            filter("db")
+            filter(Arg::new("db").long("db"))
                 .value_name("N")
                 .value_parser(clap::value_parser!(u64))
                 .help("Copy only the keys and indexes of this database, and no functions"),
         )
-        .arg(
-            filter("match")
-                .value_name("PATTERN")
-                .value_parser(clap::value_parser!(OsString))
-                .help("Copy only the keys that match this glob pattern, and no functions or indexes"),
-        )
+        .args(Selection::args().map(filter))
         .arg(flag("accept-loss").help("Leave out the search indexes that cannot be copied"))
         .arg(
-            flag("check-room")
-                .conflicts_with("follow")
-                .help("Write nothing, and check that the data fits in maxmemory of the emptied target"),
+            filter(flag("allow-live-source"))
+                .help("Only warn if a source that must be scanned evicts or takes writes"),
         )
         .arg(parts.default_value("data").help("The parts of a backup to restore: data,users,options"))
         .arg(

@@ -1,7 +1,8 @@
 //! Counts what has become of the keys, and names those that `--skip-existing` has left out.
 
-use super::report;
+use super::keys::Key;
 use super::target::show;
+use super::{count, report};
 use aikv_db::value::{self, Entry, ValueType};
 
 /// Number of skipped keys, and of skipped collections, that are named.
@@ -37,8 +38,6 @@ pub(super) struct Outcomes {
     existing: u64,
     /// The existing keys that are collections in the source.
     collections: u64,
-    /// The collections that are restored under another name.
-    renamed: u64,
     first_existing: Vec<String>,
     /// Longest first.
     largest: Vec<SkippedCollection>,
@@ -49,23 +48,20 @@ impl Outcomes {
         self.existing
     }
 
-    /// Records that the target has a key called `name`. `new_name` is where the source's value is now.
-    pub(super) fn record_skipped(
-        &mut self,
-        db: u64,
-        name: &[u8],
-        collection: Option<Collection>,
-        new_name: Option<String>,
-    ) {
+    pub(super) fn collections(&self) -> u64 {
+        self.collections
+    }
+
+    /// Records that the target has a key of this name.
+    pub(super) fn record_skipped(&mut self, db: u64, key: &Key) {
+        let name = key.name();
         self.existing += 1;
         if self.first_existing.len() < SHOWN_KEYS {
             self.first_existing.push(show(name));
         }
-        let Some(Collection { kind, length }) = collection else { return };
+        let Some(Collection { kind, length }) = key.collection() else { return };
         self.collections += 1;
-        self.renamed += u64::from(new_name.is_some());
-        let result = new_name.map_or("not restored".to_owned(), |name| format!("restored as '{name}'"));
-        let line = format!("'{}' in database {db}: {} of length {length}, {result}", show(name), kind.name());
+        let line = format!("'{}' in database {db}: {} of length {length}", show(name), kind.name());
         self.rank(SkippedCollection { length, line });
     }
 
@@ -81,7 +77,6 @@ impl Outcomes {
         self.failed += other.failed;
         self.existing += other.existing;
         self.collections += other.collections;
-        self.renamed += other.renamed;
         self.first_existing.extend_from_slice(&other.first_existing);
         self.first_existing.truncate(SHOWN_KEYS);
         for collection in &other.largest {
@@ -90,31 +85,20 @@ impl Outcomes {
     }
 
     pub(super) fn report_skipped(&self) {
-        let Outcomes { existing, collections, .. } = *self;
-        if existing > 0 {
-            let names = self.first_existing.join("', '");
-            report(&format!("Skipped {existing} keys that the target already has, starting with '{names}'."));
+        if self.existing > 0 {
+            let (keys, names) = (count(self.existing, "key"), self.first_existing.join("', '"));
+            report(&format!("Skipped {keys} that the target already has, starting with '{names}'."));
         }
-        if collections > 0 {
-            report(&format!("{collections} of them are collections. The largest:"));
+        self.report_collections();
+    }
+
+    pub(super) fn report_collections(&self) {
+        if self.collections > 0 {
+            let collections = count(self.collections, "collection");
+            report(&format!("The existing keys include {collections}. The largest, by their old contents:"));
         }
         for collection in &self.largest {
             report(&format!("    {}", collection.line));
-        }
-    }
-
-    /// Returns the next step if elements may still be missing from their keys.
-    pub(super) fn advice(&self) -> Option<String> {
-        const GUIDE: &str = "See \"Keys were deleted by mistake\" in docs/TROUBLESHOOTING.md";
-        match (self.collections - self.renamed, self.renamed) {
-            (0, 0) => None,
-            (0, renamed) => {
-                Some(format!("{renamed} collections have other names until you merge them. {GUIDE}"))
-            }
-            (missing, _) => Some(format!(
-                "The old elements of {missing} collections, such as waiting jobs, are not restored. To get \
-                 one under another name, add --match KEY and an unused --skipped-suffix. {GUIDE}"
-            )),
         }
     }
 }

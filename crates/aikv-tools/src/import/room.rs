@@ -1,10 +1,10 @@
-//! `--check-room`: estimates whether the sources would fit into the target after a flush, and writes nothing.
+//! Estimates whether the sources would fit into the target after a flush, and writes nothing.
 
+use super::ToolResult;
 use super::selection::Selection;
 use super::snapshot::Item;
 use super::source::Source;
 use super::target::Target;
-use super::{ToolResult, report};
 use crate::connection::Connection;
 use crate::layout::Info;
 use aikv_db::value::{self, Entry};
@@ -34,20 +34,16 @@ struct Room {
 impl Room {
     fn fetch(connection: &mut Connection) -> ToolResult<Room> {
         let info = Info::fetch(connection)?;
-        // Redis lacks these options, and a managed service may lack CONFIG.
-        let mut option = |name: &str| -> ToolResult<String> {
-            let value = connection.try_call(&[b"CONFIG", b"GET", name.as_bytes()])?.into_strings().pop();
-            Ok(String::from_utf8_lossy(&value.unwrap_or_default()).into_owned())
-        };
         let is_on = |value: String| !["", "0", "no"].contains(&value.as_str());
-        // In an exempt database, `maxmemory_policy` hides the policy of the other databases.
-        let policy = match info.field("configured_eviction_policy") {
-            "" => info.field("maxmemory_policy"),
-            policy => policy,
-        };
+        let policy = info.eviction_policy();
         Ok(Room {
-            exempt_databases: option("maxmemory-exempt-databases")?.split(' ').flat_map(str::parse).collect(),
-            has_cold_values: is_on(option("tier-max-size")?) || is_on(option("value-compression")?),
+            exempt_databases: connection
+                .option("maxmemory-exempt-databases")?
+                .split(' ')
+                .flat_map(str::parse)
+                .collect(),
+            has_cold_values: is_on(connection.option("tier-max-size")?)
+                || is_on(connection.option("value-compression")?),
             evicts_persistent: policy.starts_with("allkeys"),
             evicts_volatile: policy != "noeviction",
             address: connection.address().to_string(),
@@ -76,7 +72,6 @@ impl Room {
             + info.number("repl_backlog_size").min(self.data_bytes)
             + BUFFER_BYTES;
         if !(1..needed_bytes).contains(&info.number("maxmemory")) {
-            report(&format!("{address} has room for the keys that it cannot evict."));
             return Ok(());
         }
         let shortage = format!(
@@ -95,9 +90,7 @@ pub(super) fn check(sources: &[Source], target: &mut Target, selection: &Selecti
     let mut rooms = target.connections()?.map(Room::fetch).collect::<ToolResult<Vec<_>>>()?;
     let now_ms = Clock::real().wall_ms();
     for source in sources {
-        let Source::File(file) = source else {
-            return Err(format!("--check-room needs a backup or an RDB file, but {source} is a server"));
-        };
+        let Source::File(file) = source else { continue };
         file.read(selection, &mut |item| match item {
             Item::Key { db, entry } if entry.expiry().is_none_or(|at| at > now_ms) => {
                 rooms[target.owner_of(key_slot(entry.key()))].add(db, entry);

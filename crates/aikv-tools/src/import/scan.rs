@@ -2,8 +2,9 @@
 
 use super::selection::Selection;
 use super::snapshot::{Item, SnapshotWriter};
+use super::source::SourceReport;
 use super::target::show_key;
-use super::{ToolResult, report, warn};
+use super::{ToolResult, count, report, warn};
 use crate::connection::{Connection, Value};
 use crate::layout::Info;
 use aikv_config::Config;
@@ -17,30 +18,106 @@ use xxhash_rust::xxh3::xxh3_128;
 /// The intended size of the replies to one pipeline, which the source may have to buffer.
 const PIPELINE_BYTES: usize = 8 << 20;
 const MAX_PIPELINE_KEYS: usize = 512;
+/// A source that evicts is warned about from this use of its `maxmemory`.
+const NEARLY_FULL_PERCENT: u64 = 75;
+
+/// The treatment of a source that evicts or takes writes during the scan.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum LiveSource {
+    Refuse,
+    /// `--allow-live-source`.
+    Allow,
+}
+
+/// Notices changes of the source, which a scan misses. The replies to DUMP can themselves cause evictions.
+struct SourceWatch {
+    live_source: LiveSource,
+    /// The INFO of the last poll.
+    info: Info,
+    /// The INFO fields that are absent, or whose rise was warned about.
+    doubts: BTreeSet<&'static str>,
+}
+
+impl SourceWatch {
+    const EVICTIONS: &str = "evicted_keys";
+    const WRITES: &str = "rdb_changes_since_last_save";
+
+    fn start(link: &mut Connection, live_source: LiveSource) -> ToolResult<SourceWatch> {
+        let (info, address) = (Info::fetch(link)?, link.address());
+        let percent = info.number("used_memory").saturating_mul(100).checked_div(info.number("maxmemory"));
+        if let Some(percent @ NEARLY_FULL_PERCENT..) = percent
+            && info.eviction_policy() != "noeviction"
+        {
+            warn(&format!(
+                "{address} is {percent}% full, so the scan can make it evict keys before they are copied. \
+                 Give it more memory, or the policy noeviction"
+            ));
+        }
+        let mut doubts = BTreeSet::from([Self::EVICTIONS, Self::WRITES]);
+        doubts.retain(|field| info.field(field).is_empty());
+        for field in &doubts {
+            warn(&format!("the source {address} could not be checked, because its INFO has no {field}"));
+        }
+        Ok(SourceWatch { live_source, info, doubts })
+    }
+
+    fn poll(&mut self, link: &mut Connection) -> ToolResult<()> {
+        let before = std::mem::replace(&mut self.info, Info::fetch(link)?);
+        if let evicted @ 1.. =
+            self.info.number(Self::EVICTIONS).saturating_sub(before.number(Self::EVICTIONS))
+        {
+            let finding =
+                format!("has evicted {}, which may now be on neither server", count(evicted, "key"));
+            self.report(Self::EVICTIONS, &finding, "Give it more memory or the policy noeviction")?;
+        }
+        if self.info.has_writes_since(&before) {
+            self.report(Self::WRITES, "takes writes, which the copy may lack", "Stop the writers")?;
+        }
+        Ok(())
+    }
+
+    fn report(&mut self, field: &'static str, finding: &str, remedy: &str) -> ToolResult<()> {
+        if self.live_source == LiveSource::Refuse {
+            return Err(format!(
+                "the source {finding}. {remedy}, and import again with --replace. For a cache, add \
+                 --allow-live-source"
+            ));
+        }
+        if self.doubts.insert(field) {
+            warn(&format!("the source {finding}"));
+        }
+        Ok(())
+    }
+}
 
 /// Copies the selected keys and the functions.
 pub(super) fn copy(
     mut link: Connection,
     selection: &Selection,
-    writer: &mut SnapshotWriter<'_>,
-) -> ToolResult<()> {
+    live_source: LiveSource,
+    mut writer: SnapshotWriter<'_>,
+) -> ToolResult<SourceReport> {
+    let watch = SourceWatch::start(&mut link, live_source)?;
     if !selection.is_filtered() {
-        copy_functions(&mut link, writer)?;
+        copy_functions(&mut link, &mut writer)?;
     }
     // A proxy may leave the databases out of INFO.
-    let databases: BTreeSet<u64> = Info::fetch(&mut link)?.databases().chain([0]).collect();
+    let databases: BTreeSet<u64> = watch.info.databases().chain([0]).collect();
     let limits = EncodingLimits::from_config(&Config::default());
-    let mut scanner = Scanner { link, limits, clock: Clock::real(), pipeline_keys: 1, vanished: 0 };
+    let mut scanner = Scanner { link, watch, limits, clock: Clock::real(), pipeline_keys: 1, vanished: 0 };
     for db in databases.into_iter().filter(|db| selection.has_db(*db)) {
-        scanner.copy_database(db, selection.pattern.as_deref().unwrap_or(b"*"), writer)?;
+        scanner.copy_database(db, selection, &mut writer)?;
     }
+    let mut result = writer.finish()?;
+    scanner.watch.poll(&mut scanner.link)?;
+    result.is_doubtful = !scanner.watch.doubts.is_empty();
     report(&format!(
         "Not copied from {}: {} keys that expired or were deleted during the scan, later writes, search \
          indexes and dictionaries, cached scripts, users and options.",
         scanner.link.address(),
         scanner.vanished
     ));
-    Ok(())
+    Ok(result)
 }
 
 fn copy_functions(link: &mut Connection, writer: &mut SnapshotWriter<'_>) -> ToolResult<()> {
@@ -85,6 +162,7 @@ impl Dumped {
 
 struct Scanner {
     link: Connection,
+    watch: SourceWatch,
     limits: EncodingLimits,
     clock: Clock,
     /// The number of keys for the next pipeline, which follows the size of the latest values.
@@ -94,19 +172,28 @@ struct Scanner {
 
 impl Scanner {
     /// The databases must come in ascending order. A cluster may refuse even `SELECT 0`.
-    fn copy_database(&mut self, db: u64, pattern: &[u8], writer: &mut SnapshotWriter<'_>) -> ToolResult<()> {
+    fn copy_database(
+        &mut self,
+        db: u64,
+        selection: &Selection,
+        writer: &mut SnapshotWriter<'_>,
+    ) -> ToolResult<()> {
         if db != 0 {
             self.link.call(&[b"SELECT", db.to_string().as_bytes()])?;
         }
         self.pipeline_keys = 1;
         let (mut cursor, mut seen) = (b"0".to_vec(), BTreeSet::new());
         loop {
-            let mut keys = self.link.scan(&mut cursor, pattern)?;
+            let mut keys = self.link.scan(&mut cursor, selection.scan_pattern())?;
             // SCAN can repeat a key, which the target would report as a conflict.
-            keys.retain(|key| seen.insert(xxh3_128(key)));
+            keys.retain(|key| selection.has_key(key) && seen.insert(xxh3_128(key)));
             while !keys.is_empty() {
                 let rest = keys.split_off(self.pipeline_keys.min(keys.len()));
                 self.copy_keys(db, &std::mem::replace(&mut keys, rest), writer)?;
+                if let Err(error) = self.watch.poll(&mut self.link) {
+                    // The queued keys may be the last copies of evicted ones.
+                    return writer.sync().and(Err(error));
+                }
             }
             if cursor == b"0" {
                 return Ok(());

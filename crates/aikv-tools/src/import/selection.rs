@@ -2,22 +2,64 @@
 
 use super::ToolResult;
 use super::snapshot::{Consumer, Item};
+use crate::command_line::option;
 use crate::generation::Loss;
 use crate::restore::UNKNOWN_INDEXES;
 use aikv_db::search::saved::{SavedCatalog, redisearch};
 use aikv_sys::util::glob::{self, Case};
+use clap::{Arg, ArgAction, ArgMatches, value_parser};
+use std::ffi::OsString;
 
-/// The values of `--db`, `--match` and `--accept-loss`.
+/// The values of `--db`, `--match`, `--exclude` and `--accept-loss`.
 #[derive(Clone)]
 pub(super) struct Selection {
     pub db: Option<u64>,
-    pub pattern: Option<Vec<u8>>,
+    patterns: Vec<Vec<u8>>,
+    exclusions: Vec<Vec<u8>>,
     pub loss: Loss,
 }
 
 impl Selection {
+    /// Returns `--match` and `--exclude`.
+    pub(super) fn args() -> [Arg; 2] {
+        let pattern =
+            |name| option(name, "PATTERN").action(ArgAction::Append).value_parser(value_parser!(OsString));
+        [
+            pattern("match").help("Copy only the matching keys, and no functions or indexes. Can repeat"),
+            pattern("exclude").help("Leave out the matching keys. Can repeat"),
+        ]
+    }
+
+    /// Reads those of the options that the command has.
+    pub(super) fn parse(matches: &ArgMatches) -> Selection {
+        let list = |name: &str| -> Vec<Vec<u8>> {
+            let values = matches.try_get_many::<OsString>(name).ok().flatten().into_iter().flatten();
+            values.map(|text| text.as_encoded_bytes().to_vec()).collect()
+        };
+        Selection {
+            db: matches.try_get_one("db").ok().flatten().copied(),
+            patterns: list("match"),
+            exclusions: list("exclude"),
+            loss: Loss::from_flag(matches.get_flag("accept-loss")),
+        }
+    }
+
+    pub(super) fn without_patterns(&self) -> Selection {
+        Selection { patterns: Vec::new(), exclusions: Vec::new(), ..*self }
+    }
+
+    pub(super) fn has_patterns(&self) -> bool {
+        !self.patterns.is_empty()
+    }
+
+    /// Returns a pattern for SCAN that covers all selected keys.
+    pub(super) fn scan_pattern(&self) -> &[u8] {
+        if let [only] = &self.patterns[..] { only } else { b"*" }
+    }
+
+    /// Returns true with `--db` or `--match`. `--exclude` leaves out nothing but its keys.
     pub(super) fn is_filtered(&self) -> bool {
-        self.db.is_some() || self.pattern.is_some()
+        self.db.is_some() || self.has_patterns()
     }
 
     pub(super) fn has_db(&self, db: u64) -> bool {
@@ -26,11 +68,20 @@ impl Selection {
 
     /// A pattern selects only keys, so that replacing one key does not rebuild the indexes.
     pub(super) fn has_indexes_of(&self, db: u64) -> bool {
-        self.pattern.is_none() && self.has_db(db)
+        !self.has_patterns() && self.has_db(db)
     }
 
-    fn has_key(&self, key: &[u8]) -> bool {
-        self.pattern.as_ref().is_none_or(|pattern| glob::matches(pattern, key, Case::Sensitive))
+    pub(super) fn is_matched(&self, key: &[u8]) -> bool {
+        !self.has_patterns()
+            || self.patterns.iter().any(|pattern| glob::matches(pattern, key, Case::Sensitive))
+    }
+
+    pub(super) fn is_excluded(&self, key: &[u8]) -> bool {
+        self.exclusions.iter().any(|pattern| glob::matches(pattern, key, Case::Sensitive))
+    }
+
+    pub(super) fn has_key(&self, key: &[u8]) -> bool {
+        self.is_matched(key) && !self.is_excluded(key)
     }
 
     /// Passes on the selected part of `item`. Functions and dictionaries belong to no database or key, so

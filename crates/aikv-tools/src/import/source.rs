@@ -3,6 +3,7 @@
 use super::keys::KeyWriter;
 use super::options::{ImportMode, ImportOptions, SourceName};
 use super::outcomes::Outcomes;
+use super::scan::LiveSource;
 use super::selection::Selection;
 use super::snapshot::{self, Item, SnapshotWriter, library_name};
 use super::stream::StreamApplier;
@@ -19,7 +20,7 @@ use aikv_sys::util::text::io_error_text;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::fs::File;
-use std::io::Read;
+use std::io::{Read, Seek};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -49,6 +50,8 @@ pub(super) struct SourceReport {
     /// Keys that were skipped because they had expired.
     pub expired: u64,
     pub libraries: u64,
+    /// The source was scanned, and has changed in that time or could not be checked.
+    pub is_doubtful: bool,
     /// For each time bucket, the number of written keys that may expire in that bucket.
     expiries: BTreeMap<i64, u64>,
 }
@@ -120,8 +123,17 @@ pub(super) struct Definitions {
 }
 
 impl Definitions {
+    /// With `--replace`, returns the code of the libraries of the stored sources.
+    pub(super) fn libraries(&self) -> impl Iterator<Item = &[u8]> {
+        self.libraries.iter().map(Vec::as_slice)
+    }
+
+    pub(super) fn has_indexes(&self) -> bool {
+        !self.indexes.is_empty()
+    }
+
     /// Returns the names of the target's indexes in `db`. A server without search has none.
-    fn indexes_of(target: &mut Target, db: u64) -> ToolResult<BTreeSet<Vec<u8>>> {
+    pub(super) fn indexes_of(target: &mut Target, db: u64) -> ToolResult<BTreeSet<Vec<u8>>> {
         target.select(db)?;
         Ok(target
             .call(b"", &[b"FT._LIST"])
@@ -184,14 +196,26 @@ impl Definitions {
 
 #[derive(Clone)]
 pub(super) enum RdbFile {
-    Local(PathBuf),
+    /// Stays open, because a save or a flush replaces the `dump.rdb` of a running server.
+    Local {
+        path: PathBuf,
+        file: Arc<File>,
+    },
     OfBackup(StoredFile),
 }
 
 impl RdbFile {
+    pub(super) fn local(path: &Path) -> ToolResult<RdbFile> {
+        let file =
+            File::open(path).map_err(|error| format!("{}: {}", path.display(), io_error_text(&error)))?;
+        Ok(RdbFile::Local { path: path.to_owned(), file: Arc::new(file) })
+    }
+
     fn open(&self) -> ToolResult<Box<dyn Read + '_>> {
         let opened = match self {
-            RdbFile::Local(path) => File::open(path).map(|input| Box::new(input) as Box<dyn Read>),
+            RdbFile::Local { file, .. } => {
+                file.as_ref().rewind().map(|()| Box::new(file.as_ref()) as Box<dyn Read>)
+            }
             RdbFile::OfBackup(file) => file.open().map(|input| Box::new(input) as Box<dyn Read>),
         };
         opened.map_err(|error| io_error_text(&error))
@@ -200,7 +224,7 @@ impl RdbFile {
     /// Reads the selected items, with a progress bar.
     pub(super) fn read(&self, selection: &Selection, consume: snapshot::Consumer<'_>) -> ToolResult<()> {
         let bytes = match self {
-            RdbFile::Local(path) => path.metadata().map_or(0, |found| found.len()),
+            RdbFile::Local { file, .. } => file.metadata().map_or(0, |found| found.len()),
             RdbFile::OfBackup(file) => file.bytes(),
         };
         snapshot::read_rdb(&mut ProgressReader::new(self.open()?, bytes), &mut |item| {
@@ -230,21 +254,30 @@ impl RdbFile {
     }
 
     /// Reads the whole file, because its checksum is at the end. A restore must not stop halfway, so the keys
-    /// and libraries of a backup are also checked for conflicts.
+    /// and libraries of a backup are also checked for conflicts. Returns the number of selected keys.
     fn check(
         &self,
         target: &mut Target,
         options: &ImportOptions,
         definitions: &mut Definitions,
-    ) -> ToolResult<()> {
+    ) -> ToolResult<u64> {
         let is_strict = matches!(self, RdbFile::OfBackup(_)) && options.mode == ImportMode::Copy;
         let may_conflict = is_strict && target.key_counts()?.keys > 0;
+        let mut keys = 0;
         self.read(&options.selection, &mut |item| match item {
-            Item::Key { db, entry } if may_conflict => {
+            Item::Key { db, entry } => {
+                keys += 1;
                 target.select(db)?;
-                target.push(key_slot(entry.key()), &[b"EXISTS", entry.key()])
+                if may_conflict {
+                    target.push(key_slot(entry.key()), &[b"EXISTS", entry.key()])
+                } else {
+                    Ok(())
+                }
             }
-            Item::Key { db, .. } => target.select(db),
+            Item::Library(code) if options.mode == ImportMode::Replace => {
+                definitions.libraries.insert(code.to_vec());
+                Ok(())
+            }
             Item::Library(code) if is_strict => definitions.add_library(code, target),
             Item::Search(catalog) => catalog.indexes.iter().try_for_each(|index| {
                 definitions.indexes.entry(index.db as u64).or_default().insert(index.name.clone());
@@ -254,7 +287,7 @@ impl RdbFile {
         })?;
         target.sync()?;
         match target.replies().integer_sum {
-            0 => Ok(()),
+            0 => Ok(keys),
             count => {
                 Err(format!("The target has {count} of these keys, so use --replace or --skip-existing"))
             }
@@ -278,12 +311,13 @@ pub(super) struct ServerSource {
     /// time.
     layout: Layout,
     info: Info,
+    live_source: LiveSource,
 }
 
 impl fmt::Display for Source {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Source::File(RdbFile::Local(path)) => path.display().fmt(f),
+            Source::File(RdbFile::Local { path, .. }) => path.display().fmt(f),
             Source::File(RdbFile::OfBackup(file)) => file.fmt(f),
             Source::Server(server) => server.address.fmt(f),
         }
@@ -297,10 +331,10 @@ fn find_files(path: &Path, mode: ImportMode, backups: &mut Vec<Backup>) -> ToolR
             backups.push(backup);
             shards
         }
-        None if path.is_file() => vec![RdbFile::Local(path.to_owned())],
+        None if path.is_file() => vec![RdbFile::local(path)?],
         None => {
             let shown = without_secrets(&path.to_string_lossy());
-            return Err(format!("The source {shown} is not a backup, an RDB file or HOST:PORT"));
+            return Err(format!("The source {shown} is not a backup from aikv backup, or an RDB file"));
         }
     };
     if mode == ImportMode::Follow {
@@ -324,7 +358,7 @@ pub(super) fn discover(options: &ImportOptions, backups: &mut Vec<Backup>) -> To
         let layout = Layout::fetch(&mut Connection::open(address, access)?)?;
         let known = sources.len();
         for primary in layout.primaries.iter().filter(|primary| primary.has_slots()) {
-            let server = ServerSource::new(primary, &layout, access)?;
+            let server = ServerSource::new(primary, &layout, access, options.live_source)?;
             // Skip duplicates, which occur if the command line lists several nodes of one cluster.
             if run_ids.insert(server.identity()) {
                 sources.push(Source::Server(Arc::new(server)));
@@ -346,13 +380,25 @@ pub(super) fn discover(options: &ImportOptions, backups: &mut Vec<Backup>) -> To
 }
 
 impl Source {
-    /// Checks for problems that would make the import fail, before anything is written.
+    pub(super) fn as_server(&self) -> Option<&Arc<ServerSource>> {
+        if let Source::Server(server) = self { Some(server) } else { None }
+    }
+
+    pub(super) fn check_still_exists(&self) -> ToolResult<()> {
+        let Source::File(file) = self else { return Ok(()) };
+        let read =
+            |mut input: Box<dyn Read + '_>| input.read_exact(&mut [0]).map_err(|error| io_error_text(&error));
+        file.open().and_then(read).map_err(|error| format!("{self}: {error}"))
+    }
+
+    /// Checks for problems that would make the import fail, before anything is written. Returns the number of
+    /// selected keys of a file, and 0 for a server.
     pub(super) fn check(
         &self,
         target: &mut Target,
         options: &ImportOptions,
         definitions: &mut Definitions,
-    ) -> ToolResult<()> {
+    ) -> ToolResult<u64> {
         let result = match self {
             Source::File(file) => {
                 crate::progress(&format!("Checking {self}"));
@@ -372,6 +418,7 @@ impl Source {
                     .databases()
                     .filter(|db| options.selection.has_db(*db))
                     .try_for_each(|db| target.select(db))
+                    .map(|()| 0)
             }
         };
         result.map_err(|error| format!("{self}: {error}"))
@@ -394,7 +441,12 @@ impl Source {
 }
 
 impl ServerSource {
-    fn new(primary: &Primary, layout: &Layout, access: &Access) -> ToolResult<ServerSource> {
+    fn new(
+        primary: &Primary,
+        layout: &Layout,
+        access: &Access,
+        live_source: LiveSource,
+    ) -> ToolResult<ServerSource> {
         let mut slots = vec![false; usize::from(SLOTS)];
         for slot in primary.slots() {
             slots[usize::from(slot)] = true;
@@ -402,7 +454,7 @@ impl ServerSource {
         let (address, access, layout) = (primary.address.clone(), access.clone(), layout.clone());
         let mut connection = Connection::open(&address, &access)?;
         let info = Info::fetch(&mut connection)?;
-        let server = ServerSource { address, access, slots, layout, info };
+        let server = ServerSource { address, access, slots, layout, info, live_source };
         server.poll(&mut connection)?;
         Ok(server)
     }
@@ -413,6 +465,14 @@ impl ServerSource {
             "" => self.address.to_string(),
             run_id => run_id.to_owned(),
         }
+    }
+
+    pub(super) fn address(&self) -> &Address {
+        &self.address
+    }
+
+    pub(super) fn access(&self) -> &Access {
+        &self.access
     }
 
     pub(super) fn connect(&self) -> ToolResult<Connection> {
@@ -479,8 +539,7 @@ impl ServerSource {
                     "{reason}. Copying with SCAN and DUMP instead. That is no snapshot, so writers must \
                      stop, or their changes may be lost"
                 ));
-                scan::copy(self.connect()?, selection, &mut writer)?;
-                return writer.finish();
+                return scan::copy(self.connect()?, selection, self.live_source, writer);
             }
             result => result.map_err(|error| error.explain("--follow"))?,
         };

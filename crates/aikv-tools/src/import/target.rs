@@ -6,7 +6,8 @@
 
 use super::ToolResult;
 use super::keys::Key;
-use crate::connection::{Access, Address, Connection, Value};
+use crate::command_line::Endpoint;
+use crate::connection::{Access, Connection, Value};
 use crate::layout::{Info, KeyCounts, Layout};
 use aikv_db::resp::push_request;
 use aikv_sys::util::hash_slot::{SLOTS, key_slot};
@@ -154,11 +155,11 @@ type IndexNames = BTreeSet<(u64, Vec<u8>)>;
 
 impl Target {
     /// Connects to the server at `address` or, if that is a cluster node, to all primaries of its cluster.
-    pub(super) fn discover(address: &Address, access: &Access) -> ToolResult<Target> {
+    pub(super) fn discover(Endpoint { address, access }: &Endpoint) -> ToolResult<Target> {
         let mut seed = Connection::open(address, access)?;
         let layout = Layout::fetch(&mut seed)?;
         if !layout.is_cluster && Info::fetch(&mut seed)?.field("role") != "master" {
-            return Err(format!("The target {address} is a replica. Import to its primary"));
+            return Err(format!("The target {address} is a replica. Name its primary"));
         }
         let assigned: usize = layout.primaries.iter().map(|primary| primary.slots().count()).sum();
         if assigned < usize::from(SLOTS) {
@@ -236,6 +237,14 @@ impl Target {
         })
     }
 
+    /// Queues EXISTS for a key. The key returns in [`Replies::keys`].
+    pub(super) fn push_exists(&mut self, key: Key) -> ToolResult<()> {
+        self.queue(key_slot(key.name()), |batch| {
+            push_request(&mut batch.bytes, [b"EXISTS", key.name()].into_iter());
+            batch.commands.push(Some(key));
+        })
+    }
+
     fn queue(&mut self, slot: u16, append: impl FnOnce(&mut Batch)) -> ToolResult<()> {
         let batch = &mut self.nodes[self.owners[usize::from(slot)]].queued;
         let start = batch.bytes.len();
@@ -302,10 +311,20 @@ impl Target {
         Ok(self.nodes.iter_mut().map(|node| &mut node.connection))
     }
 
+    /// Returns the positions of the primaries that have slots.
+    pub(super) fn owners(&self) -> BTreeSet<usize> {
+        self.owners.iter().copied().collect()
+    }
+
+    /// Waits until all queued commands are acknowledged, then returns the connection to the owner of `key`.
+    pub(super) fn connection_for(&mut self, key: &[u8]) -> ToolResult<&mut Connection> {
+        self.sync()?;
+        Ok(&mut self.nodes[self.owners[usize::from(key_slot(key))]].connection)
+    }
+
     /// Runs a command on the owner of `key`, after all queued commands.
     pub(super) fn call(&mut self, key: &[u8], args: &[&[u8]]) -> ToolResult<Value> {
-        self.sync()?;
-        self.nodes[self.owners[usize::from(key_slot(key))]].connection.call(args)
+        self.connection_for(key)?.call(args)
     }
 
     /// Runs a command on all primaries, after all queued commands.
@@ -347,15 +366,17 @@ impl Target {
     }
 
     /// Waits until queries find all keys. Indexing that is paused for lack of memory would never finish.
-    pub(super) fn wait_for_indexing(&mut self) -> ToolResult<()> {
+    /// `check` can end the wait with an error, and also runs after it.
+    pub(super) fn wait_for_indexing(&mut self, check: &mut dyn FnMut() -> ToolResult<()>) -> ToolResult<()> {
         let is_indexing = |info: &Info| {
             info.number("search_number_of_active_indexes_indexing") > 0
                 && info.number("search_indexing_paused") == 0
         };
         while self.infos()?.iter().any(is_indexing) {
+            check()?;
             std::thread::sleep(INDEXING_POLL_INTERVAL);
         }
-        Ok(())
+        check()
     }
 
     /// Stops the target from expiring keys. Otherwise a key could be lost. Suppose that a client extends a

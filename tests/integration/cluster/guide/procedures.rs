@@ -70,6 +70,11 @@ impl Operator {
         self.run_under_load(&self.section(heading).join("\n"));
     }
 
+    /// Answers the question of the cutover. `stop` must end the old server, on which the client then waits.
+    fn move_from_redis(&mut self, stop: &str) {
+        self.run_under_load(&format!("{} --yes\n{stop}", self.section("Move from Redis")[0]));
+    }
+
     fn check_keys(&self) {
         assert!(!self.acknowledged_keys.is_empty());
         for key in &self.acknowledged_keys {
@@ -192,7 +197,7 @@ fn move_into_ha_mode_and_back(program: &str) {
     let redis = vec![operator.sandbox.port(9) + 1000];
     operator.run(&format!("redis-cli -p 6381 FLUSHALL\n{start_redis}\nredis-cli -p 6389 -n 5 SET other 1"));
     let service = std::mem::replace(&mut operator.ports, redis.clone());
-    operator.follow("Move from Redis");
+    operator.move_from_redis("redis-cli -p 6389 SHUTDOWN");
     operator.ports = service;
     operator.check_keys();
 
@@ -242,8 +247,7 @@ fn application_moves_from_sentinel_as_written_and_survives_a_crash() {
     let service = std::mem::replace(&mut operator.ports, vec![operator.sandbox.port(9) + 1000]);
     let [before, after] = &operator.section("Move the data")[..] else { panic!("expected two blocks") };
     operator.run(before);
-    operator.follow("Move from Redis");
-    operator.run(after);
+    operator.move_from_redis(after);
     operator.run("KILL=1 /usr/bin/python3 app.py 30 26381 26382 26383");
     operator.ports = service;
     operator.check_keys();

@@ -1,0 +1,75 @@
+//! The operator's consent to a command that deletes data, overwrites it or pauses a server.
+
+use crate::command_line::flag;
+use crate::{ToolResult, warn};
+use aikv::write_ignoring_errors;
+use clap::{Arg, ArgMatches};
+use std::io::{self, IsTerminal};
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Consent {
+    Ask,
+    /// `--yes`.
+    Given,
+    DryRun,
+}
+
+impl Consent {
+    pub(super) fn yes_arg() -> Arg {
+        flag("yes").help("Do not ask for confirmation")
+    }
+
+    pub(super) fn dry_run_arg() -> Arg {
+        flag("dry-run").help("Print the plan, and change nothing")
+    }
+
+    pub(super) fn parse(matches: &ArgMatches) -> Consent {
+        if matches!(matches.try_get_one("dry-run"), Ok(Some(true))) {
+            Consent::DryRun
+        } else if matches.get_flag("yes") {
+            Consent::Given
+        } else {
+            Consent::Ask
+        }
+    }
+
+    /// Fails if nobody could answer the question.
+    pub(super) fn check_terminal(self) -> ToolResult<()> {
+        if self == Consent::Ask && !io::stdin().is_terminal() {
+            return Err("Nothing was changed, because there is no terminal to ask on. Add --yes".to_owned());
+        }
+        Ok(())
+    }
+
+    /// Passes on the result of a check for a missing option. In a dry run, that is only a warning.
+    pub(super) fn require(self, checked: ToolResult<()>) -> ToolResult<()> {
+        match checked {
+            Err(obstacle) if self == Consent::DryRun => warn(&obstacle),
+            Err(obstacle) => return Err(format!("{obstacle}. Nothing was changed")),
+            Ok(()) => {}
+        }
+        Ok(())
+    }
+
+    /// Fails unless the operator agrees. Any other answer than yes or no repeats the question, so that a
+    /// stray key does not discard a long preparation.
+    pub(super) fn confirm(self, question: &str) -> ToolResult<()> {
+        debug_assert!(self != Consent::DryRun);
+        if self == Consent::Given {
+            return Ok(());
+        }
+        self.check_terminal()?;
+        loop {
+            write_ignoring_errors(&mut io::stderr(), &format!("{question} [yes/no] "));
+            let answer = io::stdin().lines().next().and_then(Result::ok).unwrap_or_else(|| "no".to_owned());
+            match answer.trim().to_ascii_lowercase().as_str() {
+                "y" | "yes" => return Ok(()),
+                "n" | "no" => return Err("Canceled".to_owned()),
+                _ => {}
+            }
+        }
+    }
+}
+
+/// The last line of `--dry-run`.
+pub(super) const DRY_RUN_RESULT: &str = "Nothing was changed, because this was a dry run.";

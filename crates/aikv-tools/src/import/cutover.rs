@@ -1,0 +1,188 @@
+//! `--cutover`: ends an import with `--follow` by pausing the writes of the source.
+
+use super::consent::Consent;
+use super::source::{ServerSource, Source};
+use crate::connection::{Address, Connection, Value};
+use crate::layout::Info;
+use crate::{ToolResult, report, warn};
+use aikv_sys::signals::Signals;
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, channel};
+
+/// A day.
+const PAUSE_MS: &[u8] = b"86400000";
+const SENTINEL_CHANNEL: &[u8] = b"__sentinel__:hello";
+
+/// A primary that may have received CLIENT PAUSE.
+struct Paused {
+    server: Arc<ServerSource>,
+    /// Stays open, because the waiting clients can use up `maxclients`.
+    connection: Connection,
+    /// The latest INFO since the pause.
+    info: Option<Info>,
+}
+
+pub(super) struct Cutover {
+    consent: Consent,
+    primaries: Vec<Arc<ServerSource>>,
+    paused: Vec<Paused>,
+}
+
+impl Cutover {
+    /// Checks the sources, and prints the plan.
+    pub(super) fn prepare(sources: &[Source], target: &Address, consent: Consent) -> ToolResult<Cutover> {
+        let primaries: Vec<_> = sources.iter().filter_map(Source::as_server).cloned().collect();
+        for server in &primaries {
+            let mut connection = server.connect()?;
+            if Info::fetch(&mut connection)?.field("role") != "master" {
+                return Err(format!(
+                    "The source {} is a replica, whose pause would stop no writes. Name its primary",
+                    server.address()
+                ));
+            }
+            // A pause without a duration shows a refusal before the long copy.
+            pause_writes(&mut connection, b"0")?;
+            check_sentinel(server)?;
+        }
+        let names: Vec<_> = sources.iter().map(Source::to_string).collect();
+        report(&format!(
+            "Plan: copy {} to {target}, and follow the writes. Once the copy has caught up, pause\nthe \
+             writes of the source for a day, apply the rest, and verify. You then switch the clients.",
+            names.join(", ")
+        ));
+        consent.check_terminal()?;
+        Ok(Cutover { consent, primaries, paused: Vec::new() })
+    }
+
+    /// Asks on another thread, so that the caller keeps watching the sources and the signals.
+    pub(super) fn ask(&self) -> ToolResult<Receiver<ToolResult<()>>> {
+        const QUESTION: &str =
+            "The copy has caught up, and keeps following. Pause the writes of the source now?";
+        if self.consent == Consent::Ask {
+            self.check_sentinels()?;
+        }
+        let ((sender, answer), consent) = (channel(), self.consent);
+        super::spawn(move || drop(sender.send(consent.confirm(QUESTION))))?;
+        Ok(answer)
+    }
+
+    fn check_sentinels(&self) -> ToolResult<()> {
+        self.primaries.iter().try_for_each(|server| check_sentinel(server))
+    }
+
+    /// Pauses each primary. After any later error, or one of this function, call [`Cutover::resume`].
+    pub(super) fn pause(&mut self) -> ToolResult<()> {
+        // A replica that has restarted has its old priority again.
+        self.check_sentinels()?;
+        report("Pausing the writes. To resume the source instead of switching, run:");
+        for server in &self.primaries {
+            report(&redis_cli(server, server.address(), "CLIENT UNPAUSE"));
+        }
+        for server in &self.primaries {
+            let mut connection = server.connect()?;
+            // If the reply is lost, the server may still be paused.
+            let result = pause_writes(&mut connection, PAUSE_MS);
+            self.paused.push(Paused { server: Arc::clone(server), connection, info: None });
+            result?;
+        }
+        self.check_pauses()
+    }
+
+    /// Fails after a signal, or unless each pause has held so far.
+    pub(super) fn check(&mut self, signals: &Signals) -> ToolResult<()> {
+        self.check_pauses()?;
+        if signals.take().is_empty() { Ok(()) } else { Err("Aborted by a signal".to_owned()) }
+    }
+
+    fn check_pauses(&mut self) -> ToolResult<()> {
+        for Paused { server, connection, info } in &mut self.paused {
+            let now = server.poll(connection)?;
+            // A service port keeps the connection when the leader changes, which ends the pause.
+            if let Some(before) = info
+                && (now.has_writes_since(before) || now.field("run_id") != before.field("run_id"))
+            {
+                return Err(format!("The source {} takes writes in spite of the pause", server.address()));
+            }
+            *info = Some(now);
+        }
+        Ok(())
+    }
+
+    /// Resumes what is paused, and returns `error` with the outcome.
+    pub(super) fn resume(&mut self, mut error: String) -> String {
+        const UNPAUSE: &[&[u8]] = &[b"CLIENT", b"UNPAUSE"];
+        for Paused { server, mut connection, .. } in self.paused.drain(..) {
+            let address = server.address();
+            error += &match connection.call(UNPAUSE).or_else(|_| server.connect()?.call(UNPAUSE)) {
+                Ok(_) => format!("\nResumed the writes of {address}. Do not switch the clients."),
+                Err(reason) => format!(
+                    "\n{address} MAY STILL BE PAUSED: {reason}. Run:\n{}",
+                    redis_cli(&server, address, "CLIENT UNPAUSE")
+                ),
+            };
+        }
+        error
+    }
+}
+
+pub(super) fn next_steps(target: &Address) -> String {
+    format!(
+        "Next steps:\n  1. Switch the clients to {target}.\n  2. Stop and disable the source, with its \
+         replicas and Sentinels. Its restart lifts the pause, and so\n     does the end of the 24 hours. \
+         Later writes there are not copied."
+    )
+}
+
+fn pause_writes(connection: &mut Connection, duration_ms: &[u8]) -> ToolResult<()> {
+    let reply = connection.call(&[b"CLIENT", b"PAUSE", duration_ms, b"WRITE"]);
+    reply.map(drop).map_err(|error| {
+        format!("Cannot pause the source: {error}. Without --cutover, you can stop the writers yourself")
+    })
+}
+
+/// Returns an indented command for `address`, which is `server` or its replica. The password stays secret.
+fn redis_cli(server: &ServerSource, address: &Address, command: &str) -> String {
+    let login = match &server.access().login[..] {
+        [] => String::new(),
+        [_] => " -a YOUR_PASSWORD".to_owned(),
+        [user, ..] => format!(" --user {user} -a YOUR_PASSWORD"),
+    };
+    let tls = if server.access().tls.is_some() { " --tls" } else { "" };
+    format!("    redis-cli -h {} -p {}{tls}{login} {command}", address.host, address.port)
+}
+
+/// A pause blocks the PUBLISH of a Sentinel, and the PING behind it. The Sentinels then promote a replica,
+/// which takes writes that the import never sees.
+fn check_sentinel(server: &ServerSource) -> ToolResult<()> {
+    const RISK: &str = "Sentinel promotes a replica during the pause, and the writes to that are lost";
+    let (mut connection, address) = (server.connect()?, server.address());
+    match connection.try_call(&[b"PUBSUB", b"NUMSUB", SENTINEL_CHANNEL])? {
+        Value::Array(reply) if reply.last() == Some(&Value::Int(0)) => return Ok(()),
+        Value::Array(_) => {}
+        _ => {
+            warn(&format!(
+                "cannot check for Sentinel, because {address} refuses PUBSUB NUMSUB. Unless each replica has \
+                 replica-priority 0, {RISK}"
+            ));
+            return Ok(());
+        }
+    }
+    let mut commands = Vec::new();
+    for replica in Info::fetch(&mut connection)?.replica_addresses() {
+        match Connection::open(&replica, server.access()).and_then(|mut replica| Info::fetch(&mut replica)) {
+            Ok(info) if info.field("slave_priority") == "0" => {}
+            Ok(_) => commands.push(redis_cli(server, &replica, "CONFIG SET replica-priority 0")),
+            Err(error) => warn(&format!(
+                "cannot check the replica {replica}: {error}. Unless it has replica-priority 0, {RISK}"
+            )),
+        }
+    }
+    if commands.is_empty() {
+        return Ok(());
+    }
+    Err(format!(
+        "{address} is monitored, so {RISK}. To prevent that, run:\n{}\nThen repeat this command. If you give \
+         up the move, restore the priorities, which are 100 by default.",
+        commands.join("\n")
+    ))
+}

@@ -1,0 +1,102 @@
+//! Compares the recovered keys with the target, for the plan of an undo. Writes nothing.
+
+use super::keys::Key;
+use super::options::ImportMode;
+use super::outcomes::Outcomes;
+use super::selection::Selection;
+use super::snapshot::Item;
+use super::source::RdbFile;
+use super::target::{KeyReply, Target};
+use crate::connection::Value;
+use crate::{ToolResult, count, report};
+use aikv_db::value::Entry;
+use aikv_sys::clock::Clock;
+use std::collections::BTreeMap;
+
+/// Numbers of keys.
+#[derive(Default)]
+pub(super) struct Counts {
+    pub missing: u64,
+    pub existing: u64,
+    /// Left out by `--exclude`.
+    pub excluded: u64,
+    /// Left out by `--match`.
+    pub unmatched: u64,
+}
+
+#[derive(Default)]
+pub(super) struct Survey {
+    databases: BTreeMap<u64, Counts>,
+    existing: Outcomes,
+}
+
+impl Survey {
+    pub(super) fn take(file: &RdbFile, selection: &Selection, target: &mut Target) -> ToolResult<Survey> {
+        let (mut survey, now_ms) = (Survey::default(), Clock::real().wall_ms());
+        file.read(&selection.without_patterns(), &mut |item| match item {
+            Item::Key { db, entry } if entry.expiry().is_none_or(|at| at > now_ms) => {
+                survey.add(db, entry, selection, target)
+            }
+            _ => Ok(()),
+        })?;
+        target.sync()?;
+        survey.count_replies(target)?;
+        Ok(survey)
+    }
+
+    fn add(&mut self, db: u64, entry: &Entry, selection: &Selection, target: &mut Target) -> ToolResult<()> {
+        if db != target.selected_db() {
+            target.sync()?;
+            self.count_replies(target)?;
+            target.select(db)?;
+        }
+        let counts = self.databases.entry(db).or_default();
+        if !selection.is_matched(entry.key()) {
+            counts.unmatched += 1;
+        } else if selection.is_excluded(entry.key()) {
+            counts.excluded += 1;
+        } else {
+            target.push_exists(Key::new(entry, ImportMode::SkipExisting))?;
+        }
+        self.count_replies(target)
+    }
+
+    fn count_replies(&mut self, target: &mut Target) -> ToolResult<()> {
+        let db = target.selected_db();
+        for KeyReply { key, reply } in std::mem::take(&mut target.replies().keys) {
+            let counts = self.databases.entry(db).or_default();
+            match reply {
+                Value::Error(error) => return Err(target.describe_rejected_key(key.name(), &error)),
+                Value::Int(0) => counts.missing += 1,
+                _ => {
+                    counts.existing += 1;
+                    self.existing.record_skipped(db, &key);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn total(&self, number: fn(&Counts) -> u64) -> u64 {
+        self.databases.values().map(number).sum()
+    }
+
+    /// Returns the selected keys that the target has.
+    pub(super) fn existing(&self) -> &Outcomes {
+        &self.existing
+    }
+
+    pub(super) fn report(&self) {
+        for (db, Counts { missing, existing, excluded, unmatched }) in &self.databases {
+            let mut line =
+                format!("  Database {db}: {} missing, {existing} existing", count(*missing, "key"));
+            if *excluded > 0 {
+                line += &format!(", {excluded} excluded");
+            }
+            if *unmatched > 0 {
+                line += &format!(", {unmatched} not matched");
+            }
+            report(&line);
+        }
+    }
+}

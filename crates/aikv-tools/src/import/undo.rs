@@ -1,0 +1,328 @@
+//! `aikv undo`: replays the log of a running server into a private directory, and imports the missing keys.
+
+use super::Import;
+use super::consent::{Consent, DRY_RUN_RESULT};
+use super::interrupt::Interrupts;
+use super::options::{ImportMode, ImportOptions};
+use super::selection::Selection;
+use super::source::RdbFile;
+use super::survey::Survey;
+use super::target::Target;
+use crate::command_line::{self, Endpoint, flag, option};
+use crate::connection::Connection;
+use crate::scratch::Scratch;
+use crate::timeline::{CutKind, Until};
+use crate::{CommandResult, Failure, ToolResult, count, progress, report, restore, server_options, warn};
+use aikv_config::{CommandLine, Config};
+use aikv_persistence::manager::kept::shell_word;
+use aikv_sys::util::text::io_error_text;
+use aikv_sys::{file, process};
+use clap::{ArgMatches, Command, value_parser};
+use std::path::{Path, PathBuf};
+
+/// The file from which a server starts by default.
+const RDB_NAME: &str = "dump.rdb";
+const NEEDS_MATCH: &str = "Going back to a time needs --match PATTERN, because finished jobs and revoked \
+    sessions are missing keys too";
+const DIRECTORY_ADVICE: &str =
+    "Run this on the server's machine with sudo, or name the directory with --data-dir";
+const AFTER_HELP: &str = "\
+The undo reads the server's log, prints a plan, and asks. It needs as much memory as the server.
+A time needs --match. Exclude job queues, as the last examples do for Celery, BullMQ and Dramatiq.
+The plan explains how to run their jobs.
+
+Examples:
+  aikv undo
+  aikv undo --until 2027-01-31T14:05:00Z --match 'session:*'
+  aikv undo --exclude celery --exclude '_kombu.*' --exclude 'unacked*'
+  aikv undo --exclude 'bull:*' --exclude 'dramatiq:*'";
+
+pub(crate) fn command() -> Command {
+    let path = |name, value| option(name, value).value_parser(value_parser!(PathBuf));
+    Command::new("undo")
+        .about("Bring back deleted keys, while the server keeps running")
+        .arg(command_line::server_arg())
+        .arg(
+            option("until", "MOMENT")
+                .default_value("flush")
+                .help("The only flush, a time with a zone, or a position from aikv history"),
+        )
+        .args(Selection::args())
+        .arg(flag("skip-existing").help("Continue although lists, hashes or other collections exist again"))
+        .arg(
+            flag("replace")
+                .requires("match")
+                .conflicts_with("skip-existing")
+                .help("Also overwrite existing keys with their old values. Needs --match"),
+        )
+        .args([Consent::dry_run_arg(), Consent::yes_arg()])
+        .arg(path("data-dir", "DIR").help("The server's data directory [default: ask a local server]"))
+        .arg(path("config", "FILE").help("The server's configuration, for renamed commands or a disk tier"))
+        .arg(path("work-dir", "DIR").default_value("/var/tmp").help("Where to put the recovered data"))
+        .arg(flag("accept-loss").help("Leave out the parts of the log that cannot be loaded"))
+        .args(command_line::connection_args())
+        .after_help(AFTER_HELP)
+}
+
+/// The treatment of the selected keys that the server has.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Existing {
+    /// Keep them, but after a flush stop if one is a collection, whose old elements would stay lost.
+    Undecided,
+    Skip,
+    Replace,
+}
+
+struct Undo {
+    endpoint: Endpoint,
+    selection: Selection,
+    existing: Existing,
+    consent: Consent,
+    data_dir: PathBuf,
+    config: Config,
+    /// Holds the recovered RDB file.
+    recovered: Scratch,
+}
+
+pub(crate) fn run(matches: &ArgMatches) -> CommandResult {
+    let until = Until::parse(command_line::text(matches, "until")).map_err(Failure::Usage)?;
+    if matches!(until, Until::Time(_)) && !matches.contains_id("match") {
+        return Err(Failure::Usage(NEEDS_MATCH.to_owned()));
+    }
+    let endpoint = command_line::endpoint(command_line::text(matches, "server"), matches)?;
+    let interrupts = Interrupts::watch()?;
+    let mut server = Connection::open(&endpoint.address, &endpoint.access)?;
+    let has_history = !["", "0"].contains(&server.option("history-max-size")?.as_str());
+    let mut undo = Undo::new(endpoint, &mut server, matches)?;
+    let is_sharded = undo.target()?.owners().len() > 1;
+    let kind = undo.recover(&until)?;
+    if is_sharded {
+        report("This undoes only the shard of that directory. Repeat it with a node of each other shard.");
+    }
+    if !has_history {
+        warn("the server shows no history, so its next rewrite or snapshot may delete this log");
+        undo.keep_recovered();
+    }
+    report(&undo.plan_and_copy(kind, &interrupts)?);
+    Ok(())
+}
+
+fn find_data_dir(server: &mut Connection, matches: &ArgMatches) -> ToolResult<PathBuf> {
+    let dir = match matches.get_one::<PathBuf>("data-dir") {
+        Some(dir) => dir.clone(),
+        None if server.address().is_local() => server.option("dir")?.into(),
+        // On this machine, the path could belong to another server.
+        None => PathBuf::new(),
+    };
+    if dir.as_os_str().is_empty() {
+        return Err(format!(
+            "The undo reads the files of {}. Run it on that machine, and pass its --data-dir",
+            server.address()
+        ));
+    }
+    let readable = std::fs::read_dir(&dir).and_then(|_| dir.canonicalize());
+    readable.map_err(|error| {
+        format!("Cannot read {}: {}. {DIRECTORY_ADVICE}", dir.display(), io_error_text(&error))
+    })
+}
+
+fn create_private_dir(work_dir: &Path, data_dir: &Path) -> ToolResult<Scratch> {
+    let work_dir = work_dir
+        .canonicalize()
+        .map_err(|error| format!("--work-dir {}: {}", work_dir.display(), io_error_text(&error)))?;
+    if work_dir.starts_with(data_dir) {
+        return Err(format!("Choose a --work-dir outside of the data directory {}", data_dir.display()));
+    }
+    Scratch::create(work_dir.join(format!("aikv-undo-{:08x}", process::os_random_u64() as u32)))
+        .map_err(|error| format!("{error}. Choose another --work-dir"))
+}
+
+impl Undo {
+    fn new(endpoint: Endpoint, server: &mut Connection, matches: &ArgMatches) -> ToolResult<Undo> {
+        let data_dir = find_data_dir(server, matches)?;
+        let recovered = create_private_dir(command_line::path(matches, "work-dir"), &data_dir)?;
+        let mut config = match matches.get_one("config").cloned() {
+            None => Config::default(),
+            config => server_options::load(&CommandLine { config, ..CommandLine::default() })?.0,
+        };
+        config.databases = config.databases.max(server.option("databases")?.parse().unwrap_or(0));
+        // The disk tier of the replay must not be in a directory of the server.
+        config.dir = recovered.path().to_owned();
+        config.tier_dir.clear();
+        config.aof_load_truncated = false;
+        let existing = match (matches.get_flag("replace"), matches.get_flag("skip-existing")) {
+            (true, _) => Existing::Replace,
+            (false, true) => Existing::Skip,
+            (false, false) => Existing::Undecided,
+        };
+        let (selection, consent) = (Selection::parse(matches), Consent::parse(matches));
+        Ok(Undo { endpoint, selection, existing, consent, data_dir, config, recovered })
+    }
+
+    /// Each step connects anew, because a server can close idle connections or fail over in between.
+    fn target(&self) -> ToolResult<Target> {
+        Target::discover(&self.endpoint)
+    }
+
+    fn rdb(&self) -> PathBuf {
+        self.recovered.path().join(RDB_NAME)
+    }
+
+    fn survey(&self) -> ToolResult<Survey> {
+        Survey::take(&RdbFile::local(&self.rdb())?, &self.selection, &mut self.target()?)
+    }
+
+    /// Writes the RDB file, and prints the start of the plan.
+    fn recover(&mut self, until: &Until) -> CommandResult<CutKind> {
+        let (dir, loss) = (self.data_dir.display(), self.selection.loss);
+        restore::start_quiet_log()?;
+        progress(&format!("Reading the logs in {dir}"));
+        let cut = restore::find_cut(&self.config, &self.data_dir, until, loss).map_err(|error| {
+            // The errors of the logs are only texts by now.
+            let advice =
+                if error.contains("Permission denied") { DIRECTORY_ADVICE } else { "Nothing was changed." };
+            format!("Cannot undo from {dir}: {error}\n{advice}")
+        })?;
+        let (kind, description) = (cut.kind, cut.description.clone());
+        match kind {
+            CutKind::BeforeFlush { db } => self.selection.db = db,
+            CutKind::AtTime if self.selection.has_patterns() => {}
+            CutKind::AtTime => return Err(Failure::Usage(NEEDS_MATCH.to_owned())),
+        }
+        let scratch = Scratch::create(self.recovered.path().join("replay"))?;
+        scratch.fill(self.config.cluster_disk_reserve, || {
+            let saved = restore::replay(&self.config, cut, scratch.path(), loss)?;
+            file::rename_durably(&saved.rdb, &self.rdb()).map_err(|error| io_error_text(&error))
+        })?;
+        report(&format!("\nPlan: bring back the keys as they were {description}."));
+        report(&format!("  Directory:  {dir}\n  Target:     {}", self.endpoint.address));
+        Ok(kind)
+    }
+
+    /// Returns the last line of the output.
+    fn plan_and_copy(&self, kind: CutKind, interrupts: &Interrupts) -> ToolResult<String> {
+        let survey = self.survey()?;
+        survey.report();
+        if survey.total(|keys| keys.missing + keys.existing + keys.excluded) == 0 {
+            return Err("No key of that moment is selected. Check --until and --match".to_owned());
+        }
+        self.explain(kind);
+        self.consent.require(self.check_collections(kind, &survey))?;
+        if self.consent == Consent::DryRun {
+            return Ok(DRY_RUN_RESULT.to_owned());
+        }
+        let mut question = format!("Restore {}", count(survey.total(|keys| keys.missing), "key"));
+        if self.existing == Existing::Replace {
+            question += &format!(", and overwrite {}", survey.total(|keys| keys.existing));
+        }
+        self.consent.confirm(&format!("{question}?"))?;
+        if self.consent == Consent::Ask && self.must_restore_collections(kind) {
+            // The application has kept running while the question was open.
+            self.consent.require(self.check_collections(kind, &self.survey()?))?;
+        }
+        self.copy(kind, &survey, interrupts)
+    }
+
+    fn explain(&self, kind: CutKind) {
+        report(match self.existing {
+            Existing::Replace => "Existing keys are OVERWRITTEN with their old values.",
+            _ => "Only the missing keys are copied. Existing keys keep their new values.",
+        });
+        report("Keys that were deleted on purpose since then, such as revoked sessions, return too.");
+        if self.selection.has_patterns() {
+            report("With --match, no search indexes or functions are restored.");
+        }
+        if kind != CutKind::AtTime {
+            report(&format!(
+                "\nDo not restore a job queue that is in use: jobs can get lost or run twice. Instead:\n  \
+                 1. Leave out all of its keys, counters included, with --exclude. See aikv undo --help.\n  \
+                 2. Start a second server on the directory that the undo then keeps and prints:\n{}\n  \
+                 3. Let a worker drain that server, until the last scheduled job is due.",
+                self.second_server("DIRECTORY")
+            ));
+        }
+    }
+
+    fn must_restore_collections(&self, kind: CutKind) -> bool {
+        kind != CutKind::AtTime && self.existing == Existing::Undecided
+    }
+
+    fn check_collections(&self, kind: CutKind, survey: &Survey) -> ToolResult<()> {
+        if kind != CutKind::AtTime {
+            report("");
+            survey.existing().report_collections();
+        }
+        match survey.existing().collections() {
+            number @ 1.. if self.must_restore_collections(kind) => Err(format!(
+                "The server has {} again, and the undo merges nothing. Leave out job queues with --exclude. \
+                 For others, keep the new contents with --skip-existing, or the old with --replace --match",
+                count(number, "collection")
+            )),
+            _ => Ok(()),
+        }
+    }
+
+    fn copy(&self, kind: CutKind, survey: &Survey, interrupts: &Interrupts) -> ToolResult<String> {
+        let mode =
+            if self.existing == Existing::Replace { ImportMode::Replace } else { ImportMode::SkipExisting };
+        let options =
+            ImportOptions::for_stored(self.rdb(), self.endpoint.clone(), mode, self.selection.clone());
+        let (mut import, mut target) = (Import::open(options)?, self.target()?);
+        import.check(&mut target)?;
+        let (was_kept, path) = (self.recovered.is_kept(), self.recovered.path());
+        let consequence = format!("The undo is incomplete. The recovered data is kept in {}", path.display());
+        let copied = interrupts.run(&consequence, || {
+            self.recovered.keep();
+            import.copy(&mut target)
+        })?;
+        let is_flush = kind != CutKind::AtTime;
+        let excluded = survey.total(|keys| keys.excluded);
+        let skipped = copied.outcomes.existing() + survey.total(|keys| keys.unmatched);
+        if was_kept || excluded > 0 || (is_flush && skipped > 0) {
+            self.keep_recovered();
+        } else {
+            self.recovered.delete();
+        }
+        if is_flush && excluded + skipped > 0 {
+            report(
+                "To read the other keys, or drain a queue that was NOT restored, run this as the same user:",
+            );
+            report(&self.second_server(&shell_word(path)));
+        }
+        let summary = copied.summary("Restored");
+        if copied.outcomes.collections() > 0 && self.must_restore_collections(kind) {
+            copied.outcomes.report_collections();
+            return Err(format!(
+                "{summary} The collections above appeared during the copy, and lack their old elements"
+            ));
+        }
+        Ok(summary)
+    }
+
+    fn keep_recovered(&self) {
+        self.recovered.keep();
+        let path = self.recovered.path().display();
+        report(&format!("The recovered data is kept in {path} until you delete it."));
+    }
+
+    /// Returns the indented command. The change of directory and `env -i` keep the server from reading the
+    /// `config.toml` or the variables of the first one.
+    fn second_server(&self, dir: &str) -> String {
+        const INDENT: &str = "       ";
+        let databases = match self.config.databases {
+            number if number == Config::default().databases => String::new(),
+            number => format!(" --databases {number}"),
+        };
+        if std::env::var_os("AIKV_IN_IMAGE").is_some() {
+            return format!(
+                "{INDENT}docker compose run --rm --use-aliases recovered --data-dir {dir}{databases}\n\
+                 {INDENT}Workers reach it at recovered:6379. For Kubernetes, see docs/guides/kubernetes.md."
+            );
+        }
+        let program = shell_word(Path::new(&process::executable()));
+        let password =
+            if self.endpoint.access.login.is_empty() { "" } else { " --requirepass YOUR_PASSWORD" };
+        let options = format!("--bind 127.0.0.1 --port 6390 --engine aidb{databases}{password}");
+        format!("{INDENT}cd {dir} && env -i {program} {options}")
+    }
+}
