@@ -15,7 +15,7 @@ pub(super) type RejectionReply = &'static [u8];
 pub(crate) const MAXCLIENTS_REACHED: &[u8] = b"-ERR max number of clients reached\r\n";
 
 /// Connections that the service port leaves to the node port, up to a tenth of `maxclients`.
-const OWN_PORT_CONNECTIONS: u32 = 32;
+const NODE_PORT_CONNECTIONS: u32 = 32;
 
 /// Sent to a remote client when `protected-mode` is on and the default user has no password.
 pub(crate) const PROTECTED_MODE: &[u8] =
@@ -140,7 +140,7 @@ impl Server {
 
 /// Returns the number of connections at which the service port refuses all clients.
 pub(crate) fn service_client_limit(config: &Config) -> usize {
-    (config.maxclients - OWN_PORT_CONNECTIONS.min(config.maxclients / 10)) as usize
+    (config.maxclients - NODE_PORT_CONNECTIONS.min(config.maxclients / 10)) as usize
 }
 
 /// Returns the number of connections at which `conn` is refused.
