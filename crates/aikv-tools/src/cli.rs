@@ -66,6 +66,7 @@ fn server_command() -> Command {
         option("cluster-mode", "MODE").help("ha for nodes that clients use like one server, or sharded"),
         option("service-port", "PORT").help("In HA mode, the port that always leads to the leader"),
         option("cluster-seeds", "ADDRESSES").help("HOST:PORT of the nodes, which then form the cluster"),
+        option("cluster-initial-nodes", "N").help("Number of nodes that found a new cluster, such as 3"),
         flag("version").short('v').help("Print the version"),
     ])
 }

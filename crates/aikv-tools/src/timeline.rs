@@ -385,8 +385,8 @@ impl Timeline {
             _ if !self.is_complete() => Err("a log is unreadable. Name a position to use another one"),
             [(index, flush)] => Ok(self.place_before(index, flush)),
             [] => {
-                Err("the log has no flush. If a rewrite or snapshot has replaced that part of the log, try \
-                       another node, a replica or a backup")
+                Err("the log has no flush. For other deletions, pass --until TIME. If a rewrite or snapshot \
+                     has replaced that part of the log, try another node, a replica or a backup")
             }
             _ => Err("the log has several flushes. Repeat the command with the --until of one of them"),
         }

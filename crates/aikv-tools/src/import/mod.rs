@@ -238,7 +238,8 @@ impl Import {
         if let keys @ 1.. = target.key_counts()?.keys {
             return Err(format!(
                 "--follow needs an empty target, because the source's writes could overwrite its keys, but \
-                 the target has {}. If they are from an earlier attempt, run FLUSHALL on each primary",
+                 the target has {}. If they are from a failed attempt, and no client has switched to it, run \
+                 FLUSHALL on each primary of the target",
                 count(keys, "key")
             ));
         }

@@ -230,7 +230,10 @@ fn replace_data(import: &Import, save: &Save<'_>, interrupts: &Interrupts) -> To
         import.copy(&mut target)
     })?;
     if copied.outcomes.replaced > 0 || copied.target_keys > copied.outcomes.restored {
-        warn("a client has written during the restore. For exactly the backup, stop that client, and repeat");
+        warn(
+            "a client has written during the restore. Its writes just before the flush are not in the saved \
+             data, but aikv undo can find them. For exactly the backup, stop that client, and repeat",
+        );
     }
     report(&copied.summary("Restored"));
     Ok(())

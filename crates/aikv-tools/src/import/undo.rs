@@ -108,9 +108,20 @@ pub(crate) fn run(matches: &ArgMatches) -> CommandResult {
 }
 
 fn find_data_dir(server: &mut Connection, matches: &ArgMatches) -> ToolResult<PathBuf> {
+    let own_dir = PathBuf::from(server.option("dir")?);
     let dir = match matches.get_one::<PathBuf>("data-dir") {
-        Some(dir) => dir.clone(),
-        None if server.address().is_local() => server.option("dir")?.into(),
+        Some(dir) => {
+            if own_dir.is_absolute() && dir.canonicalize().is_ok_and(|dir| dir != own_dir) {
+                warn(&format!(
+                    "{} uses {}. Make sure that {} belongs to the same server or cluster",
+                    server.address(),
+                    own_dir.display(),
+                    dir.display()
+                ));
+            }
+            dir.clone()
+        }
+        None if server.address().is_local() => own_dir,
         // On this machine, the path could belong to another server.
         None => PathBuf::new(),
     };
@@ -237,7 +248,8 @@ impl Undo {
                 "\nDo not restore a job queue that is in use: jobs can get lost or run twice. Instead:\n  \
                  1. Leave out all of its keys, counters included, with --exclude. See aikv undo --help.\n  \
                  2. Start a second server on the directory that the undo then keeps and prints:\n{}\n  \
-                 3. Let a worker drain that server, until the last scheduled job is due.",
+                 3. Let a worker drain that server, until the last scheduled job is due.\n     \
+                 Jobs that a worker held at the flush can run again.",
                 self.second_server("DIRECTORY")
             ));
         }

@@ -66,7 +66,8 @@ impl Survey {
         if !own_id.is_empty() {
             groups = groups::parse(&call(&mut server, &[b"CLUSTER", b"RAFT"])?, access.address_kind);
             if groups.is_empty() {
-                return Err(SurveyError::Temporary(format!("{address} is starting")));
+                let reason = info.field("health_reason");
+                return Err(SurveyError::Temporary(format!("{address} is starting: {reason}")));
             }
         }
         let ask = |member: &Member| {
