@@ -143,11 +143,15 @@ fn failover_time_us(seed: u64, fault: &str) -> u64 {
 #[test]
 fn failover_usually_takes_less_than_a_second() {
     let first = env_or("AIKV_SEED", 1);
+    let samples = env_or("AIKV_SEEDS", 0).max(20);
+    // Only `make sim` has enough samples for p98. If 2% of failovers are slow, p75 of 20 samples is slow in
+    // two runs of a million.
+    let usual_percentile = if samples >= 2_000 { 98 } else { 75 };
     for fault in ["killed", "partitioned", "cannot send", "cannot receive"] {
-        let seeds = first..first + env_or("AIKV_SEEDS", 3);
+        let seeds = first..first + samples;
         let mut times: Vec<_> = seeds.map(|seed| (failover_time_us(seed, fault), seed)).collect();
         times.sort_unstable();
-        for (percentile, limit_us) in [(98, 1_000_000), (100, 2_000_000)] {
+        for (percentile, limit_us) in [(usual_percentile, 1_000_000), (100, 2_000_000)] {
             let (time_us, seed) = times[(times.len() * percentile).div_ceil(100) - 1];
             assert!(time_us < limit_us, "{fault}: p{percentile} is {time_us} us with AIKV_SEED={seed}");
         }
