@@ -6,6 +6,7 @@
 
 mod acl;
 mod acl_paths;
+mod cluster_version;
 mod cold_values;
 mod collections;
 mod command_line_docs;
