@@ -42,7 +42,9 @@
 #   make fuzz             Run the fuzzers, and kill servers under load [SEED=N|random]
 #   make fuzz-guided      Run the coverage-guided fuzzers [FUZZ_SECONDS=300]. Needs cargo-fuzz
 #   make sanitize         Test the crates that have unsafe code under AddressSanitizer
-#   make bench            Compare with Redis and Valkey, and fail on a regression [ROWS='--only GET'] [BINARY=FILE]
+#   make bench            Compare with Redis and Valkey [ROWS='--only GET --write'] [BINARY=FILE]
+#   make bench-regression Fail if a build needs over 3% more instructions or memory than BASE=FILE
+#                         [BINARY=FILE]. Needs valgrind
 #   make bench-search     Compare search and vector sets with Redis [CACHE=DIR]
 #   make bench-stalls     Print the longest delays that inflated requests and TLS handshakes cause
 
@@ -145,11 +147,13 @@ rustdoc:
 docs:
 	AIKV_UPDATE_DOCS=1 $(DEV_CARGO) test --test in_process -- docs:: conformance::
 
-# By default, all benchmarks run and update benches/results.md. `make bench ROWS="--only GET"` runs a subset.
-ROWS ?= --write
 MEASURED = AIKV_PROGRAM="$${AIKV_PROGRAM:-$(abspath $(or $(BINARY),$(TARGET)/release/aikv))}"
 bench: $(or $(BINARY),all)
 	$(MEASURED) $(COMPARE) $(ROWS)
+
+.PHONY: bench-regression
+bench-regression: $(if $(BASE),$(or $(BINARY),all))
+	benches/compare-builds $(or $(BASE),$(error Name the earlier binary with BASE=FILE)) $(or $(BINARY),./aikv)
 
 CACHE ?= $(TARGET)/bench-search
 PYTHON ?= python3

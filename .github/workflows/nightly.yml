@@ -44,6 +44,27 @@ jobs:
           name: stress-measurements-${{ strategy.job-index }}
           path: target/stress
 
+  regression:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0
+      - uses: ./.github/actions/setup
+        with:
+          cache-key: bench-regression
+      - run: sudo apt-get update && sudo apt-get install -y valgrind
+      # A week lets small losses add up. A younger history falls back to the previous commit.
+      - name: Build the commit of a week ago
+        run: |
+          base=$(git rev-list -1 --first-parent --before='1 week ago' HEAD~)
+          git checkout --detach "${base:-HEAD~}"
+          make
+          cp aikv "$RUNNER_TEMP/aikv-base"
+          git checkout --detach "$GITHUB_SHA"
+      - run: make bench-regression BASE="$RUNNER_TEMP/aikv-base"
+
   partitions:
     runs-on: ubuntu-24.04
     timeout-minutes: 90

@@ -10,7 +10,7 @@ use crate::load;
 use crate::probes::{all_servers, bench_result};
 use crate::server::ServerKind;
 use crate::table::REQUESTS_PER_SECOND;
-use crate::{BenchResult, Goal, median, start};
+use crate::{BenchResult, median, start};
 use mio::net::TcpStream;
 use mio::{Events, Interest, Poll, Token};
 use std::io::{ErrorKind, Read, Write};
@@ -158,7 +158,7 @@ pub fn requests_under_everysec(baselines: &[ServerKind]) -> Vec<BenchResult> {
 /// Measures SET throughput of 50 connections under `always`. The run under `no` shows the limit that the
 /// network and the client impose.
 pub fn sets_under_always(baselines: &[ServerKind]) -> Vec<BenchResult> {
-    let measure = |policy, pipeline, goal| {
+    let measure = |policy, pipeline| {
         let servers: Vec<_> = all_servers(baselines).map(|kind| start(kind, &options(policy))).collect();
         let mut rates = vec![Vec::new(); servers.len()];
         for _ in 0..ROUNDS {
@@ -168,13 +168,9 @@ pub fn sets_under_always(baselines: &[ServerKind]) -> Vec<BenchResult> {
         }
         let rates = rates.into_iter().map(median).collect();
         let name = format!("SET, fsync {policy}, 50 clients, pipeline {pipeline}");
-        bench_result(&name, rates, REQUESTS_PER_SECOND, goal)
+        bench_result(&name, rates, REQUESTS_PER_SECOND)
     };
-    vec![
-        measure("always", 1, Goal::NoRegression),
-        measure("no", 1, Goal::None),
-        measure("always", 16, Goal::NoRegression),
-    ]
+    vec![measure("always", 1), measure("no", 1), measure("always", 16)]
 }
 
 /// Measures how much GET throughput is lost under `always`, compared with `no`. 50 connections send GETs
@@ -190,5 +186,5 @@ pub fn gets_during_sets(_: &[ServerKind]) -> Vec<BenchResult> {
     }
     let [always, no] = rates.map(median);
     let lost = (1.0 - always / no) * 100.0;
-    vec![bench_result("GET throughput lost to 8 writers, fsync always", vec![lost], "%", Goal::AtMost(20.0))]
+    vec![bench_result("GET throughput lost to 8 writers, fsync always", vec![lost], "%")]
 }

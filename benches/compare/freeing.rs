@@ -5,7 +5,7 @@
 use crate::client::{connect, number};
 use crate::probes::{COLLECTIONS, bench_result};
 use crate::server::ServerKind;
-use crate::{BenchResult, Goal, start};
+use crate::{BenchResult, start};
 use aikv_testkit::Client;
 use std::time::{Duration, Instant};
 
@@ -46,9 +46,9 @@ pub fn stalls(_: &[ServerKind]) -> Vec<BenchResult> {
     }
     let before = f64::from(before);
     vec![
-        bench_result("commands over 1 ms, freeing 5M elements", vec![commands], "count", Goal::AtMost(0.0)),
-        bench_result("PINGs over 1 ms during free", vec![f64::from(during)], "count", Goal::None),
-        bench_result("PINGs over 1 ms before free", vec![before], "count", Goal::None),
+        bench_result("commands over 1 ms, freeing 5M elements", vec![commands], "count"),
+        bench_result("PINGs over 1 ms during free", vec![f64::from(during)], "count"),
+        bench_result("PINGs over 1 ms before free", vec![before], "count"),
     ]
 }
 

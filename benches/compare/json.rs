@@ -4,7 +4,7 @@ use crate::client::{LoadGenerator, connect, encode, info};
 use crate::load::Benchmark;
 use crate::probes::{all_servers, bench_result};
 use crate::server::ServerKind;
-use crate::{BenchResult, Goal, start};
+use crate::{BenchResult, start};
 use aikv_testkit::Client;
 
 /// Size of a document in bytes.
@@ -80,7 +80,7 @@ pub fn memory(baselines: &[ServerKind]) -> Vec<BenchResult> {
         (info(&mut client, "memory", "used_memory") - before) / DOCUMENTS as f64
     };
     let values = all_servers(&[ServerKind::RedisJson]).map(measure).collect();
-    let result = bench_result("JSON document of 1 KiB, 100k documents", values, "bytes", Goal::NoRegression);
+    let result = bench_result("JSON document of 1 KiB, 100k documents", values, "bytes");
     vec![in_json_column(result, baselines)]
 }
 

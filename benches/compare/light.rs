@@ -4,7 +4,7 @@
 use crate::client::{connect, send_all};
 use crate::probes::{all_servers, bench_result};
 use crate::server::{BenchServer, ServerKind};
-use crate::{BenchResult, Goal, median, start};
+use crate::{BenchResult, median, start};
 use aikv_testkit::encode_request;
 use std::thread::sleep;
 use std::time::Duration;
@@ -15,20 +15,15 @@ const IDLE_SECONDS: usize = 2;
 
 struct Load {
     name: &'static str,
-    max_ratio: f64,
     /// Takes the port, and returns the number of requests or seconds.
     run: fn(u16) -> usize,
 }
 
 const LOADS: [Load; 4] = [
-    Load { name: "an idle second", max_ratio: 0.8, run: idle },
-    Load {
-        name: "SET, 500 per second",
-        max_ratio: 0.9,
-        run: |port| paced(port, &["SET", "k", "v", "EX", "600"]),
-    },
-    Load { name: "GET, 500 per second", max_ratio: 0.9, run: |port| paced(port, &["GET", "k"]) },
-    Load { name: "a connection for one GET", max_ratio: 0.95, run: reconnect },
+    Load { name: "an idle second", run: idle },
+    Load { name: "SET, 500 per second", run: |port| paced(port, &["SET", "k", "v", "EX", "600"]) },
+    Load { name: "GET, 500 per second", run: |port| paced(port, &["GET", "k"]) },
+    Load { name: "a connection for one GET", run: reconnect },
 ];
 
 fn idle(_: u16) -> usize {
@@ -66,12 +61,7 @@ pub fn cpu(baselines: &[ServerKind]) -> Vec<BenchResult> {
             }
         }
         let medians = samples.into_iter().map(median).collect();
-        bench_result(
-            &format!("light load: {}", load.name),
-            medians,
-            "µs CPU",
-            Goal::RatioAtMost(load.max_ratio),
-        )
+        bench_result(&format!("light load: {}", load.name), medians, "µs CPU")
     };
     LOADS.iter().map(measure).collect()
 }

@@ -1,9 +1,9 @@
 //! Request benchmarks. Each sends one kind of request and measures the server's CPU time per request.
 
+use crate::BenchResult;
 use crate::client::{LoadGenerator, connect, encode};
 use crate::probes::all_servers;
 use crate::server::{BenchServer, ServerKind};
-use crate::{BenchResult, Goal};
 use aikv_testkit::Client;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::{Duration, Instant};
@@ -500,7 +500,7 @@ pub fn measure_alternating<T>(
     let aikv = means.next().expect("AiKv is always measured");
     let name = name.to_string();
     let baselines = means.collect();
-    BenchResult { name, aikv, baselines, reference: None, unit: "µs CPU", goal: Goal::NoRegression }
+    BenchResult { name, aikv, baselines, reference: None, unit: "µs CPU" }
 }
 
 fn interquartile_mean(mut samples: Vec<f64>) -> f64 {

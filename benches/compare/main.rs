@@ -13,7 +13,7 @@
 //! - `AIKV_SCALE=FACTOR` multiplies the 22 million keys of the snapshot benchmark.
 //! - `AIKV_BULLMQ=DIR` enables the BullMQ benchmark (see the `queue` module).
 //!
-//! If kevy is installed (`cargo install kevy`), it is shown but does not count toward the goals.
+//! If kevy is installed (`cargo install kevy`), it is shown but does not count toward the ratios.
 //!
 //! # Options
 //!
@@ -31,9 +31,8 @@
 //!   baseline is `redis-8` with `redisearch.so` and `rejson.so`.
 //! - `--train` compares nothing and only runs a training workload for `make portable`.
 //!
-//! The exit code is 1 if a benchmark fails, exceeds its limit in `benches/results.md` or newly misses its
-//! goal. Two processes of the same binary can differ by 10%, so a request benchmark that appears worse is run
-//! three times, and the median is used.
+//! The exit code is 1 only if a benchmark cannot run. Two processes of the same binary can differ by 10%, so
+//! judging a change is left to `make bench-regression`.
 #![allow(clippy::disallowed_types)] // Benchmarks measure real time.
 
 mod aof;
@@ -62,7 +61,7 @@ use report::{Report, Section};
 use server::{BenchServer, ServerKind};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-pub(crate) use table::{BenchResult, Goal};
+pub(crate) use table::BenchResult;
 
 /// Default time limit of one benchmark. The snapshots of 22 million keys take longest.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(1200);
@@ -92,7 +91,7 @@ struct Run {
     recorded: Report,
     /// Only the new results.
     measured: Report,
-    /// The benchmarks that failed, regressed or newly miss their goal.
+    /// The benchmarks that failed or timed out.
     failures: Vec<String>,
 }
 
@@ -114,10 +113,7 @@ fn main() {
     };
     println!("\n{}", run.measured.format_sections());
     if !run.failures.is_empty() {
-        eprintln!(
-            "Failed, beyond the regression limit or newly missing the goal: {}",
-            run.failures.join("; ")
-        );
+        eprintln!("Failed: {}", run.failures.join("; "));
         std::process::exit(1);
     }
 }
@@ -131,19 +127,19 @@ fn run_general(options: BenchOptions) -> Run {
     let (rounds, servers) = (options.rounds, baselines.iter().copied().chain(json).chain(kevy).collect());
     let mut run = Run { options, servers, recorded, measured: Report::new(&baselines), failures: Vec::new() };
     for benchmark in load::BENCHMARKS.iter().chain(worst_cases::BENCHMARKS) {
-        run.measure_confirmed(benchmark.name, || {
+        run.measure(benchmark.name, &report::REQUESTS, || {
             let mut result = load::run(benchmark, &with_kevy, rounds);
             result.reference = kevy.and_then(|_| result.baselines.pop());
-            result
+            vec![result]
         });
     }
     for benchmark in json::BENCHMARKS.iter().filter(|_| ServerKind::RedisJson.is_installed()) {
-        run.measure_confirmed(benchmark.name, || {
-            json::in_json_column(load::run(benchmark, &[ServerKind::RedisJson], rounds), &baselines)
+        run.measure(benchmark.name, &report::REQUESTS, || {
+            vec![json::in_json_column(load::run(benchmark, &[ServerKind::RedisJson], rounds), &baselines)]
         });
     }
     for probe in probes::PROBES {
-        run.measure(probe.name, probe.section, |_| (probe.run)(&baselines));
+        run.measure(probe.name, probe.section, || (probe.run)(&baselines));
     }
     run
 }
@@ -157,55 +153,30 @@ fn run_search(options: BenchOptions, datasets: &Path) -> Run {
     let (servers, recorded) = (baselines.clone(), Report::read(&baselines));
     let mut run = Run { options, servers, measured: Report::new(&baselines), recorded, failures: Vec::new() };
     for workload in search::WORKLOADS {
-        run.measure(workload.name, workload.section, |_| workload.compare(&baselines, datasets));
+        run.measure(workload.name, workload.section, || workload.compare(&baselines, datasets));
     }
     run
 }
 
 impl Run {
     /// Runs a benchmark if it is selected, and records its results.
-    fn measure(
-        &mut self,
-        name: &str,
-        section: &Section,
-        benchmark: impl FnOnce(&Report) -> Vec<BenchResult>,
-    ) {
+    fn measure(&mut self, name: &str, section: &Section, benchmark: impl FnOnce() -> Vec<BenchResult>) {
         if !self.options.only.is_empty() && !self.options.only.iter().any(|filter| name.contains(filter)) {
             return;
         }
-        let Some(results) = watchdog::run(name, self.options.timeout, || benchmark(&self.recorded)) else {
+        let Some(results) = watchdog::run(name, self.options.timeout, benchmark) else {
             return self.failures.push(name.to_owned());
         };
         let run = self.recorded.register_run();
         for result in results {
-            if self.recorded.is_regression(&result) || self.recorded.is_newly_missed(&result) {
-                self.failures.push(result.name.clone());
-            }
-            let previous = self.recorded.comparable_row(&result.name);
-            let [row, copy] = [(); 2].map(|()| result.to_row(&self.servers, previous, run));
-            let note = if previous.is_none() { "; no earlier result for this setup" } else { "" };
-            println!("  {}: {}{note}", row.name(), row.describe());
-            self.recorded.insert(section, row);
-            self.measured.insert(section, copy);
+            let row = result.to_row(&self.servers, run);
+            println!("  {}: {}", row.name(), row.describe());
+            self.recorded.insert(section, row.clone());
+            self.measured.insert(section, row);
         }
         if self.options.write {
             self.recorded.write();
         }
-    }
-
-    /// Runs a request benchmark. If the result looks like a regression, runs it twice more and takes the
-    /// median.
-    fn measure_confirmed(&mut self, name: &str, benchmark: impl Fn() -> BenchResult) {
-        self.measure(name, &report::REQUESTS, |recorded| {
-            let first = benchmark();
-            if !recorded.is_regression(&first) {
-                return vec![first];
-            }
-            let mut results = [first, benchmark(), benchmark()];
-            results.sort_by(|a, b| a.ratio().unwrap_or(f64::NAN).total_cmp(&b.ratio().unwrap_or(f64::NAN)));
-            let [_, median, _] = results;
-            vec![median]
-        });
     }
 }
 

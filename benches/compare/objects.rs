@@ -4,7 +4,7 @@
 use crate::client::{LoadGenerator, connect, encode, info};
 use crate::probes::{all_servers, bench_result};
 use crate::server::ServerKind;
-use crate::{BenchResult, Goal, start};
+use crate::{BenchResult, start};
 
 /// Number of hashes in each workload.
 const KEYS: u64 = 200_000;
@@ -111,7 +111,6 @@ pub fn memory(baselines: &[ServerKind]) -> Vec<BenchResult> {
             name,
             all_servers(baselines).map(|kind| bytes_per_key(kind, make)).collect(),
             "bytes/key",
-            Goal::NoRegression,
         )
     };
     WORKLOADS.iter().map(measure).collect()
@@ -170,7 +169,7 @@ pub fn worst_memory(baselines: &[ServerKind]) -> Vec<BenchResult> {
     let measure = |case: &Collection| {
         let name = format!("{}, {} x {} B", case.name, case.len, case.bytes);
         let values = all_servers(baselines).map(|kind| bytes_per_collection(kind, case)).collect();
-        bench_result(&name, values, "bytes/key", Goal::NoRegression)
+        bench_result(&name, values, "bytes/key")
     };
     WORST_CASES.iter().map(measure).collect()
 }

@@ -8,7 +8,7 @@ use crate::report::{
     CLUSTER, IO_THREADS, MEMORY, PERSISTENCE, REQUESTS, SHIPPED, SNAPSHOTS, STALLS, Section,
 };
 use crate::server::{BenchServer, ServerKind};
-use crate::{BenchResult, Goal, median, start};
+use crate::{BenchResult, median, start};
 use aikv_testkit::Client;
 use std::time::{Duration, Instant};
 
@@ -55,7 +55,6 @@ pub const PROBES: &[Probe] = &[
     probe("snapshots under load", &SNAPSHOTS, bgsave::under_load),
     probe("io-threads 2", &IO_THREADS, io_threads::cpu_per_request),
     probe("cluster writes", &CLUSTER, cluster::writes),
-    probe("cluster writes: counts", &CLUSTER, cluster::counts),
 ];
 
 /// Returns AiKv followed by the baselines.
@@ -64,9 +63,9 @@ pub fn all_servers(baselines: &[ServerKind]) -> impl Iterator<Item = ServerKind>
 }
 
 /// Builds a result from the value for AiKv followed by those for the baselines.
-pub fn bench_result(name: &str, values: Vec<f64>, unit: &'static str, goal: Goal) -> BenchResult {
+pub fn bench_result(name: &str, values: Vec<f64>, unit: &'static str) -> BenchResult {
     let (aikv, baselines) = (values[0], values[1..].to_vec());
-    BenchResult { name: name.to_string(), aikv, baselines, reference: None, unit, goal }
+    BenchResult { name: name.to_string(), aikv, baselines, reference: None, unit }
 }
 
 /// Sets `keys` 16-byte keys to 16-byte values. `options` are appended to each SET.
@@ -109,13 +108,8 @@ fn memory_per_key(baselines: &[ServerKind]) -> Vec<BenchResult> {
         std::thread::sleep(PURGE_DELAY);
         let values: Vec<[f64; 2]> = loaded.into_iter().map(|measure| measure()).collect();
         let [used, resident] = [0, 1].map(|index| values.iter().map(|value| value[index]).collect());
-        results.push(bench_result(&format!("memory per key, {name}"), used, "bytes", Goal::NoRegression));
-        results.push(bench_result(
-            &format!("resident memory per key, {name}"),
-            resident,
-            "bytes",
-            Goal::NoRegression,
-        ));
+        results.push(bench_result(&format!("memory per key, {name}"), used, "bytes"));
+        results.push(bench_result(&format!("resident memory per key, {name}"), resident, "bytes"));
     }
     results
 }
@@ -137,7 +131,7 @@ fn stalls_during_large_reads(baselines: &[ServerKind]) -> Vec<BenchResult> {
     let values: Vec<[f64; 2]> = all_servers(baselines).map(measure).collect();
     let row = |(index, (name, _)): (usize, &(&str, &str))| {
         let name = format!("longest PING during {name} of 1M elements");
-        bench_result(&name, values.iter().map(|value| value[index]).collect(), "ms", Goal::AtMost(5.0))
+        bench_result(&name, values.iter().map(|value| value[index]).collect(), "ms")
     };
     REQUESTS.iter().enumerate().map(row).collect()
 }
@@ -167,8 +161,6 @@ pub struct Collection {
     pub command: &'static [u8],
     /// Appends the arguments for element `n`.
     add: fn(&mut Vec<Vec<u8>>, u64),
-    /// Goal: the maximum bytes per element.
-    max_bytes: f64,
 }
 
 impl Collection {
@@ -191,7 +183,6 @@ pub const COLLECTIONS: &[Collection] = &[
         len: 1_000_000,
         command: b"RPUSH",
         add: |args, n| args.push(format!("e{n:015}").into_bytes()),
-        max_bytes: 20.0,
     },
     Collection {
         name: "sorted set of 1M members of 16 B",
@@ -203,21 +194,18 @@ pub const COLLECTIONS: &[Collection] = &[
             args.push(n.to_string().into_bytes());
             args.push(format!("m{n:015}").into_bytes());
         },
-        max_bytes: 64.0,
     },
     Collection {
         name: "set of 1M members of 16 B",
         len: 1_000_000,
         command: b"SADD",
         add: |args, n| args.push(format!("m{n:015}").into_bytes()),
-        max_bytes: 34.0,
     },
     Collection {
         name: "hash of 1M fields, 16 B names, 8 B values",
         len: 1_000_000,
         command: b"HSET",
         add: |args, n| args.extend([format!("f{n:015}").into_bytes(), format!("v{n:07}").into_bytes()]),
-        max_bytes: 50.0,
     },
 ];
 
@@ -231,7 +219,7 @@ fn memory_of_collections(baselines: &[ServerKind]) -> Vec<BenchResult> {
     };
     let result_for = |collection: &Collection| {
         let values = all_servers(baselines).map(|kind| measure(collection, kind)).collect();
-        bench_result(collection.name, values, "bytes/element", Goal::AtMost(collection.max_bytes))
+        bench_result(collection.name, values, "bytes/element")
     };
     COLLECTIONS.iter().map(result_for).collect()
 }
@@ -254,8 +242,8 @@ fn stalls(_: &[ServerKind]) -> Vec<BenchResult> {
     };
     let (inserts, overwrites) = (slow_sets(), slow_sets());
     vec![
-        bench_result("inserts over 1 ms, growing to 10M keys", vec![inserts], "count", Goal::None),
-        bench_result("overwrites over 1 ms, same 10M keys", vec![overwrites], "count", Goal::None),
+        bench_result("inserts over 1 ms, growing to 10M keys", vec![inserts], "count"),
+        bench_result("overwrites over 1 ms, same 10M keys", vec![overwrites], "count"),
     ]
 }
 
@@ -285,7 +273,7 @@ fn expiry_lag(baselines: &[ServerKind]) -> Vec<BenchResult> {
         lag_p99(&mut client, &expire_times, OTHERS)
     };
     let values = all_servers(baselines).map(measure).collect();
-    vec![bench_result("expiry lag p99, 1000 of 1M volatile keys", values, "ms", Goal::AtMost(20.0))]
+    vec![bench_result("expiry lag p99, 1000 of 1M volatile keys", values, "ms")]
 }
 
 /// Polls DBSIZE and returns the 99th percentile of the expiry lag in milliseconds.
@@ -330,7 +318,7 @@ fn idle_connections(baselines: &[ServerKind]) -> Vec<BenchResult> {
     };
     raise_open_file_limit();
     let values = all_servers(baselines).map(measure).collect();
-    vec![bench_result("throughput lost to 10k idle clients", values, "%", Goal::AtMost(10.0))]
+    vec![bench_result("throughput lost to 10k idle clients", values, "%")]
 }
 
 /// Raises the client's open file limit, because it needs a descriptor per connection.

@@ -6,7 +6,7 @@ use crate::client::{LoadGenerator, connect, encode, info};
 use crate::load::{TURN, measure_alternating};
 use crate::probes::{all_servers, bench_result};
 use crate::server::{BenchServer, ServerKind};
-use crate::{BenchResult, Goal, median, start};
+use crate::{BenchResult, median, start};
 use std::time::{Duration, Instant};
 
 /// Number of keys in a full resync. Each value has `VALUE_BYTES` bytes.
@@ -80,10 +80,7 @@ pub fn stream(baselines: &[ServerKind]) -> Vec<BenchResult> {
         primary
     });
     let replicas = pairs.into_iter().map(|(_, replicas)| median(replicas)).collect();
-    vec![
-        primary,
-        bench_result("SET pipeline 16 with a replica, replica", replicas, "µs CPU", Goal::NoRegression),
-    ]
+    vec![primary, bench_result("SET pipeline 16 with a replica, replica", replicas, "µs CPU")]
 }
 
 /// Measures how long a new replica takes to receive three million keys, and the maximum client latency on the
@@ -103,8 +100,8 @@ pub fn full_resync(baselines: &[ServerKind]) -> Vec<BenchResult> {
         latencies.push(median(latency));
     }
     vec![
-        bench_result("full resync, 3M keys of 100 B", times, "s", Goal::NoRegression),
-        bench_result("max SET latency at resync start, excluding fork", latencies, "ms", Goal::AtMost(5.0)),
+        bench_result("full resync, 3M keys of 100 B", times, "s"),
+        bench_result("max SET latency at resync start, excluding fork", latencies, "ms"),
     ]
 }
 

@@ -3,7 +3,7 @@
 
 use crate::repository;
 use crate::server::ServerKind;
-use crate::table::{BenchResult, Row, Status, format_table, parse_table};
+use crate::table::{Row, format_table, parse_table};
 use aikv_testkit::plot;
 use std::collections::BTreeMap;
 
@@ -45,7 +45,7 @@ pub const CLUSTER: Section = Section {
 A primary and two replicas share one core, and each writes a log with `appendfsync everysec`. CPU time is that
 of all three. AiKv replies once two nodes have the write. The others do not wait for replicas, except in the
 rows `replicated SET`, where `WAIT 1 0` follows each SET in the same packet. Their clients always connect
-to the primary. Latencies are medians. The counts need `perf` and the permission to use tracepoints.",
+to the primary. Latencies are medians.",
 };
 
 pub const MEMORY: Section = Section {
@@ -82,7 +82,7 @@ pub const VECTORS: Section = Section {
     configuration: "\
 The dataset has 50,000 WordNet definitions, embedded with `all-MiniLM-L6-v2` in 384 dimensions. Each of 500
 queries returns the 10 nearest vectors by cosine, with a pipeline of 50. The churn rows replace each of 8,000
-vectors five times and compare the graph with a new one. The goals came from a prototype with 14,000 vectors.
+vectors five times and compare the graph with a new one.
 The `ada-002` rows use generated vectors of 1,536 dimensions that share a large component and a mean, like
 those of that model. They search 2,000 hashes or 1,000 JSON documents for the 4 nearest vectors.",
 };
@@ -98,15 +98,13 @@ const SECTIONS: [&Section; 10] =
     [&SHIPPED, &SNAPSHOTS, &IO_THREADS, &CLUSTER, &MEMORY, &REQUESTS, &STALLS, &PERSISTENCE, &VECTORS, &TEXT];
 
 const INTRODUCTION: &str = "\
-# Benchmark results and regression limits
+# Benchmark results
 
-`make bench` and `make bench-search` write this file. [Performance](../docs/reference/performance.md) presents
-the results for users.
+`make bench` and `make bench-search` write this file if they run with `ROWS=--write`.
+[Performance](../docs/reference/performance.md) presents the results for users.
 
 The ratio is AiKv's result divided by the better of Redis and Valkey. kevy, the closest alternative written in
-Rust, does not count. A limit is the first recorded ratio plus a margin for noise, 15% for time and 5% for
-memory. A limit applies only to the same kind of build, CPU and baselines. The status is `WORSE` beyond the
-limit, and `MISSED` for any other goal that is not met.
+Rust, does not count.
 ";
 
 /// Starts each line that describes a run.
@@ -162,26 +160,6 @@ impl Report {
 
     fn rows(&self) -> impl Iterator<Item = &Row> {
         self.tables.iter().flat_map(|table| &table.rows)
-    }
-
-    fn row(&self, name: &str) -> Option<&Row> {
-        self.rows().find(|row| row.name() == name)
-    }
-
-    /// Returns the recorded row, unless it is for other baselines, another kind of build or another CPU.
-    pub fn comparable_row(&self, name: &str) -> Option<&Row> {
-        self.row(name).filter(|row| self.runs.get(&row.run()).is_some_and(|run| run.ends_with(&self.setup)))
-    }
-
-    /// Returns true if the result exceeds its regression limit.
-    pub fn is_regression(&self, result: &BenchResult) -> bool {
-        result.status(self.comparable_row(&result.name)) == Status::Worse
-    }
-
-    /// Returns true if the result misses its goal, unless the recorded row already misses it.
-    pub fn is_newly_missed(&self, result: &BenchResult) -> bool {
-        let previous = self.row(&result.name);
-        result.status(previous) == Status::Missed && !previous.is_some_and(Row::is_missed)
     }
 
     /// Replaces the row of the same name, or appends the row to the section.

@@ -37,7 +37,7 @@ pub fn default_baselines() -> Vec<ServerKind> {
 }
 
 /// Returns kevy, the closest alternative written in Rust, if it is installed. It runs only the request
-/// benchmarks and does not count toward the goals.
+/// benchmarks and does not count toward the ratios.
 pub fn kevy() -> Option<ServerKind> {
     find_baseline(["kevy", "--threads", "1", "--no-aof"])
 }

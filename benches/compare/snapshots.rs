@@ -3,7 +3,7 @@
 use crate::client::{connect, encode, number, send_all};
 use crate::probes::{all_servers, bench_result};
 use crate::server::{BenchServer, ServerKind};
-use crate::{BenchResult, Goal, median};
+use crate::{BenchResult, median};
 
 /// A data set to save and load.
 struct Dataset {
@@ -87,9 +87,9 @@ pub fn rates(baselines: &[ServerKind]) -> Vec<BenchResult> {
     for data in DATASETS {
         let [saves, loads] = measure(baselines, data);
         let save = format!("SAVE, {}", data.name);
-        results.push(bench_result(&save, saves, "µs CPU/key", Goal::NoRegression));
+        results.push(bench_result(&save, saves, "µs CPU/key"));
         let load = format!("load, {}", data.name);
-        results.push(bench_result(&load, loads, "µs CPU/key", Goal::NoRegression));
+        results.push(bench_result(&load, loads, "µs CPU/key"));
     }
     results
 }

@@ -1,11 +1,11 @@
 //! The extra memory and the longest reply during BGSAVE of a large dataset, under reads and under writes.
 //! `AIKV_SCALE` multiplies the number of keys.
 
+use crate::BenchResult;
 use crate::client::{LoadGenerator, connect, encode, info};
 use crate::fixed_rate::FixedRate;
 use crate::probes::bench_result;
 use crate::server::{BenchServer, ServerKind, private_bytes};
-use crate::{BenchResult, Goal};
 use aikv_sys::util::rng::{Rng, random_hex};
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
@@ -140,25 +140,23 @@ pub fn under_load(baselines: &[ServerKind]) -> Vec<BenchResult> {
     let methods = ["thread", "fork"]
         .map(|method| (method, measure(ServerKind::Aikv, &["--snapshot-method", method], keys)));
     let others: Vec<Results> = baselines.iter().map(|kind| measure(*kind, &[], keys)).collect();
-    let mut results = vec![bench_result("keys", vec![keys as f64; 1 + others.len()], "count", Goal::None)];
+    let mut results = vec![bench_result("keys", vec![keys as f64; 1 + others.len()], "count")];
     for (method, aikv) in &methods {
-        let mut add = |name: &str, unit, goal, value: fn(&Results) -> f64| {
+        let mut add = |name: &str, unit, value: fn(&Results) -> f64| {
             let values = [aikv].into_iter().chain(&others).map(value).collect();
-            results.push(bench_result(&format!("{name}, {method}"), values, unit, goal));
+            results.push(bench_result(&format!("{name}, {method}"), values, unit));
         };
-        let thread_goal = |max| if *method == "thread" { Goal::AtMost(max) } else { Goal::None };
-        add("resident memory before BGSAVE", "MiB", Goal::None, |run| run.resident_bytes / MIB);
-        add("extra memory under writes", "MiB", thread_goal(64.0), |run| run.under_writes.extra_bytes / MIB);
-        add("extra memory under writes, share of dataset", "%", Goal::None, |run| {
+        add("resident memory before BGSAVE", "MiB", |run| run.resident_bytes / MIB);
+        add("extra memory under writes", "MiB", |run| run.under_writes.extra_bytes / MIB);
+        add("extra memory under writes, share of dataset", "%", |run| {
             100.0 * run.under_writes.extra_bytes / run.resident_bytes
         });
-        add("extra memory under reads, share of dataset", "%", Goal::AtMost(0.5), |run| {
+        add("extra memory under reads, share of dataset", "%", |run| {
             100.0 * run.under_reads.extra_bytes / run.resident_bytes
         });
-        add("longest SET without BGSAVE", "ms", Goal::None, |run| run.longest_idle_reply_ms);
-        let latency_goal = thread_goal(aikv.longest_idle_reply_ms + 2.0);
-        add("longest SET during BGSAVE", "ms", latency_goal, |run| run.under_writes.longest_reply_ms);
-        add("duration under writes", "s", Goal::None, |run| run.under_writes.seconds);
+        add("longest SET without BGSAVE", "ms", |run| run.longest_idle_reply_ms);
+        add("longest SET during BGSAVE", "ms", |run| run.under_writes.longest_reply_ms);
+        add("duration under writes", "s", |run| run.under_writes.seconds);
     }
     results
 }

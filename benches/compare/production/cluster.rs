@@ -7,11 +7,10 @@ use crate::fixed_rate::FixedRate;
 use crate::probes::{all_servers, bench_result};
 use crate::server::{BenchServer, ServerKind};
 use crate::table::REQUESTS_PER_SECOND;
-use crate::{BenchResult, Goal, median};
+use crate::{BenchResult, median};
 use aikv_testkit::port::free_port;
 use aikv_testkit::wait_until;
 use std::io::Write;
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 const ROUNDS: usize = 5;
@@ -153,36 +152,12 @@ impl Shard {
         send_all(&mut connect(self.nodes[0].port), &request, 2);
         wait_until("the rewrites to end", || self.nodes.iter().all(|node| node.child_pids().is_empty()));
     }
-
-    fn allocations(&self) -> f64 {
-        let count = |node: &BenchServer| {
-            let text = connect(node.port).inline("MEMORY MALLOC-STATS");
-            text.lines().find_map(|line| line.strip_prefix("small allocations: ")?.parse::<f64>().ok())
-        };
-        self.nodes.iter().map(|node| count(node).expect("AiKv counts its allocations")).sum()
-    }
-
-    fn system_calls_per_write(&self) -> f64 {
-        let pids: Vec<String> = self.nodes.iter().map(|node| node.pid().to_string()).collect();
-        let mut perf = Command::new("perf");
-        perf.args(["stat", "-x,", "-e", "raw_syscalls:sys_enter", "-p", &pids.join(","), "sleep", "2"]);
-        let (output, writes) = std::thread::scope(|scope| {
-            let counter = scope.spawn(|| perf.output().expect("run perf"));
-            // The load must fall within the two seconds. Idle nodes add less than 1% to the count.
-            std::thread::sleep(TURN / 2);
-            let writes = self.one_client(Wait::No).len() + self.one_client(Wait::No).len();
-            (counter.join().expect("perf runs"), writes)
-        });
-        let text = String::from_utf8_lossy(&output.stderr);
-        let calls = text.lines().find_map(|line| line.split(',').next()?.parse::<f64>().ok());
-        calls.unwrap_or_else(|| panic!("perf counted nothing: {text}")) / writes as f64
-    }
 }
 
 /// Measures all rows on one shard per server.
 pub fn writes(baselines: &[ServerKind]) -> Vec<BenchResult> {
     let shards: Vec<Shard> = all_servers(baselines).map(Shard::start).collect();
-    let row = |name, unit, goal, measure: &dyn Fn(&Shard) -> f64| {
+    let row = |name, unit, measure: &dyn Fn(&Shard) -> f64| {
         let mut samples = vec![Vec::new(); shards.len()];
         for _ in 0..ROUNDS {
             for (shard, samples) in shards.iter().zip(&mut samples) {
@@ -190,44 +165,25 @@ pub fn writes(baselines: &[ServerKind]) -> Vec<BenchResult> {
                 shard.settle();
             }
         }
-        bench_result(name, samples.into_iter().map(median).collect(), unit, goal)
+        bench_result(name, samples.into_iter().map(median).collect(), unit)
     };
-    let cpu = |name, max, load| row(name, "µs CPU", Goal::RatioAtMost(max), &|shard| shard.cpu_us(load));
-    let rate = |name, goal, wait: fn(&Shard) -> Wait| {
-        row(name, REQUESTS_PER_SECOND, goal, &|shard| shard.many_clients(1, wait(shard)).per_second())
+    let cpu = |name, load| row(name, "µs CPU", &|shard| shard.cpu_us(load));
+    let rate = |name, wait: fn(&Shard) -> Wait| {
+        row(name, REQUESTS_PER_SECOND, &|shard| shard.many_clients(1, wait(shard)).per_second())
     };
     vec![
-        row("replicated SET, 1 client", "ms", Goal::RatioAtMost(1.3), &|shard| {
-            median(shard.one_client(shard.replicated))
-        }),
-        row("SET + WAIT 1, 1 client", "ms", Goal::None, &|shard| median(shard.one_client(Wait::Yes))),
-        rate("replicated SET, 50 clients", Goal::None, |shard| shard.replicated),
-        rate("SET, 50 clients", Goal::RatioAtLeast(0.95), |_| Wait::No),
-        cpu("SET, 1 client, all three nodes", 1.6, |shard| shard.one_client(Wait::No).len()),
-        cpu("SET, 500 per second, all three nodes", 1.8, Shard::paced),
-        cpu("SET, 50 clients, all three nodes", 1.05, |shard| shard.many_clients(1, Wait::No).count),
-        cpu("SET pipeline 16, all three nodes", 0.55, |shard| shard.many_clients(16, Wait::No).count),
-        cpu("GET through a follower, all three nodes", 1.8, Shard::relayed_reads),
+        row("replicated SET, 1 client", "ms", &|shard| median(shard.one_client(shard.replicated))),
+        row("SET + WAIT 1, 1 client", "ms", &|shard| median(shard.one_client(Wait::Yes))),
+        rate("replicated SET, 50 clients", |shard| shard.replicated),
+        rate("SET, 50 clients", |_| Wait::No),
+        cpu("SET, 1 client, all three nodes", |shard| shard.one_client(Wait::No).len()),
+        cpu("SET, 500 per second, all three nodes", Shard::paced),
+        cpu("SET, 50 clients, all three nodes", |shard| shard.many_clients(1, Wait::No).count),
+        cpu("SET pipeline 16, all three nodes", |shard| shard.many_clients(16, Wait::No).count),
+        cpu("GET through a follower, all three nodes", Shard::relayed_reads),
         // This row is last, so that its snapshots disturb no other.
-        cpu("SET of 4 KiB, 50 clients, all three nodes", 0.8, |shard| {
+        cpu("SET of 4 KiB, 50 clients, all three nodes", |shard| {
             drive_requests(shard.nodes[0].port, 1, set_large, OK_LEN).count
         }),
-    ]
-}
-
-/// Counts what one client's write costs all three nodes. The counts include the timers' work, but vary far less
-/// between machines than times do, so they are the regression limits.
-pub fn counts(_: &[ServerKind]) -> Vec<BenchResult> {
-    let shard = Shard::start(ServerKind::Aikv);
-    // A node reports that it has no observer after a second.
-    for _ in 0..3 {
-        shard.one_client(Wait::No);
-    }
-    let (before, writes) = (shard.allocations(), shard.one_client(Wait::No).len());
-    let allocations = (shard.allocations() - before) / writes as f64;
-    let calls = shard.system_calls_per_write();
-    vec![
-        bench_result("allocations, 1 client", vec![allocations], "per SET", Goal::AtMost(55.0)),
-        bench_result("system calls, 1 client", vec![calls], "per SET", Goal::AtMost(24.0)),
     ]
 }

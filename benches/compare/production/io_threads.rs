@@ -1,9 +1,9 @@
 //! The main thread's CPU time per unpipelined request with `io-threads 2`. That thread limits the throughput
 //! on a machine with enough cores.
 
+use crate::BenchResult;
 use crate::load::{self, LoadedServer, measure_alternating};
 use crate::server::{BenchServer, ServerKind};
-use crate::{BenchResult, Goal};
 
 const CONNECTIONS: usize = 200;
 const ROUNDS: usize = 3;
@@ -20,25 +20,17 @@ pub fn cpu_per_request(baselines: &[ServerKind]) -> Vec<BenchResult> {
         })
     };
     let mut servers: Vec<_> = crate::probes::all_servers(baselines).map(start).collect();
-    let mut measure = |command: &str, threads: &str, cpu_ns: fn(&BenchServer) -> u64, goal| {
+    let mut measure = |command: &str, threads: &str, cpu_ns: fn(&BenchServer) -> u64| {
         let benchmark = load::named(&format!("{command} pipeline 1"));
         let drive = |server: &mut Option<LoadedServer>| {
             server.as_mut().map_or(f64::NAN, |server| server.drive_and_measure(benchmark, cpu_ns))
         };
-        BenchResult {
-            goal,
-            ..measure_alternating(&format!("{command}, {threads}"), ROUNDS, &mut servers, drive)
-        }
+        measure_alternating(&format!("{command}, {threads}"), ROUNDS, &mut servers, drive)
     };
     let mut results = Vec::new();
     for command in ["GET", "SET"] {
-        results.push(measure(
-            command,
-            "main thread",
-            BenchServer::main_thread_cpu_ns,
-            Goal::RatioAtMost(0.5),
-        ));
-        results.push(measure(command, "all threads", BenchServer::cpu_ns, Goal::None));
+        results.push(measure(command, "main thread", BenchServer::main_thread_cpu_ns));
+        results.push(measure(command, "all threads", BenchServer::cpu_ns));
     }
     results
 }

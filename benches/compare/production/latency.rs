@@ -4,7 +4,7 @@ use crate::client::connect;
 use crate::fixed_rate::FixedRate;
 use crate::probes::{all_servers, bench_result};
 use crate::server::{BenchServer, ServerKind};
-use crate::{BenchResult, Goal, aof, load, percentile, start};
+use crate::{BenchResult, aof, load, percentile, start};
 use std::time::{Duration, Instant};
 
 /// A rate that the client and all servers sustain on one core each. The row names repeat it.
@@ -37,6 +37,6 @@ fn measure(servers: &[BenchServer], command: &str) -> [BenchResult; 3] {
     }
     [50.0, 99.0, 99.9].map(|percent| {
         let values = latencies.iter().map(|latencies| percentile(latencies.clone(), percent)).collect();
-        bench_result(&format!("{command} p{percent} at 30,000 requests/s"), values, "ms", Goal::None)
+        bench_result(&format!("{command} p{percent} at 30,000 requests/s"), values, "ms")
     })
 }

@@ -4,7 +4,7 @@
 use crate::client::{connect, encode, info, send_all};
 use crate::probes::{PURGE_DELAY, all_servers, bench_result};
 use crate::server::{BenchServer, ServerKind};
-use crate::{BenchResult, Goal, start};
+use crate::{BenchResult, start};
 use aikv_sys::util::rng::Rng;
 use std::ops::RangeInclusive;
 
@@ -65,7 +65,7 @@ pub fn memory(baselines: &[ServerKind]) -> Vec<BenchResult> {
         for (index, label) in ["memory", "resident memory"].into_iter().enumerate() {
             let name = format!("{label} per key, values of {} to {} B", sizes.start(), sizes.end());
             let values = servers.iter().map(|server| server.bytes_per_key(index)).collect();
-            results.push(bench_result(&name, values, "bytes", Goal::NoRegression));
+            results.push(bench_result(&name, values, "bytes"));
         }
     }
     results

@@ -3,7 +3,6 @@
 //! The vectors are generated, so these workloads need no dataset.
 
 use super::{Request, Session, request};
-use crate::Goal::{self, RatioAtMost};
 use aikv_sys::util::rng::Rng;
 use std::path::Path;
 
@@ -36,20 +35,20 @@ fn blob(number: usize) -> Vec<u8> {
 
 impl Session {
     /// `schema` is the part of FT.CREATE up to the name of the field, which must be `v`.
-    fn measure_flat(&mut self, name: &str, schema: &str, writes: &[Request], goal: Goal) {
+    fn measure_flat(&mut self, name: &str, schema: &str, writes: &[Request]) {
         let field = format!("VECTOR FLAT 6 TYPE FLOAT32 DIM {DIMENSIONS} DISTANCE_METRIC COSINE");
         self.call(&format!("FT.CREATE idx {schema} {field}"));
-        self.measure_writes(&format!("write to FLAT, ada-002 in {name}"), writes, Goal::None);
+        self.measure_writes(&format!("write to FLAT, ada-002 in {name}"), writes);
         let template = "FT.SEARCH idx ? PARAMS 2 q ? NOCONTENT TIMEOUT 0 DIALECT 2";
         let query = |n| request(template, &[b"*=>[KNN 4 @v $q]", &blob(writes.len() + n)]);
         let queries = Vec::from_iter((0..QUERIES).map(query));
-        self.measure_queries(&format!("FLAT, ada-002 in {name}"), &queries, goal);
+        self.measure_queries(&format!("FLAT, ada-002 in {name}"), &queries);
     }
 }
 
 pub(super) fn hashes(session: &mut Session, _: &Path) {
     let writes = Vec::from_iter((0..HASHES).map(|n| request(&format!("HSET {n} v ?"), &[&blob(n)])));
-    session.measure_flat("hashes", "SCHEMA v", &writes, RatioAtMost(0.6));
+    session.measure_flat("hashes", "SCHEMA v", &writes);
 }
 
 pub(super) fn json(session: &mut Session, _: &Path) {
@@ -61,6 +60,6 @@ pub(super) fn json(session: &mut Session, _: &Path) {
     let writes = Vec::from_iter((0..DOCUMENTS).map(write));
     let empty_bytes = session.used_memory();
     let size = (session.memory_without_index(&writes) - empty_bytes) / (DOCUMENTS * DIMENSIONS) as f64;
-    session.record("ada-002 in JSON, without an index", size, "bytes/component", Goal::AtMost(8.5));
-    session.measure_flat("JSON", "ON JSON SCHEMA $.v AS v", &writes, RatioAtMost(1.0));
+    session.record("ada-002 in JSON, without an index", size, "bytes/component");
+    session.measure_flat("JSON", "ON JSON SCHEMA $.v AS v", &writes);
 }

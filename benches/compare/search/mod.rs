@@ -11,7 +11,7 @@ use crate::client::{connect, info, read_reply};
 use crate::probes::{all_servers, bench_result};
 use crate::report::{Section, TEXT, VECTORS};
 use crate::server::{BenchServer, ServerKind};
-use crate::{BenchResult, Goal, percentile};
+use crate::{BenchResult, percentile};
 use aikv_testkit::{Client, Reply, encode_request};
 use std::path::Path;
 use std::sync::mpsc::{RecvTimeoutError, channel};
@@ -22,7 +22,6 @@ use turns::Turn;
 const PIPELINE: usize = 50;
 /// Other processes can only add CPU time, by evicting caches, so a query's figure is its best round.
 const ROUNDS: usize = 3;
-const PING_GOAL: Goal = Goal::AtMost(2.0);
 
 /// A benchmark that produces the same rows for each server.
 pub struct Workload {
@@ -86,8 +85,8 @@ struct Session {
 }
 
 impl Session {
-    fn record(&mut self, name: &str, value: f64, unit: &'static str, goal: Goal) {
-        self.results.push(bench_result(name, vec![value], unit, goal));
+    fn record(&mut self, name: &str, value: f64, unit: &'static str) {
+        self.results.push(bench_result(name, vec![value], unit));
     }
 
     /// Returns the replies, none of which may be an error.
@@ -151,34 +150,34 @@ impl Session {
     }
 
     /// Records the CPU time per query.
-    fn measure_queries(&mut self, name: &str, queries: &[Request], goal: Goal) {
+    fn measure_queries(&mut self, name: &str, queries: &[Request]) {
         let best = (0..ROUNDS).map(|_| self.cpu_us_per_request(queries)).fold(f64::NAN, f64::min);
-        self.record(name, best, "µs CPU", goal);
+        self.record(name, best, "µs CPU");
     }
 
     /// Records the CPU time per write, including the background work that the writes cause.
-    fn measure_writes(&mut self, name: &str, writes: &[Request], goal: Goal) {
+    fn measure_writes(&mut self, name: &str, writes: &[Request]) {
         self.pass_turn();
         let cpu_us = self.cpu_us(|session| {
             session.pipeline(writes);
             session.wait_until_idle();
         });
-        self.record(name, cpu_us / writes.len() as f64, "µs CPU", goal);
+        self.record(name, cpu_us / writes.len() as f64, "µs CPU");
     }
 
     /// Records the CPU time needed to save, start again and have the index complete.
-    fn measure_restart(&mut self, name: &str, goal: Goal) {
+    fn measure_restart(&mut self, name: &str) {
         self.pass_turn();
         let saving_us = self.cpu_us(|session| session.call("SAVE"));
         self.server.restart();
         self.client = connect(self.server.port);
         self.wait_for_scan();
         self.wait_until_idle();
-        self.record(name, saving_us / 1e6 + self.server.lifetime_cpu_ns() as f64 / 1e9, "s CPU", goal);
+        self.record(name, saving_us / 1e6 + self.server.lifetime_cpu_ns() as f64 / 1e9, "s CPU");
     }
 
     /// Records the 99th percentile of PING latency on a second connection during `work`.
-    fn measure_ping<T>(&mut self, name: &str, goal: Goal, work: impl FnOnce(&mut Session) -> T) -> T {
+    fn measure_ping<T>(&mut self, name: &str, work: impl FnOnce(&mut Session) -> T) -> T {
         let (mut client, (working, finished)) = (connect(self.server.port), channel::<()>());
         let probe = std::thread::spawn(move || {
             let is_working =
@@ -193,7 +192,7 @@ impl Session {
         });
         let result = work(self);
         drop(working);
-        self.record(name, probe.join().expect("the server replies to PING"), "ms, p99", goal);
+        self.record(name, probe.join().expect("the server replies to PING"), "ms, p99");
         result
     }
 }

@@ -1,11 +1,9 @@
 //! The workloads for text, tags, numbers and aggregation, on WordNet and on small JSON documents.
 
-use super::{PING_GOAL, Request, Session, request};
-use crate::Goal;
+use super::{Request, Session, request};
 use std::io::Write;
 use std::path::Path;
 
-const GOAL: Goal = Goal::RatioAtMost(0.4);
 const JSON_DOCUMENTS: usize = 50_000;
 const JSON_THREADS: usize = 5_000;
 
@@ -46,16 +44,15 @@ fn measure_writes(session: &mut Session, name: &str, create: &str, writes: &[Req
     session.call(create);
     session.wait_until_idle();
     let cpu_us = session.cpu_us_per_request(writes);
-    session.record(name, cpu_us, "µs CPU", GOAL);
+    session.record(name, cpu_us, "µs CPU");
     (session.used_memory() - without_index) / writes.len() as f64
 }
 
 pub(super) fn wordnet(session: &mut Session, datasets: &Path) {
     let size = measure_writes(session, "HSET of a text document", CREATE, &text_writes(datasets));
-    session.record("Index size per text document", size, "bytes", GOAL);
-    let mut measure = |name, times, queries: Vec<Request>| {
-        session.measure_queries(name, &vec![queries; times].concat(), GOAL)
-    };
+    session.record("Index size per text document", size, "bytes");
+    let mut measure =
+        |name, times, queries: Vec<Request>| session.measure_queries(name, &vec![queries; times].concat());
     measure("Frequent word", 20, searches("used, having, person, small, genus, relating", ""));
     measure("Two words", 30, searches("small tree, united states, body water, musical instrument", ""));
     let unions = "water|plant|animal|light|music, person|city|river|tree|food";
@@ -65,7 +62,7 @@ pub(super) fn wordnet(session: &mut Session, datasets: &Path) {
     measure("Tag and range", 40, searches("@pos:{noun} @file:[5 10]", ""));
     measure("SORTBY over 82,000 documents", 10, sorts());
     measure("GROUPBY over all documents", 20, count_by("@file", ""));
-    session.measure_restart("Save and load a text index", Goal::None);
+    session.measure_restart("Save and load a text index");
 }
 
 /// Models an agent that stores checkpoints and reads the newest one of a conversation.
@@ -76,20 +73,20 @@ pub(super) fn json_documents(session: &mut Session, _: &Path) {
     };
     let writes: Vec<_> = (0..JSON_DOCUMENTS).map(write).collect();
     let size = measure_writes(session, "JSON.SET with two tags and a number", CREATE_JSON, &writes);
-    session.record("Index size per JSON document", size, "bytes", Goal::None);
+    session.record("Index size per JSON document", size, "bytes");
     let newest = |n| request(&format!("FT.SEARCH idx @thread:{{t{n}}} SORTBY ts DESC LIMIT 0 1"), &[]);
     let queries: Vec<_> = (0..JSON_THREADS).map(newest).collect();
-    session.measure_queries("Newest JSON document for a tag", &queries, GOAL);
+    session.measure_queries("Newest JSON document for a tag", &queries);
 }
 
 pub(super) fn latency(session: &mut Session, datasets: &Path) {
     session.pipeline(&text_writes(datasets));
-    session.measure_ping("PING during the initial scan", PING_GOAL, |session| {
+    session.measure_ping("PING during the initial scan", |session| {
         session.call(CREATE);
         session.wait_for_scan();
     });
     let mut measure = |name, times, queries: Vec<Request>| {
-        session.measure_ping(&format!("PING during {name}"), PING_GOAL, |session| {
+        session.measure_ping(&format!("PING during {name}"), |session| {
             // Discard the replies, because parsing large ones would keep a core from the server or the probe.
             let mut stream = crate::client::open_stream(session.server.port);
             let requests = [queries.concat().repeat(times), request("QUIT", &[])].concat();

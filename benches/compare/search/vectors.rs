@@ -1,7 +1,6 @@
 //! Workloads for vector fields and vector sets. All searches ask for the 10 nearest vectors by cosine.
 
-use super::{PING_GOAL, Request, Session, request};
-use crate::Goal::{self, AtMost, RatioAtMost};
+use super::{Request, Session, request};
 use aikv_testkit::Reply;
 use std::path::Path;
 
@@ -86,10 +85,10 @@ impl Session {
         hits.sum::<usize>() as f64 / (K * queries.len()) as f64
     }
 
-    fn measure_with_recall(&mut self, name: &str, queries: &[Request], expected: &[Neighbors], goal: Goal) {
-        self.measure_queries(name, queries, goal);
+    fn measure_with_recall(&mut self, name: &str, queries: &[Request], expected: &[Neighbors]) {
+        self.measure_queries(name, queries);
         let recall = self.recall(queries, expected);
-        self.record(&format!("{name}, recall"), recall, "share", Goal::None);
+        self.record(&format!("{name}, recall"), recall, "share");
     }
 
     /// Measures each EF, and interpolates the CPU time at each recall level that the server reaches.
@@ -106,15 +105,15 @@ impl Session {
             let slope = |i: usize| (times[i] - times[i - 1]) / (recalls[i] - recalls[i - 1]);
             let interpolate = |i| if i == 0 { times[0] } else { times[i] - slope(i) * (recalls[i] - level) };
             let time = recalls.iter().position(|recall| *recall >= level).map_or(f64::NAN, interpolate);
-            self.record(&format!("{name} at recall {level}"), time, "µs CPU", RatioAtMost(0.35));
+            self.record(&format!("{name} at recall {level}"), time, "µs CPU");
         }
     }
 
     /// Measures CPU time for most writes and PING for the last ones, because PINGs cost CPU time too.
-    fn measure_load(&mut self, name: &str, writes: &[Request], goal: Goal) {
+    fn measure_load(&mut self, name: &str, writes: &[Request]) {
         let (most, last) = writes.split_at(writes.len() - writes.len() / CHANGE_STEP);
-        self.measure_writes(name, most, goal);
-        self.measure_ping(&format!("PING p99 during {name}"), PING_GOAL, |session| session.pipeline(last));
+        self.measure_writes(name, most);
+        self.measure_ping(&format!("PING p99 during {name}"), |session| session.pipeline(last));
     }
 }
 
@@ -123,20 +122,20 @@ pub(super) fn hnsw(session: &mut Session, datasets: &Path) {
     let (writes, few) = (requests(vectors, hset), &queries[..queries.len() / SCAN_STEP]);
     let key_bytes = session.memory_without_index(&writes);
     session.call(&create_index("HNSW"));
-    session.measure_load("HSET into HNSW", &writes, RatioAtMost(0.3));
+    session.measure_load("HSET into HNSW", &writes);
     let size = (session.used_memory() - key_bytes) / vectors.len() as f64;
-    session.record("HNSW index with a tag and a number", size, "bytes/vector", RatioAtMost(0.27));
+    session.record("HNSW index with a tag and a number", size, "bytes/vector");
 
     let expected = exact_neighbors(vectors, queries, |_| true);
     session.measure_curve("FT.SEARCH", &expected, |ef| knn(queries, "*", &format!("EF_RUNTIME {ef}")));
     let expected = exact_neighbors(vectors, few, |n| n % 100 < 50);
     let filtered = knn(few, "(@number:[0 49])", "");
-    session.measure_with_recall("HNSW, filter matching 50%", &filtered, &expected, RatioAtMost(0.15));
+    session.measure_with_recall("HNSW, filter matching 50%", &filtered, &expected);
 
-    session.measure_restart("save and restart with HNSW", RatioAtMost(0.03));
+    session.measure_restart("save and restart with HNSW");
     let updates = changes(vectors, |n| format!("HSET {n} hits 1"));
-    session.measure_writes("HSET of an unindexed field", &updates, RatioAtMost(0.01));
-    session.measure_writes("DEL from HNSW", &changes(vectors, |n| format!("DEL {n}")), RatioAtMost(0.2));
+    session.measure_writes("HSET of an unindexed field", &updates);
+    session.measure_writes("DEL from HNSW", &changes(vectors, |n| format!("DEL {n}")));
 }
 
 pub(super) fn initial_scan(session: &mut Session, datasets: &Path) {
@@ -146,9 +145,9 @@ pub(super) fn initial_scan(session: &mut Session, datasets: &Path) {
             session.wait_until_idle();
         }
     };
-    session.measure_ping("PING p99, idle server", Goal::None, idle);
+    session.measure_ping("PING p99, idle server", idle);
     session.pipeline(&requests(&vectors[..vectors.len() * SMALL_PERCENT / 100], hset));
-    session.measure_ping("PING p99 during the initial scan of HNSW", PING_GOAL, |session| {
+    session.measure_ping("PING p99 during the initial scan of HNSW", |session| {
         session.call(&create_index("HNSW"));
         session.wait_for_scan();
         session.wait_until_idle();
@@ -161,31 +160,31 @@ pub(super) fn flat(session: &mut Session, datasets: &Path) {
     session.call(&create_index("FLAT"));
     session.pipeline(&requests(vectors, hset));
     let expected = exact_neighbors(vectors, few, |_| true);
-    session.measure_with_recall("FLAT, all vectors", &all[..few.len()], &expected, RatioAtMost(0.25));
-    session.measure_queries("FLAT, tag matching 10%", &knn(few, "(@tag:{t3})", ""), RatioAtMost(0.1));
-    session.measure_ping("PING p99 during FLAT queries", PING_GOAL, |session| session.pipeline(&all));
+    session.measure_with_recall("FLAT, all vectors", &all[..few.len()], &expected);
+    session.measure_queries("FLAT, tag matching 10%", &knn(few, "(@tag:{t3})", ""));
+    session.measure_ping("PING p99 during FLAT queries", |session| session.pipeline(&all));
 }
 
 pub(super) fn vector_set(session: &mut Session, datasets: &Path) {
     let [vectors, queries] = &read(datasets);
     let (empty_bytes, few) = (session.used_memory(), &queries[..queries.len() / SCAN_STEP]);
-    session.measure_load("VADD", &requests(vectors, vadd), RatioAtMost(0.4));
+    session.measure_load("VADD", &requests(vectors, vadd));
     let size = (session.used_memory() - empty_bytes) / vectors.len() as f64;
-    session.record("vector set", size, "bytes/vector", RatioAtMost(0.55));
+    session.record("vector set", size, "bytes/vector");
 
     // A set keeps only 8-bit codes, so recall refers to an exact search of those.
     let truth = |session: &mut Session| session.neighbors(&vsim(queries, "TRUTH"));
-    let expected = session.measure_ping("PING p99 during VSIM TRUTH", PING_GOAL, truth);
+    let expected = session.measure_ping("PING p99 during VSIM TRUTH", truth);
     // NOTHREAD saves Redis the cost of starting a thread.
-    session.measure_queries("VSIM TRUTH", &vsim(few, "TRUTH NOTHREAD"), Goal::None);
+    session.measure_queries("VSIM TRUTH", &vsim(few, "TRUTH NOTHREAD"));
     session.measure_curve("VSIM", &expected, |ef| vsim(queries, &format!("EF {ef} NOTHREAD")));
-    session.measure_with_recall("VSIM with defaults", &vsim(queries, ""), &expected, RatioAtMost(0.2));
+    session.measure_with_recall("VSIM with defaults", &vsim(queries, ""), &expected);
 
     session.pipeline(&requests(vectors, |n| format!(r#"VSETATTR set {n} {{"number":{}}}"#, n % 100)));
     let expected = session.neighbors(&vsim(few, "FILTER .number==7 NOTHREAD TRUTH"));
     let filtered = vsim(few, "FILTER .number==7 NOTHREAD");
-    session.measure_with_recall("VSIM, filter matching 1%", &filtered, &expected, RatioAtMost(0.1));
-    session.measure_writes("VREM", &changes(vectors, |n| format!("VREM set {n}")), RatioAtMost(0.7));
+    session.measure_with_recall("VSIM, filter matching 1%", &filtered, &expected);
+    session.measure_writes("VREM", &changes(vectors, |n| format!("VREM set {n}")));
 }
 
 /// Compares a graph whose vectors have all been replaced five times with a new one.
@@ -204,9 +203,9 @@ pub(super) fn churn(session: &mut Session, datasets: &Path) {
             }
             (session.used_memory() - empty_bytes, session.recall(&queries, &expected))
         });
-        session.record(&format!("recall lost to churn, {name}"), new_recall - recall, "share", AtMost(0.01));
+        session.record(&format!("recall lost to churn, {name}"), new_recall - recall, "share");
         let growth = 100.0 * (bytes / new_bytes - 1.0);
-        session.record(&format!("memory added by churn, {name}"), growth, "%", AtMost(10.0));
+        session.record(&format!("memory added by churn, {name}"), growth, "%");
     };
     measure("HNSW", &[request(&create_index("HNSW"), &[])], hset, knn(queries, "*", "EF_RUNTIME 20"));
     measure("vector set", &[], vadd, vsim(queries, "EF 20"));
