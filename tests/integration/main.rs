@@ -36,6 +36,7 @@ mod search_files;
 mod search_limits;
 mod search_model;
 mod server;
+mod shown_output;
 mod sketch_limits;
 mod snapshot;
 mod tls;
