@@ -21,6 +21,7 @@ mod differential;
 mod fuzz_persistence;
 #[path = "../fuzz/scripts.rs"]
 mod fuzz_scripts;
+mod guide_examples;
 mod inflation;
 mod io_threads;
 mod keeping_up;

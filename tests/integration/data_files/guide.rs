@@ -87,6 +87,7 @@ fn startup_commands_work_in_the_checkout() {
     assert_eq!(fs::metadata(checkout.dir.path().join("data")).unwrap().permissions().mode() & 0o777, 0o755);
     checkout.expect("./aikv check config config.toml", "is valid");
     checkout.expect("./aikv --version", "AiKv");
+    checkout.expect("./aikv status 127.0.0.1:6379", "standalone: OK");
     first.shut_down(b"SAVE");
 
     let mut server = checkout.start("RUST_LOG=debug ./aikv --config config.toml", 0);
