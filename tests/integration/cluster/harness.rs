@@ -146,21 +146,8 @@ impl Cluster {
 /// Sends a command like a cluster client, following redirects and retrying temporary errors. Returns `None`
 /// if the connection was lost before the reply.
 pub fn call(ports: &[u16], current_port: &mut u16, args: &[&[u8]]) -> Option<Reply> {
-    call_unless(|| false, ports, current_port, args)
-}
-
-/// Like [`call`], but stops retrying and returns `None` once `canceled` returns true.
-pub fn call_unless(
-    canceled: impl Fn() -> bool,
-    ports: &[u16],
-    current_port: &mut u16,
-    args: &[&[u8]],
-) -> Option<Reply> {
     let start_time = Instant::now();
     while start_time.elapsed() < TEST_TIMEOUT {
-        if canceled() {
-            return None;
-        }
         let client = ServerProcess::try_connect(*current_port);
         let Some(mut client) = client else {
             *current_port = ports[start_time.elapsed().subsec_millis() as usize % ports.len()];
