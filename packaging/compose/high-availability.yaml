@@ -24,7 +24,7 @@ x-node: &node
     AIKV_CLUSTER_INITIAL_NODES: "3"
     AIKV_CLUSTER_SEEDS: aikv-1:7000 aikv-2:7000 aikv-3:7000
     AIKV_CLUSTER_SECRET_FILE: /run/secrets/cluster-secret
-    # Disk space for undoing mistakes, such as HISTORY_MAX_SIZE=10gb in .env. See docs/guides/backup.md.
+    # Disk space for undoing mistakes, such as HISTORY_MAX_SIZE=10gb in .env. See docs/guides/undo.md.
     AIKV_HISTORY_MAX_SIZE: ${HISTORY_MAX_SIZE:-1gb}
     AIKV_REQUIREPASS_FILE: /run/secrets/password
     AIKV_METRICS_PASSWORD_FILE: /run/secrets/metrics-password

@@ -16,7 +16,7 @@ services:
     # The server may save a snapshot before it exits.
     stop_grace_period: 1m
     environment:
-      # Disk space for undoing mistakes, such as HISTORY_MAX_SIZE=10gb in .env. See docs/guides/backup.md.
+      # Disk space for undoing mistakes, such as HISTORY_MAX_SIZE=10gb in .env. See docs/guides/undo.md.
       AIKV_HISTORY_MAX_SIZE: ${HISTORY_MAX_SIZE:-1gb}
       AIKV_REQUIREPASS_FILE: /run/secrets/password
       AIKV_METRICS_PASSWORD_FILE: /run/secrets/metrics-password

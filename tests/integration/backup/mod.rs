@@ -1,17 +1,20 @@
 //! Backups: `aikv backup` with each kind of source (`sources`) and of store (`directory`, `s3`), restores
-//! into a running server (`import`, `rollback`), and the classic shell scripts (`scripts`).
+//! into a running server (`import`, `rollback`), and the classic shell script (`scripts`).
 //! Also files that cannot be loaded completely (`formats`), and `--until` (`undo`, `history`).
 //! Also imports of large keys (`large_keys`), and from a source without replication (`managed`).
+//! `guides` runs the documented examples, with the harness in `reader`.
 
 mod directory;
 mod formats;
+mod guides;
 mod history;
 mod import;
 mod large_keys;
 mod managed;
+mod reader;
 mod rollback;
 mod s3;
-pub mod scripts;
+mod scripts;
 mod sources;
 mod undo;
 

@@ -1,33 +1,17 @@
-//! Runs the scripts in `docs/guides/backup.md` verbatim under write load, and tests `BACKUP`.
+//! Runs the classic script of `docs/guides/backup.md` under write load, and tests `BACKUP`.
 
-use aikv_testkit::{Reply, ServerProcess};
+use super::guides::BACKUP;
+use super::reader::block;
+use super::{Shell, run_all};
+use aikv_testkit::{Reply, ServerProcess, wait_until};
 use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// Extracts the shell script with this name from the guide.
-pub(super) fn script(name: &str) -> String {
-    script_in("docs/guides/backup.md", name)
-}
-
-pub(super) fn script_in(page: &str, name: &str) -> String {
-    let text = std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(page)).expect(page);
-    let rest = text.split(&format!("```sh {name}\n")).nth(1).expect("the guide must contain the script");
-    rest.split("\n```").next().expect("the code block must be closed").to_owned()
-}
-
-pub fn output(name: &str, port: u16, backup: &Path, timeout_s: u32) -> std::process::Output {
-    let mut command = Command::new("sh");
-    command.arg("-c").arg(script(name));
-    command.env("PORT", port.to_string()).env("BACKUP", backup).env("TIMEOUT", timeout_s.to_string());
-    command.output().expect("sh runs")
-}
-
-fn run(name: &str, port: u16, backup: &Path) {
-    let output = output(name, port, backup, 60);
-    let text = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert!(output.status.success(), "{name}: {text}");
+/// Returns the guide's script, which then writes to the working directory.
+fn classic_script(port: u16) -> String {
+    block(BACKUP, "#!/bin/sh").replace("/backup/", "./").replace("6379", &port.to_string())
 }
 
 fn restore(data: &Path, backup: &Path) {
@@ -75,21 +59,26 @@ fn verify_pairs(server: &ServerProcess) -> u64 {
 
 #[test]
 #[ignore = "needs redis-cli"]
-fn documented_backup_scripts_restore_consistent_data() {
-    let (data, other) = (tempfile::TempDir::new().unwrap(), tempfile::TempDir::new().unwrap());
-    let (rdb, sealed) = (other.path().join("backup.rdb"), other.path().join("backup.tar.gz"));
-    // The scripts must not depend on the default names.
+fn classic_script_and_sealed_aof_restore_consistent_data() {
+    let (data, shell) = (tempfile::TempDir::new().unwrap(), Shell::new());
+    let [rdb, sealed] = ["backup.rdb", "backup.tar.gz"].map(|name| shell.dir.path().join(name));
+    // Neither backup may depend on the default names.
     let names = ["--dbfilename", "my data", "--appenddirname", "my aof", "--backupdirname", "my backup"];
     let mut server = ServerProcess::aikv(data.path(), &[OPTIONS, &names].concat());
     let stop = Arc::new(AtomicBool::new(false));
     let writer = write_pairs(&server, &stop);
     let mut admin = server.connect();
-    aikv_testkit::wait_until("the first pair", || admin.line("DBSIZE") != Reply::Int(0));
+    wait_until("the first pair", || admin.line("DBSIZE") != Reply::Int(0));
     admin.line("BGREWRITEAOF");
-    run("backup-snapshot", server.port, &rdb);
-    run("backup-log", server.port, &sealed);
-    let Reply::Array(left) = admin.line("BACKUP LIST") else { panic!("BACKUP LIST must return an array") };
-    assert!(left.is_empty(), "the script cleans up");
+    shell.run(&classic_script(server.port));
+    assert_eq!(shell.run("mv dump-*.rdb backup.rdb; stat -c %a *"), "600\n");
+    assert_ne!(admin.info("last_backup_time"), "0");
+    run_all(&mut admin, "BACKUP START");
+    wait_until("the base", || format!("{:?}", admin.line("BACKUP STATUS")).contains("incrementing"));
+    run_all(&mut admin, "BACKUP SEAL");
+    shell.run(&format!("tar -czf backup.tar.gz -C '{}/my backup' .", data.path().display()));
+    run_all(&mut admin, "BACKUP CLEANUP");
+    assert_eq!(admin.line("BACKUP LIST"), Reply::Array(Vec::new()));
     stop.store(true, Ordering::Relaxed);
     let written = writer.join().expect("writing works");
     server.kill();
@@ -113,60 +102,16 @@ fn documented_backup_scripts_restore_consistent_data() {
 
 #[test]
 #[ignore = "needs redis-cli"]
-fn documented_backup_scripts_time_out_and_never_replace_a_backup() {
-    for name in ["backup-snapshot", "backup-log"] {
-        let data = tempfile::TempDir::new().unwrap();
-        let server =
-            ServerProcess::aikv(data.path(), &[OPTIONS, &["--rdb-key-save-delay", "100000000"]].concat());
-        server.connect().line("SET k v");
-        let backup = data.path().join("backup");
-        let error = || String::from_utf8(output(name, server.port, &backup, 1).stderr).unwrap();
-        assert!(error().contains("timed out") && !backup.exists(), "{name}");
-        std::fs::write(&backup, "data").unwrap();
-        assert!(error().contains("already exists"), "{name}");
+fn classic_script_leaves_no_backup_after_a_timeout_or_a_refusal() {
+    let (shell, server) = (Shell::new(), crate::start("--rdb-key-save-delay 100000000"));
+    let (script, mut client) =
+        (classic_script(server.port).replace("timeout 3600", "timeout 1"), server.connect());
+    for line in ["SET k v", "ACL SETUSER default -sync"] {
+        run_all(&mut client, line);
+        shell.fails(&script, "");
+        assert_eq!(shell.run("find . -name '*.rdb'"), "");
+        assert_eq!(client.info("last_backup_time"), "0");
     }
-}
-
-#[test]
-#[ignore = "needs redis-cli"]
-fn snapshot_script_fails_after_a_canceled_save() {
-    let server = crate::start("");
-    let (mut client, backup) = (server.connect(), server.dir().join("backup"));
-    for line in ["SET k v", "SAVE", "CONFIG SET rdb-key-save-delay 100000000"] {
-        client.line(line);
-    }
-    let output = std::thread::scope(|scope| {
-        let script = scope.spawn(|| output("backup-snapshot", server.port, &backup, 60));
-        aikv_testkit::wait_until("the save", || client.info("rdb_bgsave_in_progress") == "1");
-        client.line("BGSAVE CANCEL");
-        script.join().unwrap()
-    });
-    assert!(String::from_utf8_lossy(&output.stderr).contains("canceled") && !backup.exists(), "{output:?}");
-}
-
-#[test]
-#[ignore = "needs redis-cli"]
-fn snapshot_script_waits_for_a_transfer_to_a_replica() {
-    let data = tempfile::TempDir::new().unwrap();
-    let slow = ["--repl-diskless-sync-delay", "0", "--rdb-key-save-delay", "100000000"];
-    let server = ServerProcess::aikv(data.path(), &[OPTIONS, &slow].concat());
-    let (mut client, mut replica) = (server.connect(), server.connect());
-    client.line("SET k v");
-    replica.inline("REPLCONF capa eof");
-    assert!(replica.inline("PSYNC ? -1").contains("FULLRESYNC"));
-    let error = output("backup-snapshot", server.port, &data.path().join("backup"), 1).stderr;
-    assert!(String::from_utf8_lossy(&error).contains("timed out"), "{}", String::from_utf8_lossy(&error));
-}
-
-#[test]
-#[ignore = "needs redis-cli"]
-fn archive_of_aof_script_can_be_extracted_into_an_empty_data_directory() {
-    let (data, empty) = (tempfile::TempDir::new().unwrap(), tempfile::TempDir::new().unwrap());
-    let (server, archive) = (ServerProcess::aikv(data.path(), OPTIONS), data.path().join("backup.tar.gz"));
-    server.connect().line("SET k v");
-    run("backup-log", server.port, &archive);
-    assert!(Command::new("tar").arg("-xzf").arg(&archive).current_dir(&empty).status().unwrap().success());
-    assert_eq!(ServerProcess::aikv(empty.path(), OPTIONS).connect().line("DBSIZE"), Reply::Int(1));
 }
 
 #[test]

@@ -1,5 +1,7 @@
 //! Backs up and restores each kind of source.
 
+use super::guides::BACKUP;
+use super::reader::block;
 use super::{OPTIONS, Shell, backup_line, digest, send, start};
 use crate::cluster::ha::ServiceCluster;
 use crate::cluster::harness::{Cluster, call, text};
@@ -112,8 +114,7 @@ fn service_port_is_backed_up_by_the_documented_user_and_settings_are_restored_on
     let (shell, service) = (Shell::new(), ServiceCluster::start(&OPTIONS[2..]));
     let follower = (service.leader(&[0, 1, 2]) + 1) % 3;
     let port = service.service_ports[follower];
-    let guide = include_str!("../../../docs/guides/backup.md");
-    route(&[port], guide.lines().find(|line| line.starts_with("ACL SETUSER backup")).unwrap());
+    route(&[port], block(BACKUP, "ACL SETUSER").lines().next().unwrap());
     route(&[port], "ACL SETUSER app on >app +get ~a* (+set ~b*)");
     route(&[port], "CONFIG SET maxmemory-policy allkeys-lfu maxmemory 40%");
     fill(&[port]);
@@ -205,8 +206,7 @@ fn documented_backup_user_survives_a_restart() {
         server
     };
     let server = start();
-    let lines = include_str!("../../../docs/guides/backup.md").lines();
-    for line in lines.skip_while(|line| !line.starts_with("ACL SETUSER")).take_while(|line| *line != "```") {
+    for line in block(BACKUP, "ACL SETUSER").lines() {
         send(&server, line);
     }
     drop(server);
@@ -228,7 +228,7 @@ fn assert_documented_rollback_works(ports: &[u16]) {
     for port in ports {
         ServerProcess::try_connect(*port).unwrap().call(&[b"FUNCTION", b"LOAD", LIBRARY]);
     }
-    let script = super::scripts::script("rollback")
+    let script = block(BACKUP, "--save-to")
         .replace("/backup/aikv", "backups")
         .replace("/backup/before-rollback", "undo")
         .replace("db-1:6379", &format!("127.0.0.1:{port}"));

@@ -1,6 +1,5 @@
 //! `aikv undo`, `aikv restore --until`, and restores of the directory of a node.
 
-use super::scripts::script_in;
 use super::{Shell, digest, run_all, send, start};
 use crate::cluster::ha::ServiceCluster;
 use crate::cluster::harness::Cluster;
@@ -9,21 +8,6 @@ use aikv_cluster::raft_group::{MemberKind, MemberLog, WalBatch};
 use aikv_cluster::wal::Wal;
 use aikv_testkit::{Client, Reply, ServerProcess, wait_until};
 use std::path::Path;
-
-#[test]
-#[ignore = "needs redis-cli"]
-fn readme_undoes_a_flush_with_the_shipped_configuration() {
-    let shell = Shell::new();
-    shell.run(&format!("ln -s {} aikv; cp {}/config.toml .", crate::AIKV, env!("CARGO_MANIFEST_DIR")));
-    let server = ServerProcess::aikv(shell.dir.path(), &["--metrics-port", "0", "--dir", "data/6379"]);
-    send(&server, "SET greeting hello");
-    let script = script_in("README.md", "undo")
-        .replace("redis-cli", &format!("redis-cli -p {}", server.port))
-        .replace("undo", &format!("undo 127.0.0.1:{}", server.port));
-    let output = shell.run(&script);
-    assert!(output.contains(" ago") && output.ends_with("Restored 1 key.\nhello\n"), "{output}");
-    shell.fails(&script, "several flushes");
-}
 
 const HISTORY: &str = "--engine aidb --history-max-size 1gb";
 
@@ -86,6 +70,8 @@ fn undo_needs_consent_takes_only_the_flushed_database_and_cleans_up() {
     send(&server, "CONFIG SET history-max-size 0");
     shell.run(&undo("--dry-run"));
     assert_eq!(shell.subdirectories(".").len(), 1);
+    run_all(&mut server.connect(), "FLUSHALL,WAITAOF 1 0 0");
+    shell.fails(&undo("--yes"), "several flushes");
 }
 
 #[test]

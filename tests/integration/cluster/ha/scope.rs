@@ -75,10 +75,7 @@ fn fetched_backup_is_current_and_leaves_no_rdb_file() {
     service.cluster.run_ok(follower, "SAVE");
     assert_eq!(service.connect(follower).line("SET tuesday 1"), ok());
     let backup = file(follower, "backup.rdb");
-    let run = |name, index: usize| {
-        crate::backup::scripts::output(name, service.service_ports[index], &backup, 60).status
-    };
-    assert!(!run("backup-snapshot", leader).success());
+    assert!(matches!(service.connect(leader).line("BGSAVE"), Reply::Error(_)));
     let mut cli = std::process::Command::new("redis-cli");
     cli.args(["-p", &service.service_ports[follower].to_string(), "--rdb"]).arg(&backup);
     assert!(cli.output().expect("redis-cli runs").status.success());
