@@ -92,7 +92,8 @@ fn data_line(data: &Data) -> String {
         None => "none recorded".to_owned(),
     };
     let undo = match data.oldest_recoverable_time.and_then(|time| Timestamp::from_second(time as i64).ok()) {
-        Some(time) => format!("back to {time}"),
+        // A log from before the last start can reach further.
+        Some(time) => format!("back to {time} or earlier"),
         None => "no times recorded".to_owned(),
     };
     format!("Data: {}. Last backup: {backup}. Undo: {undo}.", count(data.keys, "key"))
