@@ -39,7 +39,7 @@ impl Server {
         let freezable_bytes =
             if self.keyspace.can_free_by_freezing() { self.keyspace.excess_bytes(0) } else { 0 };
         self.search.set_limits(&self.config, ledger::total_bytes() + freezable_bytes);
-        // Every admitted write must be indexed. But the rest of a log cannot be refused, so it goes first.
+        // Every admitted write must be indexed. But the rest of a log cannot be refused, so it has priority.
         let is_replaying =
             self.is_loading() || self.cluster.node().is_some_and(|node| !node.has_applied_log());
         let limit = if is_replaying { Pressure::Short } else { Pressure::Exhausted };

@@ -27,7 +27,7 @@ fn mask(line: &str) -> String {
     PLURAL.replace_all(&VARIES.replace_all(&line, "#"), "$1").into_owned()
 }
 
-/// Returns the first line of `shown` that `actual` lacks, or has only out of order.
+/// Returns the first line of `shown` that is missing from `actual`, or is out of order there.
 fn first_missing_line<'a>(shown: &'a str, actual: &str) -> Option<&'a str> {
     let mut remaining = actual.lines().map(mask);
     let mut expected = shown.lines().filter(|line| !matches!(line.trim(), "" | "..."));

@@ -11,7 +11,7 @@ pub struct Health {
     pub cluster_failure: Option<String>,
     /// Why the server has no room for new data, or `None` if it has room.
     pub capacity_failure: Option<&'static str>,
-    /// Why this replica, or every follower of this leader, lacks writes.
+    /// Why this replica, or every follower of this leader, is missing writes.
     pub replication_failure: Option<String>,
     /// The problems that fail no health check.
     pub warnings: Vec<Warning>,
@@ -51,7 +51,7 @@ pub struct Warning {
 /// The subject of a [`Warning`].
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum WarningKind {
-    /// Clients got errors for lack of memory, a working disk or replicas.
+    /// Clients got errors because memory was full, the disk failed or too few replicas were online.
     WritesRefused,
     /// The disk of the data directory is nearly full.
     DiskFilling,

@@ -1,4 +1,4 @@
-//! Implements the part of `aikv check config` that goes beyond parsing: checks that a server run by the
+//! Implements the steps of `aikv check config` that follow the parsing: checks that a server run by the
 //! current user could use the paths, certificates and ACL users of a configuration. Nothing is created,
 //! locked or bound, so the check is safe while the server is running.
 

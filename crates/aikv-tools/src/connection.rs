@@ -311,7 +311,7 @@ impl Connection {
         }
     }
 
-    /// Returns the value of an option, or an empty string if the server lacks it or refuses CONFIG GET.
+    /// Returns the value of an option, or an empty string if the option is unknown or CONFIG GET is denied.
     pub(super) fn option(&mut self, name: &str) -> ToolResult<String> {
         let value = self.try_call(&[b"CONFIG", b"GET", name.as_bytes()])?.into_strings().pop();
         Ok(String::from_utf8_lossy(&value.unwrap_or_default()).into_owned())

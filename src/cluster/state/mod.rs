@@ -41,7 +41,7 @@ pub struct ClusterState {
     is_resumed_implicitly: bool,
     /// The Raft thread is running a `FAILOVER` of the service port.
     is_changing_leader: bool,
-    /// A client of the node port has written a key in HA mode, and the log has said so.
+    /// A client of the node port has written a key in HA mode, and the warning has been logged.
     pub(super) has_logged_node_port_write: bool,
     pub shard: ShardState,
     pub proposals: PendingProposals,

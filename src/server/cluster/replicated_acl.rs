@@ -4,7 +4,7 @@
 //! The primary propagates the result of a change as a [`PrivateRecord::AclUser`]. As with any write,
 //! the reply to the client waits for the commit. Raft snapshots contain all such changes as aux fields.
 //!
-//! A node accepts clients on its own client port before it has loaded its snapshot and applied its log. The
+//! A node accepts clients on its node port before it has loaded its snapshot and applied its log. The
 //! node therefore stores a copy of the replicated users in its directory. After a restart, the node uses that
 //! copy until it has caught up with the log.
 

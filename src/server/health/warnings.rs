@@ -1,4 +1,4 @@
-//! The list of warnings. A periodic job derives it from figures that the server keeps anyway, so a request
+//! The list of warnings. A periodic job derives it from statistics that the server keeps anyway, so a request
 //! pays nothing for it. The thresholds equal those of the alerts in `packaging/prometheus/alerts.yaml`.
 
 use super::risks::{impaired_nodes, node_risks, placement_risks};
@@ -75,7 +75,7 @@ pub(in crate::server) struct Warnings {
     /// One entry for each update within [`RECENT_MS`], oldest first.
     fsyncs: VecDeque<FsyncTotals>,
     placement: Option<Placement>,
-    /// Since when every estimate has found `maxmemory` nearly full.
+    /// The start of the period in which every estimate has found `maxmemory` nearly full.
     full_since: Option<MonoMs>,
 }
 

@@ -1,4 +1,4 @@
-//! Tests of the warnings, and of the figures on which alerts rely. The cluster simulation covers the warnings
+//! Tests of the warnings, and of the metrics on which alerts rely. The cluster simulation covers the warnings
 //! about other nodes.
 
 use super::aof::{TestEnv, query};

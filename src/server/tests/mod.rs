@@ -4,7 +4,7 @@
 //! - `aof_expiry`: loading an AOF after the TTLs in it have passed.
 //! - `aof_faults`: crashes, leftover files and deleted directories.
 //! - `defrag`: active defragmentation must not change any reply.
-//! - `health`: warnings, waits and the figures for alerts.
+//! - `health`: warnings, waits and the metrics for alerts.
 //! - `metrics`: hot keys, big keys and indexing failures.
 //! - `options`: the effects of `CONFIG SET`.
 //! - `primary` and `replica`: the two sides of replication.

@@ -1,4 +1,4 @@
-//! The addresses that a node gives to clients, the comparison of its settings with another shard, and the
+//! The addresses that a node reports to clients, the comparison of its settings with another shard, and the
 //! memory of its Raft entries.
 
 use super::aof::query;

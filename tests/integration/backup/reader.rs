@@ -79,8 +79,8 @@ impl Reader {
         self.run_script(block(self.page, fragment))
     }
 
-    /// Runs the block that contains `fragment`, and compares the output with the page. If the page answers a
-    /// question, the command gets `--yes`, because there is no terminal.
+    /// Runs the block that contains `fragment`, and compares the output with the page. If the page shows a
+    /// confirmation, the command gets `--yes`, because there is no terminal.
     #[track_caller]
     pub(super) fn follow(&self, fragment: &str) -> String {
         let shown = output_after(self.page, fragment);

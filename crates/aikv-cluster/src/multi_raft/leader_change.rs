@@ -13,7 +13,7 @@ pub(super) struct PendingLeaderChange {
     term: Term,
     deadline_us: u64,
     invite_at_us: u64,
-    has_begun_transfer: bool,
+    has_started_transfer: bool,
 }
 
 impl MultiRaft {
@@ -28,7 +28,7 @@ impl MultiRaft {
             term: self.groups.data().term(),
             deadline_us: self.now_us + timeout_us,
             invite_at_us: 0,
-            has_begun_transfer: false,
+            has_started_transfer: false,
         });
         self.advance_leader_change(ready);
     }
@@ -44,8 +44,8 @@ impl MultiRaft {
                 self.end_leader_change(has_failed.then_some("no follower was elected in time"), ready);
             }
         } else if group.is_transferring() {
-            change.has_begun_transfer = true;
-        } else if change.has_begun_transfer || is_overdue {
+            change.has_started_transfer = true;
+        } else if change.has_started_transfer || is_overdue {
             self.end_leader_change(Some("no follower was ready in time"), ready);
         } else if self.now_us >= change.invite_at_us && self.groups.meta().group.has_leader() {
             // Without a metadata leader, the successor could not serve.

@@ -76,7 +76,7 @@ pub(crate) fn find_index(ctx: &mut Ctx<'_>, name: &[u8]) -> Result<IndexId, CmdE
 /// index is still building.
 ///
 /// # Errors
-/// Fails if the index has been dropped, or lacks documents while indexing is paused. In a transaction or
+/// Fails if the index has been dropped, or is incomplete while indexing is paused. In a transaction or
 /// script, also fails instead of finishing a long scan.
 pub(crate) fn prepare_index(ctx: &mut Ctx<'_>, id: IndexId) -> Result<Readiness, CmdError> {
     let goal = if ctx.is_nested_task { Goal::AnswerAtOnce } else { Goal::Answer };

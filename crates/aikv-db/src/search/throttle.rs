@@ -27,7 +27,7 @@ pub enum Pause {
 #[derive(Clone, Copy)]
 enum Room {
     Unlimited,
-    /// The headroom is asked for each document, because the memory guard cannot measure during a command.
+    /// Each document is checked against the headroom, because the memory guard cannot measure in a command.
     Headroom,
     ContainerFull,
 }

@@ -293,7 +293,7 @@ impl History {
         retention::prune(&settings, *disk)
     }
 
-    /// Prunes after a write has failed for lack of space, and then caps the history at half of what remains.
+    /// Prunes after a full disk or quota has failed a write, and caps the history at half of what remains.
     pub fn halve(&self, limits: DiskLimits) -> HistoryStatus {
         let status = self.prune(limits);
         let mut disk = lock(&self.disk);

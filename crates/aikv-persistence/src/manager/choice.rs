@@ -141,7 +141,7 @@ impl Candidates<'_> {
     }
 
     /// Returns true if the record shows that the AOF was still written after the RDB file was made. Redis
-    /// does not clear the mark, so the mark says nothing about a file of Redis. An AOF that has never held a
+    /// does not clear the mark, so the mark cannot date a file of Redis. An AOF that has never held a
     /// key only shows that a server was started before its data was copied in.
     fn is_aof_recorded_as_newer(&self, loaded: Option<LoadedAof<'_>>) -> bool {
         let record = AofRecord::load(&self.aof.with_extension(RDB_LIST_EXTENSION));

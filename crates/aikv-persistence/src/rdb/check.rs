@@ -1,5 +1,5 @@
 //! Implements `aikv check rdb`, the counterpart of `redis-check-rdb`. The check decodes and discards every
-//! key, then reports a summary of the contents. If the RDB is corrupt, the report also gives the offset of
+//! key, then reports a summary of the contents. If the RDB is corrupt, the report also has the offset of
 //! the error and the key that was being read.
 
 use super::format::{RdbFormat, RdbType};

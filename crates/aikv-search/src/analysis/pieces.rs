@@ -11,7 +11,7 @@ pub(crate) enum Piece {
 }
 
 impl Piece {
-    /// Compares the piece with a token of a text. A pair of CJK characters stands for its first character.
+    /// Compares the piece with a token of a text. A pair of CJK characters counts as its first character.
     pub(crate) fn matches_token(&self, token: &[u8]) -> bool {
         match self {
             Piece::Exact(term) => term == token || (is_cjk(token) && term.starts_with(token)),
@@ -68,7 +68,7 @@ impl Splitter<'_> {
     }
 
     /// The stars are split along with the text, so that each stays with the letters that it touches. Next to
-    /// punctuation or a CJK character, a star stands alone and is dropped: a phrase matches anywhere.
+    /// punctuation or a CJK character, a star is a separate term and is dropped: a phrase matches anywhere.
     fn split_affix(self, before: &str, text: &str, after: &str) -> Option<Vec<Piece>> {
         let terms = self.split(&[before, text, after].concat())?;
         let mut pieces = Vec::new();

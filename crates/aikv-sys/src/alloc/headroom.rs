@@ -92,7 +92,7 @@ struct Heap {
 
 impl Heap {
     /// Returns the part of the kernel's free memory that is taken already. `status` is the text of
-    /// [`STATUS_FILE`], which lacks the resident size on some systems.
+    /// [`STATUS_FILE`], which omits the resident size on some systems.
     fn reserved_bytes(self, status: &str) -> usize {
         let written_bytes = field_bytes(status, "RssAnon:") + field_bytes(status, "VmSwap:");
         match self.unwritten_pages {

@@ -1,7 +1,7 @@
 //! Adds the operation and the path to file errors, as in `Permission denied (create data/dump.rdb)`. The
 //! system's text comes first, because operators search for Redis' messages, which end with that text.
 //!
-//! The errors of all logs and snapshots pass through here, so this module also records a lack of space.
+//! The errors of all logs and snapshots pass through here, so this module also records a full disk or quota.
 
 use crate::util::text::io_error_text;
 use std::fs::{self, File};
@@ -34,7 +34,7 @@ pub fn is_space_error(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
-/// Records that the file `path` could not be written for lack of space. [`error_at`] and [`error_in`] do that
+/// Records that a full disk or quota has failed a write to `path`. [`error_at`] and [`error_in`] do that
 /// by themselves.
 pub fn record_space_error(path: &Path) {
     if let Ok(dir) = fs::metadata(super::directory_of(path)) {

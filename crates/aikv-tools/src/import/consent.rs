@@ -33,7 +33,7 @@ impl Consent {
         }
     }
 
-    /// Fails if nobody could answer the question.
+    /// Fails if a confirmation is needed and standard input is not a terminal.
     pub(super) fn check_terminal(self) -> ToolResult<()> {
         if self == Consent::Ask && !io::stdin().is_terminal() {
             return Err("Nothing was changed, because there is no terminal to ask on. Add --yes".to_owned());
@@ -51,7 +51,7 @@ impl Consent {
         Ok(())
     }
 
-    /// Fails unless the operator agrees. Any other answer than yes or no repeats the question, so that a
+    /// Fails unless the operator agrees. Any input other than yes or no repeats the question, so that a
     /// stray key does not discard a long preparation.
     pub(super) fn confirm(self, question: &str) -> ToolResult<()> {
         debug_assert!(self != Consent::DryRun);

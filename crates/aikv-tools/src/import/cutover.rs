@@ -54,7 +54,7 @@ impl Cutover {
         Ok(Cutover { consent, primaries, paused: Vec::new() })
     }
 
-    /// Asks on another thread, so that the caller keeps watching the sources and the signals.
+    /// Prompts on another thread, so that the caller keeps watching the sources and the signals.
     pub(super) fn ask(&self) -> ToolResult<Receiver<ToolResult<()>>> {
         const QUESTION: &str =
             "The copy has caught up, and keeps following. Pause the writes of the source now?";

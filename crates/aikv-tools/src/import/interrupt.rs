@@ -1,4 +1,4 @@
-//! Ends an undo or a rollback on SIGINT or SIGTERM, and says what state that leaves. A thread does so,
+//! Ends an undo or a rollback on SIGINT or SIGTERM, and prints the target's state. A thread does so,
 //! because the main thread may be blocked. SIGHUP is ignored: a lost terminal must not stop the work halfway.
 
 use crate::{ToolResult, scratch};

@@ -40,7 +40,7 @@ pub(crate) fn args() -> impl Iterator<Item = Arg> {
     [target].into_iter().chain(others).map(|arg| arg.conflicts_with_all(["until", "data-dir", "config"]))
 }
 
-/// What becomes of the target's current data.
+/// The destination, if any, for a backup of the target's current data.
 enum Save<'a> {
     To(&'a str),
     /// `--no-save`.
@@ -48,7 +48,7 @@ enum Save<'a> {
     Undecided,
 }
 
-/// What the target holds.
+/// A summary of the target's data, for the plan.
 struct Contents {
     keys: u64,
     /// Whether there are functions or search indexes.
@@ -119,7 +119,7 @@ pub(crate) fn run(matches: &ArgMatches) -> CommandResult {
     Ok(replace_data(&import, &save, &interrupts)?)
 }
 
-/// A save beside the backup would be the newest one there, which a repeated command would restore.
+/// A save to the backup's location would be the newest one there, which a repeated command would restore.
 fn check_save_location(save: &Save<'_>, import: &Import) -> ToolResult<()> {
     let (Save::To(location), [backup]) = (save, &import.backups[..]) else { return Ok(()) };
     let resolve = |location: &str| Path::new(location).canonicalize().unwrap_or_else(|_| location.into());
@@ -130,7 +130,7 @@ fn check_save_location(save: &Save<'_>, import: &Import) -> ToolResult<()> {
     Ok(())
 }
 
-/// Runs a command whose lack of memory the flush is going to end.
+/// Runs a command and ignores an OOM error, because the flush is going to free the memory.
 fn call_unless_full(connection: &mut Connection, args: &[&[u8]]) -> ToolResult<()> {
     match connection.try_call(args)?.error() {
         Some(error) if !error.starts_with("OOM") => {

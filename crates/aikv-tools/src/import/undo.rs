@@ -170,7 +170,7 @@ impl Undo {
         Ok(Undo { endpoint, selection, existing, consent, data_dir, config, recovered })
     }
 
-    /// Each step connects anew, because a server can close idle connections or fail over in between.
+    /// Each step opens a new connection, because a server can close idle connections or fail over in between.
     fn target(&self) -> ToolResult<Target> {
         Target::discover(&self.endpoint)
     }

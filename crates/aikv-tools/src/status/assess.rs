@@ -25,7 +25,7 @@ pub(super) struct Status {
     /// The minimum of the groups that are needed to serve. `None` for a standalone server.
     pub failures_tolerated: Option<u64>,
     pub nodes: Vec<Node>,
-    /// `None` unless a node of each shard has answered.
+    /// `None` unless a node of each shard has replied.
     pub data: Option<Data>,
     /// Empty if and only if the verdict is `Ok`.
     pub problems: Vec<Finding>,
@@ -43,15 +43,15 @@ pub(super) struct Node {
     pub role: Option<String>,
     pub state: String,
     pub lag_entries: Option<u64>,
-    /// `None` if the node has not answered, so that the other fields are only the cluster's view.
-    pub figures: Option<Figures>,
-    /// Why the node has not answered.
+    /// `None` if the node has not replied, so that the other fields are only the cluster's view.
+    pub stats: Option<NodeStats>,
+    /// Why the node has not replied.
     pub error: Option<String>,
 }
 
-/// A node's own answer.
+/// The values that a node reports about itself in INFO.
 #[derive(Serialize)]
-pub(super) struct Figures {
+pub(super) struct NodeStats {
     pub version: String,
     pub process_id: u64,
     pub is_ready: bool,
@@ -62,9 +62,9 @@ pub(super) struct Figures {
     pub disk_free_bytes: Option<u64>,
 }
 
-impl Figures {
-    fn new(info: &Info) -> Figures {
-        Figures {
+impl NodeStats {
+    fn new(info: &Info) -> NodeStats {
+        NodeStats {
             version: info.field("aikv_version").to_owned(),
             process_id: info.number("process_id"),
             is_ready: info.number("health_ready") == 1,
@@ -156,7 +156,7 @@ impl Status {
             address: address.clone(),
             role: Some(role),
             state: "online".to_owned(),
-            figures: Some(Figures::new(info)),
+            stats: Some(NodeStats::new(info)),
             ..Node::default()
         });
     }
@@ -173,8 +173,8 @@ impl Status {
             role: member.role.clone(),
             state: member.state.clone(),
             lag_entries: member.lag_entries,
-            figures: info.map(Figures::new),
-            error: survey.answers[&member.node_id].as_ref().err().cloned(),
+            stats: info.map(NodeStats::new),
+            error: survey.replies[&member.node_id].as_ref().err().cloned(),
         });
     }
 }
@@ -184,7 +184,7 @@ impl Status {
 pub(super) enum Evidence {
     /// That view lags a failure.
     ClusterView,
-    DirectAnswer,
+    DirectReply,
 }
 
 /// Assesses the surveys of one run.
@@ -224,7 +224,7 @@ impl Judge {
 
     fn add_cluster(&mut self, status: &mut Status, survey: &Survey) {
         // A forgotten node may be in none of its own groups.
-        if !survey.answers.contains_key(survey.info.field("raft_node_id")) {
+        if !survey.replies.contains_key(survey.info.field("raft_node_id")) {
             status.add_health(&survey.address, &survey.info);
         }
         for group in &survey.groups {
@@ -245,19 +245,19 @@ impl Judge {
             self.check_progress(status, survey, group);
         }
         status.is_only_behind = !has_other_problems && !status.problems.is_empty();
-        let best_answer = |group: &Group| {
-            let answers = group.data_members().filter_map(|member| survey.info_of(member));
-            answers.max_by_key(|info| info.field("raft_role") == "leader")
+        let best_info = |group: &Group| {
+            let infos = group.data_members().filter_map(|member| survey.info_of(member));
+            infos.max_by_key(|info| info.field("raft_role") == "leader")
         };
         let shards: Option<Vec<_>> =
-            survey.groups.iter().filter(|group| group.slots > 0).map(best_answer).collect();
+            survey.groups.iter().filter(|group| group.slots > 0).map(best_info).collect();
         status.data = shards.map(|shards| Data::new(&shards));
     }
 
     fn member_problem(&self, survey: &Survey, group: &Group, member: &Member) -> Option<String> {
-        match survey.answers.get(&member.node_id) {
+        match survey.replies.get(&member.node_id) {
             _ if member.state != "online" => Some(member.state.clone()),
-            Some(Err(_)) if self.evidence == Evidence::DirectAnswer => Some("no direct answer".to_owned()),
+            Some(Err(_)) if self.evidence == Evidence::DirectReply => Some("no direct answer".to_owned()),
             Some(Ok(info)) if info.number("raft_recovering") == 1 => Some("recovering".to_owned()),
             // The metadata group has permanent learners.
             _ if group.is_shard() && !member.is_voter => Some("still joining a shard".to_owned()),
@@ -294,7 +294,7 @@ mod tests {
     use crate::connection::AddressKind;
     use crate::status::groups;
 
-    /// The cluster sees both nodes online at `commit_index`. `applied_index` is the follower's own answer.
+    /// The cluster sees both nodes online at `commit_index`. `applied_index` is from the follower's INFO.
     fn survey(commit_index: u64, applied_index: Option<u64>) -> Survey {
         let info = |index| Info::from(format!("health_status:ok\nraft_shard:1\nraft_applied_index:{index}"));
         let view = format!(
@@ -306,7 +306,7 @@ mod tests {
             address: "a:1".to_owned(),
             info: info(commit_index),
             groups: groups::parse(&view, AddressKind::Internal),
-            answers: [("a".to_owned(), Ok(info(commit_index))), ("b".to_owned(), follower)].into(),
+            replies: [("a".to_owned(), Ok(info(commit_index))), ("b".to_owned(), follower)].into(),
         }
     }
 
@@ -314,14 +314,14 @@ mod tests {
     fn gate_does_not_trust_the_view_of_a_silent_member() {
         let verdict = |evidence| Judge::new(evidence).assess(&survey(10, None)).verdict;
         assert_eq!(
-            [Evidence::ClusterView, Evidence::DirectAnswer].map(verdict),
+            [Evidence::ClusterView, Evidence::DirectReply].map(verdict),
             [Verdict::Ok, Verdict::Degraded]
         );
     }
 
     #[test]
     fn member_must_apply_the_commit_index_that_was_first_seen() {
-        let mut judge = Judge::new(Evidence::DirectAnswer);
+        let mut judge = Judge::new(Evidence::DirectReply);
         assert!(judge.assess(&survey(10, Some(5))).is_only_behind);
         assert_eq!(judge.assess(&survey(20, Some(9))).problems[0].to_string(), "b:1: 1 log entry behind");
         assert_eq!(judge.assess(&survey(30, Some(10))).verdict, Verdict::Ok);

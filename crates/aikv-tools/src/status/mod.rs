@@ -1,8 +1,8 @@
-//! `aikv status`: says whether a server or cluster is well, and what is not. The tool has no thresholds of
-//! its own. See `docs/design/command-line.md`.
+//! `aikv status`: reports the health of a server or cluster, and lists its problems. The tool has no
+//! thresholds of its own. See `docs/design/command-line.md`.
 //!
-//! - `survey`: asks the servers. `groups`: parses CLUSTER RAFT.
-//! - `assess`: judges the answers. `render`: the report for a person.
+//! - `survey`: queries the servers. `groups`: parses CLUSTER RAFT.
+//! - `assess`: derives the verdict. `render`: the report for a person.
 
 mod assess;
 mod groups;
@@ -19,9 +19,9 @@ use survey::{Survey, SurveyError};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
-/// The time that a member has to answer. Without `--wait`, it has the same time to catch up.
+/// The time that a member has to reply. Without `--wait`, it has the same time to catch up.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Applies where the cluster's view cannot replace an answer.
+/// Applies where the cluster's view cannot replace a reply.
 const LONG_TIMEOUT: Duration = Duration::from_secs(10);
 
 const AFTER_HELP: &str = "\
@@ -62,7 +62,7 @@ fn now() -> Duration {
     Duration::from_micros(boot_time_us())
 }
 
-/// Asks again only for a member that is behind, which under load is the normal state for a moment.
+/// Repeats the survey only for a member that is behind, which under load is the normal state for a moment.
 fn check(server: &Endpoint) -> ToolResult<Status> {
     let (mut judge, mut deadline) = (Judge::new(Evidence::ClusterView), None);
     loop {
@@ -77,7 +77,7 @@ fn check(server: &Endpoint) -> ToolResult<Status> {
 
 /// Returns the first status without a problem, or the last one within `limit`.
 fn wait(server: &Endpoint, limit: Duration) -> ToolResult<Status> {
-    let mut judge = Judge::new(Evidence::DirectAnswer);
+    let mut judge = Judge::new(Evidence::DirectReply);
     let (deadline, mut next_progress) = (now() + limit, now() + PROGRESS_INTERVAL);
     loop {
         let timeout = deadline.saturating_sub(now()).clamp(SHORT_TIMEOUT, LONG_TIMEOUT);

@@ -1,6 +1,6 @@
 //! Formats a [`Status`] for a person.
 
-use super::assess::{Data, Figures, Node, Status, Verdict};
+use super::assess::{Data, Node, NodeStats, Status, Verdict};
 use crate::{count, describe_duration};
 use aikv_sys::util::memsize::human_bytes;
 use jiff::Timestamp;
@@ -60,11 +60,11 @@ fn table(nodes: &[Node]) -> String {
 
 fn row(node: &Node, shard: Option<&str>) -> [String; HEADINGS.len()] {
     let shorten = |id: Option<&str>| format!("{:.8}", id.unwrap_or_default());
-    let figures = node.figures.as_ref();
-    let state = match figures {
+    let stats = node.stats.as_ref();
+    let state = match stats {
         None => format!("{} (cluster's view)", node.state),
         Some(_) if node.state != "online" => node.state.clone(),
-        Some(figures) if figures.is_ready => format!("up {}", describe_duration(figures.uptime_seconds)),
+        Some(stats) if stats.is_ready => format!("up {}", describe_duration(stats.uptime_seconds)),
         Some(_) => "not ready".to_owned(),
     };
     [
@@ -74,15 +74,15 @@ fn row(node: &Node, shard: Option<&str>) -> [String; HEADINGS.len()] {
         node.role.clone().unwrap_or_default(),
         state,
         node.lag_entries.map(|entries| entries.to_string()).unwrap_or_default(),
-        figures.map(memory).unwrap_or_default(),
-        figures.and_then(|figures| figures.disk_free_bytes).map(human_bytes).unwrap_or_default(),
+        stats.map(memory).unwrap_or_default(),
+        stats.and_then(|stats| stats.disk_free_bytes).map(human_bytes).unwrap_or_default(),
     ]
 }
 
-fn memory(figures: &Figures) -> String {
-    match figures.maxmemory_bytes {
-        0 => human_bytes(figures.used_memory_bytes),
-        limit => format!("{} of {}", human_bytes(figures.used_memory_bytes), human_bytes(limit)),
+fn memory(stats: &NodeStats) -> String {
+    match stats.maxmemory_bytes {
+        0 => human_bytes(stats.used_memory_bytes),
+        limit => format!("{} of {}", human_bytes(stats.used_memory_bytes), human_bytes(limit)),
     }
 }
 

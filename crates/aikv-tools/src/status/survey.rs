@@ -1,4 +1,4 @@
-//! Asks a server for its state and its view of the cluster, and then each node for its own figures.
+//! Reads INFO and CLUSTER RAFT from one server, and then INFO from each node of its cluster.
 
 use super::LONG_TIMEOUT;
 use super::groups::{self, Group, Member};
@@ -32,16 +32,16 @@ impl SurveyError {
 pub(super) struct Survey {
     /// The server on the command line.
     pub address: String,
-    /// Its answer. On a service port, that is the leader's.
+    /// That server's INFO. On a service port, the leader replies.
     pub info: Info,
     /// Empty for a standalone server.
     pub groups: Vec<Group>,
-    /// The answer of each data member, by node ID.
-    pub answers: BTreeMap<String, ToolResult<Info>>,
+    /// The INFO of each data member, by node ID.
+    pub replies: BTreeMap<String, ToolResult<Info>>,
 }
 
 impl Survey {
-    /// Fails only if the named server gives no answer. The other nodes are asked in parallel.
+    /// Fails only if the named server does not reply. The other nodes are queried in parallel.
     pub(super) fn take(
         Endpoint { address, access }: &Endpoint,
         timeout: Duration,
@@ -50,7 +50,7 @@ impl Survey {
             Connection::connect(address, access, LONG_TIMEOUT).map_err(SurveyError::Temporary)?;
         let info = Info::from(match server.greet(access) {
             Ok(()) => call(&mut server, INFO)?,
-            // A server that is loading answers INFO, and the user may lack PING.
+            // A server that is loading replies to INFO, and the ACL may deny PING.
             Err(GreetingError::NotReady(reason)) => {
                 call(&mut server, INFO).map_err(|_| SurveyError::Temporary(reason))?
             }
@@ -71,21 +71,21 @@ impl Survey {
             }
         }
         let ask = |member: &Member| {
-            let answer =
+            let reply =
                 if member.node_id == own_id { Ok(info.clone()) } else { ask_node(member, access, timeout) };
-            (member.node_id.clone(), answer)
+            (member.node_id.clone(), reply)
         };
-        let answers = std::thread::scope(|scope| {
+        let replies = std::thread::scope(|scope| {
             let members = groups.iter().flat_map(Group::data_members);
             let threads: Vec<_> = members.map(|member| scope.spawn(move || ask(member))).collect();
             threads.into_iter().map(|thread| thread.join().expect("a panic ends the process")).collect()
         });
-        Ok(Survey { address: address.to_string(), info, groups, answers })
+        Ok(Survey { address: address.to_string(), info, groups, replies })
     }
 
-    /// Returns `None` if the member's node has not answered.
+    /// Returns `None` if the member's node has not replied.
     pub(super) fn info_of(&self, member: &Member) -> Option<&Info> {
-        self.answers.get(&member.node_id)?.as_ref().ok()
+        self.replies.get(&member.node_id)?.as_ref().ok()
     }
 }
 

@@ -111,7 +111,7 @@ impl Server {
             return self.evict_for_import(old_bytes);
         }
         self.check_import_memory(chunk.bytes.len())?;
-        // An import that has begun may use the memory up to the margin.
+        // After its first chunk, an import may use the memory up to the margin.
         self.check_import_pressure(if chunk.offset == 0 { Pressure::Short } else { Pressure::Out })?;
         self.run_import_commands(import, chunk)?;
         // Values arrive serialized, so their size in memory is known only now.

@@ -1,5 +1,5 @@
 //! Simulates the machines of the guides. Machine N has the address 127.0.0.N and a directory as its file
-//! system, and `machine.sh` stands in for systemd. `db-N` is machine N, and `redis-N` is machine 10 + N.
+//! system, and `machine.sh` replaces systemd. `db-N` is machine N, and `redis-N` is machine 10 + N.
 
 use super::sandbox::Sandbox;
 use aikv_testkit::{Client, Reply, TEST_TIMEOUT};

@@ -14,7 +14,7 @@ pub enum Mode {
 }
 
 impl Mode {
-    /// Runs a step that is written for HA mode on a node's machine, adapted as the guides say.
+    /// Runs a step that is written for HA mode on a node's machine, with the guides' changes for this mode.
     pub fn run(self, machines: &Machines, Node { machine, port }: Node, script: &str) {
         let mut script = script.to_owned();
         if let Mode::Sharded = self {

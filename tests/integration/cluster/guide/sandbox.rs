@@ -46,7 +46,7 @@ impl Sandbox {
         Sandbox { dir, first_port, reaper: reaper.spawn().unwrap() }
     }
 
-    /// Returns the port that stands for a port of the guides.
+    /// Returns the real port to which a port of the guides is mapped.
     pub fn port(&self, guide_port: u16) -> u16 {
         let port = self.first_port + guide_port % GUIDE_PORTS;
         match guide_port {

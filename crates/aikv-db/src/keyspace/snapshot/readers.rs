@@ -158,7 +158,7 @@ impl Keyspace {
         self.wait_for_readers(&|| exceeds_limit(headroom::margin().allowance()));
     }
 
-    /// Blocks the event loop while `request` lacks room for `bytes`, and readers could release memory.
+    /// Blocks the event loop while `bytes` exceed the headroom of `request`, and readers could free memory.
     pub fn wait_for_headroom(&mut self, request: headroom::Request, bytes: usize) {
         let has_retained = || RetainedMemory::total_bytes() > headroom::margin().allowance();
         self.wait_for_readers(&|| has_retained() && request.room_bytes() < bytes);

@@ -17,7 +17,7 @@ const TURNED_OFF: &str = "aof-turned-off";
 const HELD_KEYS: &str = "aof-held-keys";
 const RDB_AT_CLOSE: &str = "rdb-at-close ";
 
-/// What the last server did with the AOF.
+/// The state in which the last server left the AOF.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum AofUsage {
     /// The server stopped cleanly, began a full resync, or started without the AOF.

@@ -239,7 +239,7 @@ impl Persistence {
     }
 
     /// Lets INFO count the last Raft snapshot and backup as saves, because a node has no save points. A
-    /// script that has sent BGSAVE copies the RDB file once the time changes, so the time stands still then.
+    /// script that has sent BGSAVE copies the RDB file once the time changes, so BGSAVE freezes the time.
     pub fn report_node_saves(&mut self, now_s: i64) {
         if self.rdb.scheduled || self.child.as_ref().is_some_and(|child| child.kind == ChildKind::Rdb) {
             return;
@@ -260,7 +260,7 @@ impl Persistence {
         self.unsaved_changes(keyspace).min(keyspace.changes.dirty() - self.rdb.reported.dirty)
     }
 
-    /// Returns the number of changes that the RDB file lacks.
+    /// Returns the number of changes that are not in the RDB file.
     pub fn unsaved_changes(&self, keyspace: &Keyspace) -> u64 {
         keyspace.changes.dirty() - self.rdb.saved_dirty
     }
