@@ -68,16 +68,17 @@ impl<'a> Monitor<'a> {
     ) -> ToolResult<Self> {
         let (sender, results) = channel();
         let (mut all_progress, mut servers) = (Vec::new(), Vec::new());
-        for source in sources.iter().cloned() {
+        for source in sources {
             progress(&format!("Importing {source}"));
             let (progress, sender, target) =
                 (Arc::<Progress>::default(), sender.clone(), target.duplicate()?);
             all_progress.push(Arc::clone(&progress));
-            if let Source::Server(server) = &source {
+            if let Source::Server(server) = source {
                 let (connection, progress) = (server.connect()?, Arc::clone(&progress));
                 servers.push(WatchedServer { server: Arc::clone(server), connection, progress, offset: 0 });
             }
             let (keys, selection) = (KeyWriter::new(options.mode), options.selection.clone());
+            let source = source.clone();
             super::spawn(move || drop(sender.send(source.run(target, &progress, keys, &selection))))?;
         }
         let clock = Clock::real();
