@@ -365,6 +365,48 @@ fn check_hash_type(ctx: &mut Ctx<'_>, key: HashedKey<'_>) -> Result<bool, CmdErr
     Ok(check_type(ctx.ks.write(ctx.db, key), ValueType::Hash)?.is_some())
 }
 
+/// The change that a command makes to several fields of a hash.
+#[derive(Clone, Copy)]
+enum FieldChange {
+    None,
+    Remove,
+    Persist,
+    /// Unix time in ms.
+    ExpireAt(i64),
+}
+
+impl FieldChange {
+    /// Passes each of `fields` to `select`, with its state at `cutoff_ms`, and changes the selected fields.
+    fn apply<'f>(
+        self,
+        entry: &mut Entry,
+        cutoff_ms: i64,
+        fields: Args<'f>,
+        mut select: impl FnMut(&'f [u8], Option<hash::FieldEntry<'_>>) -> bool,
+    ) {
+        if let FieldChange::ExpireAt(at) = self {
+            return hash::set_expiries(entry, cutoff_ms, fields, at, select);
+        }
+        for field in fields.iter() {
+            if select(field, hash::view(entry, cutoff_ms).item(field)) {
+                match self {
+                    FieldChange::Remove => _ = hash::remove(entry, field),
+                    FieldChange::Persist => _ = hash::set_expiry(entry, field, None),
+                    FieldChange::None | FieldChange::ExpireAt(_) => {}
+                }
+            }
+        }
+    }
+
+    fn affects(self, item: &hash::FieldEntry<'_>) -> bool {
+        match self {
+            FieldChange::None => false,
+            FieldChange::Persist => item.expiry.is_some(),
+            FieldChange::Remove | FieldChange::ExpireAt(_) => true,
+        }
+    }
+}
+
 /// A new expire time to apply to fields.
 struct ExpireUpdate {
     at: i64,
@@ -378,13 +420,8 @@ impl ExpireUpdate {
         ExpireUpdate { at, is_past: ctx.ks.should_expire_now(at) }
     }
 
-    /// Sets the expire time of a field or deletes the field.
-    fn apply(&self, entry: &mut Entry, field: &[u8]) {
-        if self.is_past {
-            hash::remove(entry, field);
-        } else {
-            hash::set_expiry(entry, field, Some(self.at));
-        }
+    fn change(&self) -> FieldChange {
+        if self.is_past { FieldChange::Remove } else { FieldChange::ExpireAt(self.at) }
     }
 
     /// Records the update of `fields`, and sets the commands to propagate.
@@ -441,7 +478,7 @@ fn expire(ctx: &mut Ctx<'_>, format: TimeFormat) -> CmdResult {
     let (update, cutoff_ms) = (ExpireUpdate::new(ctx, at), ctx.expiry_cutoff_ms());
     let mut results = Vec::with_capacity(fields.len());
     let mut changed: Vec<&[u8]> = Vec::with_capacity(fields.len());
-    let mut select = |field, item: Option<hash::FieldEntry<'_>>| {
+    let select = |field, item: Option<hash::FieldEntry<'_>>| {
         let result = match item {
             None => NO_FIELD,
             Some(item) if !condition.is_met(item.expiry, at) => NOT_MET,
@@ -455,16 +492,7 @@ fn expire(ctx: &mut Ctx<'_>, format: TimeFormat) -> CmdResult {
         }
         is_selected
     };
-    let found = modify_existing(ctx, key, |entry| {
-        if !update.is_past {
-            return hash::set_expiries(entry, cutoff_ms, fields, at, select);
-        }
-        for field in fields.iter() {
-            if select(field, hash::view(entry, cutoff_ms).item(field)) {
-                hash::remove(entry, field);
-            }
-        }
-    })?;
+    let found = modify_existing(ctx, key, |entry| update.change().apply(entry, cutoff_ms, fields, select))?;
     results.resize(fields.len(), NO_FIELD);
     ctx.reply.array(results.len());
     for result in &results {
@@ -540,14 +568,13 @@ fn reply_ttls(ctx: &mut Ctx<'_>, format: TimeFormat) -> CmdResult {
 
 // ---- HGETDEL and HGETEX ----
 
-/// Replies with the values of `fields`. Deletes those that have expired, and calls `change` for the others
-/// that exist. Returns the fields for which `change` returned true, and whether `change` emptied the hash,
-/// which is then deleted.
+/// Replies with the values of `fields`. Deletes those that have expired, and applies `change` to the others.
+/// Returns the changed fields, and whether `change` emptied the hash, which is then deleted.
 fn get_and_modify<'a>(
     ctx: &mut Ctx<'a>,
     key: HashedKey<'_>,
     fields: Args<'a>,
-    mut change: impl FnMut(&mut Entry, &[u8]) -> bool,
+    change: FieldChange,
 ) -> Result<(Vec<&'a [u8]>, bool), CmdError> {
     let cutoff_ms = ctx.expiry_cutoff_ms();
     // Expire first. Otherwise the expiry could delete the hash before the caller has recorded its event.
@@ -556,20 +583,20 @@ fn get_and_modify<'a>(
     }
     ctx.reply.array(fields.len());
     let mut reply = std::mem::take(ctx.reply);
-    let mut changed = Vec::new();
+    let mut changed = Vec::with_capacity(fields.len());
     let found = modify_existing(ctx, key, |entry| {
-        for field in fields.iter() {
-            match hash::view(entry, cutoff_ms).get(field) {
-                None => {
-                    reply.null();
-                    continue;
-                }
-                Some(value) => value::reply(value, &mut reply),
-            }
-            if change(entry, field) {
+        change.apply(entry, cutoff_ms, fields, |field, item| {
+            let Some(item) = item else {
+                reply.null();
+                return false;
+            };
+            value::reply(item.value, &mut reply);
+            let is_affected = change.affects(&item);
+            if is_affected {
                 changed.push(field);
             }
-        }
+            is_affected
+        });
     });
     *ctx.reply = reply;
     let Some(hash) = found? else {
@@ -585,7 +612,7 @@ fn hgetdel(ctx: &mut Ctx<'_>) -> CmdResult {
     let key = ctx.key(1);
     check_hash_type(ctx, key)?;
     let fields = parse_fields(ctx.args)?;
-    let (removed, empty) = get_and_modify(ctx, key, fields, hash::remove)?;
+    let (removed, empty) = get_and_modify(ctx, key, fields, FieldChange::Remove)?;
     if removed.is_empty() {
         return Ok(Outcome::Done);
     }
@@ -605,7 +632,7 @@ fn hgetex(ctx: &mut Ctx<'_>) -> CmdResult {
     check_hash_type(ctx, key)?;
     let mut ttl = TtlOption::default();
     let fields = GETEX_SYNTAX.parse(ctx, |keyword, cursor| ttl.parse(ctx, "PERSIST", keyword, cursor))?;
-    let (update, persist) = (ttl.expire_at.map(|at| ExpireUpdate::new(ctx, at)), ttl.has_flag);
+    let update = ttl.expire_at.map(|at| ExpireUpdate::new(ctx, at));
     if let Some(entry) = ctx.ks.peek(ctx.db, key).filter(|_| fields.len() > 1) {
         // Check that the reply fits in the budget before the first change. Repeating a field can make the
         // reply much larger than the hash.
@@ -613,17 +640,12 @@ fn hgetex(ctx: &mut Ctx<'_>) -> CmdResult {
         let values = view.items_of(fields.iter()).flatten().map(|item| item.value);
         ctx.budget.reserve(values.map(value::reply_bytes).sum())?;
     }
-    let (changed, empty) = get_and_modify(ctx, key, fields, |entry, field| match &update {
-        Some(update) => {
-            update.apply(entry, field);
-            true
-        }
-        None => {
-            let volatile =
-                hash::view_with_expired(entry).item(field).is_some_and(|item| item.expiry.is_some());
-            persist && volatile && hash::set_expiry(entry, field, None)
-        }
-    })?;
+    let change = match &update {
+        Some(update) => update.change(),
+        None if ttl.has_flag => FieldChange::Persist,
+        None => FieldChange::None,
+    };
+    let (changed, empty) = get_and_modify(ctx, key, fields, change)?;
     if let Some(update) = &update {
         update.report(ctx, key.bytes, &changed, None);
     } else if !changed.is_empty() {
@@ -726,8 +748,8 @@ fn hsetex(ctx: &mut Ctx<'_>) -> CmdResult {
         hash::prepare(entry, limits, fields.len(), set.pairs.iter());
         for (i, field) in fields.iter().enumerate() {
             hash::set(entry, limits, field, set.pairs.get(2 * i + 1), ttl);
-            if let Some(update @ ExpireUpdate { is_past: true, .. }) = &update {
-                update.apply(entry, field);
+            if let Some(ExpireUpdate { is_past: true, .. }) = &update {
+                hash::remove(entry, field);
             }
         }
     })?;
