@@ -130,7 +130,9 @@ fn restore_creates_a_stand_in() {
 #[test]
 fn stand_in_with_too_many_bytes_becomes_a_table() {
     let mut test = Fixture::with_stand_ins();
-    test.add_to_each(&"y".repeat(400));
+    test.add_to_each(&"y".repeat(900));
+    assert_eq!(test.packed_keys(), [true; 4]);
+    test.add_to_each(&"z".repeat(200));
     assert_eq!(test.packed_keys(), [false; 4]);
 }
 

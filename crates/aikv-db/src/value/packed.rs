@@ -20,10 +20,9 @@ const INLINE_MAX: usize = 2048;
 /// forth.
 const MOVE_INLINE_MAX: usize = INLINE_MAX / 4 * 3;
 
-/// The limits of a stand-in, which keep a lookup or a change about as fast as in a table. The bytes leave
-/// room for the encoding of 1 KiB of elements.
+/// The limits of a stand-in, which keep a lookup or a change about as fast as in a table.
 const STAND_IN_LEN_MAX: usize = 16;
-pub(super) const STAND_IN_BYTES_MAX: usize = 1280;
+pub(super) const STAND_IN_BYTES_MAX: usize = INLINE_MAX;
 
 /// Returns true if a collection of `len` elements in about `bytes` can be a stand-in. A
 /// `*-max-listpack-entries` of 0 selects real tables.
