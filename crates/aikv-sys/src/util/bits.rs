@@ -2,6 +2,7 @@
 //! writing integers at any bit offset. Bit 0 is the most significant bit of the first byte. Long inputs are
 //! processed one machine word at a time.
 
+use crate::prefetch::{LINE, prefetch};
 use crate::simd::vectorized;
 
 /// Maximum width in bits of an integer for [`get`] and [`put`].
@@ -10,6 +11,9 @@ pub const MAX_WIDTH: u32 = 64;
 const WORD: usize = size_of::<u64>();
 /// Maximum number of bytes that an unaligned integer can span.
 const MAX_SPAN_BYTES: usize = WORD + 1;
+/// A long input is read in blocks of this size, with one round of prefetches for each.
+const BLOCK_BYTES: usize = 512;
+const PREFETCH_DISTANCE_BYTES: usize = 4 * BLOCK_BYTES;
 
 /// Counts the set bits in `first..=last`. Both offsets must be within `bytes`.
 pub fn count_range(bytes: &[u8], first: u64, last: u64) -> u64 {
@@ -21,15 +25,33 @@ pub fn count_range(bytes: &[u8], first: u64, last: u64) -> u64 {
 
 /// Counts the set bits.
 pub(crate) fn count(bytes: &[u8]) -> u64 {
-    let (words, rest) = bytes.as_chunks::<WORD>();
-    let ones = vectorized(|| {
+    let (blocks, rest) = bytes.as_chunks::<BLOCK_BYTES>();
+    vectorized(|| {
         let mut ones = 0;
-        for word in words {
-            ones += u64::from(u64::from_ne_bytes(*word).count_ones());
+        for block in blocks {
+            prefetch_after(block);
+            ones += count_block(block);
         }
-        ones
-    });
+        ones + count_block(rest)
+    })
+}
+
+#[inline(always)]
+fn count_block(bytes: &[u8]) -> u64 {
+    let (words, rest) = bytes.as_chunks::<WORD>();
+    let mut ones = 0;
+    for word in words {
+        ones += u64::from(u64::from_ne_bytes(*word).count_ones());
+    }
     ones + rest.iter().map(|byte| u64::from(byte.count_ones())).sum::<u64>()
+}
+
+/// Prefetches a later block. The CPU's own prefetcher stops at the end of each page.
+#[inline(always)]
+fn prefetch_after(block: &[u8; BLOCK_BYTES]) {
+    for offset in (0..BLOCK_BYTES).step_by(LINE) {
+        prefetch(block.as_ptr().wrapping_add(PREFETCH_DISTANCE_BYTES + offset));
+    }
 }
 
 /// The value of a single bit.
@@ -234,6 +256,17 @@ mod tests {
                 let expected = part.iter().position(|bit| *bit == digit).map(|i| i as u64 + first);
                 assert_eq!(find(&bytes, value, first, last), expected, "seed {SEED} round {round}");
             }
+        }
+    }
+
+    #[test]
+    fn count_includes_every_block_and_the_rest() {
+        let mut rng = Rng::from_seed(SEED);
+        let bytes: Vec<u8> = (0..3 * BLOCK_BYTES).map(|_| rng.next_u64() as u8).collect();
+        let mut ones = 0;
+        for (len, byte) in bytes.iter().enumerate() {
+            assert_eq!(count(&bytes[..len]), ones, "seed {SEED} length {len}");
+            ones += u64::from(byte.count_ones());
         }
     }
 
