@@ -86,7 +86,7 @@ struct LoadBudget {
 }
 
 impl LoadBudget {
-    fn new(origin: Origin, vm: &Vm) -> LoadBudget {
+    fn new(origin: Origin, vm: &Vm, clock: Clock) -> LoadBudget {
         let (instructions_max, growth_bytes) = match origin {
             // The VM has its own memory limit.
             Origin::Client => (NEW_INSTRUCTIONS_MAX, usize::MAX),
@@ -95,7 +95,6 @@ impl LoadBudget {
                 (ACCEPTED_INSTRUCTIONS_MAX, GUARANTEED_BYTES.max(headroom::request_bytes() / 2))
             }
         };
-        let clock = Clock::real();
         LoadBudget {
             instructions_max,
             first_instruction: vm.instructions(),
@@ -263,7 +262,7 @@ impl Functions {
             .compile(c"@user_function", code)
             .map_err(|text| failed(b"ERR Error compiling function: ", &text))?;
         self.vm.prepare_load(&chunk);
-        let mut budget = LoadBudget::new(self.origin, &self.vm);
+        let mut budget = LoadBudget::new(self.origin, &self.vm, Clock::real());
         run_without_commands(&mut self.vm, |vm| budget.is_exceeded(vm) || is_timed_out());
         let returned = self.vm.outcome();
         let registered = self.vm.finish_load();
@@ -551,6 +550,35 @@ mod tests {
         let finite = format!("{G} for i = 1, 100000 do end");
         load(&mut functions, "b", &finite, RestorePolicy::Append).unwrap();
         assert_eq!(names(&functions), ["a: ", "b: g"]);
+    }
+
+    #[test]
+    fn accepted_library_may_allocate_half_of_the_free_memory() {
+        aikv_sys::alloc::ledger::isolate_thread();
+        for (mib, expected) in [(32, "a: f"), (80, "a: ")] {
+            let mut functions = Functions::new(0, 1);
+            headroom::simulate(128 << 20);
+            let body = format!(
+                "{F} local kept, mib = {{}}, 'x' for i = 1, 20 do mib = mib .. mib end
+                for i = 1, {mib} do kept[i] = mib .. i for j = 1, 100000 do end end"
+            );
+            functions.as_accepted(|it| load(it, "a", &body, RestorePolicy::Append)).unwrap();
+            assert_eq!(names(&functions), [expected], "{mib} MiB");
+        }
+    }
+
+    #[test]
+    fn library_code_may_run_for_a_minute_without_counting_a_suspension() {
+        const SECOND_NS: u64 = 1_000_000_000;
+        let (clock, vm) = (Clock::fake(0), Functions::new(0, 1).vm);
+        let mut budget = LoadBudget::new(Origin::Accepted, &vm, clock.clone());
+        let mut is_exceeded_after = |ns| {
+            clock.advance(ns);
+            budget.is_exceeded(&vm)
+        };
+        assert!(!is_exceeded_after(3600 * SECOND_NS));
+        assert!(!(0..59).any(|_| is_exceeded_after(SECOND_NS)));
+        assert!(is_exceeded_after(SECOND_NS));
     }
 
     #[test]

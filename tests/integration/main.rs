@@ -40,6 +40,7 @@ mod server;
 mod shown_output;
 mod sketch_limits;
 mod snapshot;
+mod strangers;
 mod tls;
 
 use aikv_testkit::{Readiness, ServerProcess};

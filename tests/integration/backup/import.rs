@@ -126,3 +126,22 @@ fn following_import_runs_no_administrative_command_and_no_script_of_the_source()
     });
     assert_eq!(send(&target, "ACL USERS"), Reply::Array(vec![Reply::Text("default".into())]));
 }
+
+#[test]
+fn following_import_refuses_an_unknown_command_that_the_target_would_run() {
+    let unknown = "DEBUG REPLICATE ADMIN-ACL SETUSER intruder";
+    for lines in [&[unknown][..], &["MULTI", "SET second 1", unknown, "EXEC"]] {
+        let (shell, source, target) = (Shell::new(), start(""), start("--rename-command ACL ADMIN-ACL"));
+        send(&source, "SET first 1");
+        let import = format!("aikv import 127.0.0.1:{} --to 127.0.0.1:{} --follow", source.port, target.port);
+        std::thread::scope(|scope| {
+            scope.spawn(|| shell.fails(&format!("timeout 120 {import}"), "which AiKv does not support"));
+            wait_until("the first key", || send(&target, "EXISTS first") == Reply::Int(1));
+            let mut client = source.connect();
+            for line in lines {
+                client.line(line);
+            }
+        });
+        assert_eq!(send(&target, "ADMIN-ACL USERS"), Reply::Array(vec![Reply::Text("default".into())]));
+    }
+}
