@@ -75,6 +75,7 @@ impl Server {
             active_checks: AdmissionFlags::empty(),
             slow_threshold_ns: u64::MAX,
             warnings: Default::default(),
+            waits_measured_us: 0,
             cron: CronState::default(),
             batch: Vec::new(),
         };

@@ -151,6 +151,8 @@ pub struct Server {
     slow_threshold_ns: u64,
     resources: resources::Resources,
     warnings: health::warnings::Warnings,
+    /// The monotonic time up to which the wait statistics are complete.
+    waits_measured_us: u64,
     cron: CronState,
     batch: Vec<ResolvedCommand>,
 }

@@ -28,9 +28,9 @@ impl Server {
     #[inline]
     pub(in crate::server) fn advance_wait_meters(&mut self) {
         let now_us = self.time.now.mono_ns / 1000;
-        for meter in self.wait_meters() {
-            meter.advance(now_us);
-        }
+        let elapsed_us = now_us.saturating_sub(std::mem::replace(&mut self.waits_measured_us, now_us));
+        self.blocked.advance_wait_meters(elapsed_us);
+        self.clients.held_replies.advance(elapsed_us);
     }
 
     /// Leaves the client's next request in its query buffer, or suspends its task, until `cause` is woken.

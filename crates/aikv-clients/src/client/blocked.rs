@@ -196,9 +196,14 @@ impl BlockedClients {
     }
 
     /// Returns the statistics of all causes of waiting requests.
-    #[inline]
     pub fn wait_meters_mut(&mut self) -> &mut [WaitMeter] {
         &mut self.waiting.meters
+    }
+
+    /// Adds the time since the previous call to those statistics.
+    #[inline]
+    pub fn advance_wait_meters(&mut self, elapsed_us: u64) {
+        self.waiting.advance_meters(elapsed_us);
     }
 
     /// Adds a client's next request to the queue of waiting requests, or its task if it has one.

@@ -6,12 +6,10 @@
 #[derive(Clone, Copy, Default)]
 pub struct WaitMeter {
     current: u64,
-    /// The waits that have ended since `measured_us`.
+    /// The waits that have ended since the last [`WaitMeter::advance`].
     ended: u64,
     count: u64,
     total_us: u64,
-    /// The monotonic time up to which `total_us` is complete.
-    measured_us: u64,
 }
 
 impl WaitMeter {
@@ -46,11 +44,11 @@ impl WaitMeter {
         self.current = remaining;
     }
 
-    /// Adds the time up to the monotonic time `now_us`.
+    /// Adds the time since the previous call.
     #[inline]
-    pub fn advance(&mut self, now_us: u64) {
-        self.total_us += (self.current + self.ended) * now_us.saturating_sub(self.measured_us);
-        (self.ended, self.measured_us) = (0, now_us);
+    pub fn advance(&mut self, elapsed_us: u64) {
+        self.total_us += (self.current + self.ended) * elapsed_us;
+        self.ended = 0;
     }
 
     /// Implements CONFIG RESETSTAT.

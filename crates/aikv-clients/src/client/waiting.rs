@@ -189,6 +189,8 @@ pub struct WaitQueue {
     last_number: u64,
     /// Indexed by cause.
     pub(super) meters: [WaitMeter; WaitCause::ALL.len()],
+    /// True if a request has waited since the meters last advanced.
+    has_unmeasured_waits: bool,
 }
 
 impl WaitQueue {
@@ -199,6 +201,7 @@ impl WaitQueue {
         } else {
             self.meters[cause as usize].begin();
         }
+        self.has_unmeasured_waits = true;
         let waiter = Waiter { client_id: client.id, since: client.record_wait(cause, now) };
         self.last_number += 1;
         let ticket = Ticket { cause, number: self.last_number };
@@ -210,6 +213,17 @@ impl WaitQueue {
         assert!(self.entries.remove(&ticket).is_some(), "a waiting client is in the queue");
         let meter = &mut self.meters[ticket.cause as usize];
         meter.set_current(meter.current() - 1);
+    }
+
+    /// Runs twice in each iteration, so it costs only one branch while no request waits.
+    #[inline]
+    pub(super) fn advance_meters(&mut self, elapsed_us: u64) {
+        if self.has_unmeasured_waits {
+            for meter in &mut self.meters {
+                meter.advance(elapsed_us);
+            }
+            self.has_unmeasured_waits = !self.entries.is_empty();
+        }
     }
 
     /// Returns the statistics of the waits for `cause`.
