@@ -17,18 +17,22 @@ const FROZEN_VERSION: ClusterVersion = ClusterVersion(5);
 const GATED_IN_CODE: &[(&str, ClusterVersion)] = &[];
 
 const INSTRUCTIONS: &str = "\
-In a rolling upgrade, a node would halt at these. Do not edit the frozen list.
+In a rolling upgrade, a node would halt at these. Do not add to the frozen list.
 - Once per release, raise PROTOCOL_VERSION and ClusterVersion::NEXT.
 - For a new command or replicated option, set min_cluster_version to the new version.
 - For a new argument, record or RDB type, check that version before you write it, as with
   Ctx::require_cluster_version. Then add the line above to GATED_IN_CODE in this test.
 - Restore what was removed, because the logs of the last release can contain it.
+- If only the name of a placeholder or constant has changed, correct its line in the list.
 See 'Add a command' in CONTRIBUTING.md.";
 
 /// Something that a follower must be able to apply.
 struct Feature {
     /// `<kind> <name>: <syntax>`.
     line: String,
+    /// The `min_cluster_version`, which gates each use of a command or option.
+    declared_version: ClusterVersion,
+    /// The declared version, or the one in [`GATED_IN_CODE`].
     min_version: ClusterVersion,
 }
 
@@ -36,7 +40,11 @@ impl Feature {
     fn new(kind: &str, name: &str, syntax: &str, declared: ClusterVersion) -> Feature {
         let line = format!("{kind} {name}: {syntax}").trim_end().to_owned();
         let gate = GATED_IN_CODE.iter().find(|(gated, _)| *gated == line);
-        Feature { min_version: gate.map_or(declared, |(_, version)| *version), line }
+        Feature {
+            min_version: gate.map_or(declared, |(_, version)| *version),
+            declared_version: declared,
+            line,
+        }
     }
 
     fn from_command(spec: &Spec) -> Option<Feature> {
@@ -96,8 +104,12 @@ fn find_violations(frozen: &str, features: &[Feature]) -> Vec<String> {
         }
     }
     for name in frozen.lines().filter_map(|line| line.split(':').next()) {
-        if !features.iter().any(|feature| feature.line.split(':').next() == Some(name)) {
-            violations.push(format!("was removed: {name}"));
+        match features.iter().find(|feature| feature.line.split(':').next() == Some(name)) {
+            None => violations.push(format!("was removed: {name}")),
+            Some(feature) if feature.declared_version > FROZEN_VERSION => {
+                violations.push(format!("was released, so gate only its new argument: {name}"));
+            }
+            Some(_) => {}
         }
     }
     violations
@@ -115,8 +127,9 @@ fn additions_to_the_frozen_version_need_a_newer_one() {
     let frozen = fs::read_to_string(&path).expect("AIKV_UPDATE_FIXTURES=1 writes a missing list");
     let violations = find_violations(&frozen, &features);
     assert!(violations.is_empty(), "{}\n\n{INSTRUCTIONS}", violations.join("\n"));
-    for (line, version) in GATED_IN_CODE {
-        assert!(*version <= PROTOCOL_VERSION, "raise PROTOCOL_VERSION for {line}");
+    for Feature { line, min_version, .. } in &features {
+        let is_for_tests = line.starts_with("option debug-next-option:");
+        assert!(is_for_tests || *min_version <= PROTOCOL_VERSION, "raise PROTOCOL_VERSION for {line}");
     }
 }
 
@@ -131,6 +144,10 @@ fn added_changed_and_removed_writes_are_reported() {
     assert_eq!(check(&[OLD, Spec { min_cluster_version: FROZEN_VERSION, ..NEW }]).len(), 1);
     assert_eq!(check(&[Spec { usage: "key [NX]", ..OLD }]), ["has no newer version: command old: key [NX]"]);
     assert_eq!(check(&[]), ["was removed: command old"]);
+    assert_eq!(
+        check(&[Spec { usage: "key [NX]", min_cluster_version: ClusterVersion::NEXT, ..OLD }]),
+        ["was released, so gate only its new argument: command old"]
+    );
     assert!(check(&[OLD, Spec { min_cluster_version: ClusterVersion::NEXT, ..NEW }]).is_empty());
     assert!(check(&[OLD, Spec { flags: Flags::READONLY, ..NEW }]).is_empty());
 }
