@@ -4,6 +4,7 @@
 use aikv_clients::client::waiting::WaitCause;
 use aikv_config::{Config, ShutdownFlags};
 use aikv_db::keyspace::ExpirePolicy;
+use aikv_db::propagation::ReplOffset;
 use aikv_sys::clock::MonoMs;
 use aikv_sys::signals::Signal;
 
@@ -64,8 +65,10 @@ const EXIT_MS: u64 = 500;
 pub(crate) enum ShutdownWait {
     /// All replicas have caught up.
     CatchUp,
-    /// A halted Raft follower has received a snapshot of all writes.
-    Repair,
+    /// A Raft follower has applied the stream up to this offset. Changes to `Repair` if the followers halt.
+    Applied(ReplOffset),
+    /// Like `Applied`, after this node has requested a snapshot for its halted followers.
+    Repair(ReplOffset),
     /// A replica has become the primary (`SHUTDOWN FAILOVER`).
     Handover,
     /// The leader has closed the connections that this node relays.

@@ -175,6 +175,25 @@ impl Cluster {
         group.is_some_and(|group| group.lacks_applying_follower())
     }
 
+    /// Returns true if [`Cluster::lacks_applying_follower`] has held since this node became the primary. Each
+    /// snapshot repairs the followers for a moment, and the report of their next halt arrives with a delay.
+    pub(crate) fn has_had_halted_followers(&self) -> bool {
+        let has_noticed = |node: &ClusterState| node.is_primary() && node.has_had_halted_followers;
+        self.node().is_some_and(has_noticed) || self.lacks_applying_follower()
+    }
+
+    /// Returns true on a primary none of whose followers has reported data that reaches `offset`.
+    pub(crate) fn are_followers_behind(&self, offset: ReplOffset) -> bool {
+        let Some(node) = self.node.as_ref().filter(|node| node.is_primary()) else { return false };
+        let health = node.raft_status.health();
+        let has_applied = |member: &MemberHealth| {
+            let report = health.nodes.get(&member.node_id).filter(|_| member.node_id != *node.my_id());
+            !member.is_witness && report.is_some_and(|it| !it.is_loading && it.repl_offset >= offset.0)
+        };
+        let group = node.shard_id().and_then(|id| health.groups.get(&id.group_id()));
+        group.is_some_and(|group| !group.members.iter().any(has_applied))
+    }
+
     /// Returns true if this server is a node that could not apply a committed entry.
     pub(crate) fn is_halted(&self) -> bool {
         self.node.as_ref().is_some_and(|node| node.shard.is_halted())
@@ -227,7 +246,9 @@ impl Cluster {
     pub(crate) fn cluster_health_cron(&mut self, ctx: &mut ClusterCtx<'_>) {
         let (failure, is_loading) = (self.cluster_failure(ctx.config), ctx.lifecycle.is_loading());
         let is_link_up = self.is_shard_link_up(ctx.config, ctx.lifecycle);
+        let has_had_halted_followers = self.has_had_halted_followers();
         let Some(node) = &mut self.node else { return };
+        node.has_had_halted_followers = has_had_halted_followers;
         if is_link_up || node.is_primary() {
             node.stats.link_down_since = None;
         } else {

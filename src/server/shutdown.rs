@@ -112,23 +112,21 @@ impl Server {
         true
     }
 
-    /// Defers the shutdown of the only node that can apply the log, until it has taken a snapshot and a
-    /// follower has received it. The shard would otherwise depend on this node's release and configuration.
+    /// Defers the shutdown of what may be the only node that can apply the log, until a follower has all
+    /// writes in its data. The shard would otherwise depend on this node's release and configuration.
     /// Returns false if there is no such need or no time to wait.
     fn begin_repair(&mut self, flags: ShutdownFlags) -> bool {
         let wait_ms = self.lifecycle.shutdown_wait_ms(&self.config, self.time.now.mono()).unwrap_or(0);
-        if wait_ms == 0 || flags.contains(ShutdownFlags::NOW) || !self.cluster.lacks_applying_follower() {
+        if wait_ms == 0 || flags.contains(ShutdownFlags::NOW) || !self.cluster.has_had_halted_followers() {
             return false;
         }
         let until = self.time.now.mono().plus_ms(wait_ms);
-        self.lifecycle.defer_shutdown(PendingShutdown { flags, wait: ShutdownWait::Repair, until });
+        let wait = ShutdownWait::Applied(self.repl_stream.end_offset());
+        self.lifecycle.defer_shutdown(PendingShutdown { flags, wait, until });
         // The pause lasts through the handover, because another write could halt the successor again.
         self.begin_pause(PauseReason::Shutdown, Pause { all: false, until: MonoMs::MAX });
-        self.if_node(|node, ctx| {
-            node.submit_writes(ctx);
-            node.send(ClusterRequest::RepairFollowers);
-        });
-        log::info!("Taking a snapshot for the halted followers before shutting down.");
+        self.if_node(|node, ctx| node.submit_writes(ctx));
+        log::info!("Waiting for a follower to apply all writes before shutting down.");
         true
     }
 
@@ -155,7 +153,15 @@ impl Server {
         let Some(pending) = self.lifecycle.pending_shutdown() else { return };
         let is_waiting = match pending.wait {
             ShutdownWait::CatchUp => self.replication.lagging_replicas(&self.repl_stream) > 0,
-            ShutdownWait::Repair => self.cluster.lacks_applying_follower(),
+            ShutdownWait::Applied(offset) if self.cluster.lacks_applying_follower() => {
+                log::info!("Taking a snapshot for the halted followers before shutting down.");
+                self.if_node(|node, _| node.send(ClusterRequest::RepairFollowers));
+                let wait = ShutdownWait::Repair(offset);
+                return self.lifecycle.defer_shutdown(PendingShutdown { wait, ..pending });
+            }
+            ShutdownWait::Applied(offset) | ShutdownWait::Repair(offset) => {
+                self.cluster.are_followers_behind(offset)
+            }
             ShutdownWait::AofRewrite if self.persistence.aof.is_being_repaired() => return,
             ShutdownWait::AofRewrite => false,
             ShutdownWait::Handover => self.continue_handover(),
@@ -166,14 +172,14 @@ impl Server {
         }
         let flags = pending.flags;
         let has_next_wait = match pending.wait {
-            ShutdownWait::Repair if is_waiting => {
+            ShutdownWait::Applied(_) | ShutdownWait::Repair(_) if is_waiting => {
                 log::warn!(
-                    "No follower received the snapshot within shutdown-timeout. Start this node again with \
+                    "No follower has applied all writes within shutdown-timeout. Start this node again with \
                      the same release and configuration"
                 );
                 false
             }
-            ShutdownWait::Repair => self.begin_failover(flags),
+            ShutdownWait::Applied(_) | ShutdownWait::Repair(_) => self.begin_failover(flags),
             ShutdownWait::Handover => {
                 self.end_handover();
                 self.begin_drain(flags)

@@ -62,6 +62,8 @@ pub struct ClusterState {
     pub(crate) history: NodeHistory,
     /// The value of the last `ClusterEvent::OutOfSpace`.
     pub(crate) is_out_of_space: bool,
+    /// The last result of `Cluster::has_had_halted_followers`.
+    pub(super) has_had_halted_followers: bool,
     /// Until this time, the node counts as observed; see [`SharedRaftStatus::is_unobserved`].
     pub(super) observed_until: MonoMs,
     pub(crate) stats: super::health::RaftStats,
@@ -122,6 +124,7 @@ impl ClusterState {
             fsync_always: Arc::default(),
             history: NodeHistory::default(),
             is_out_of_space: false,
+            has_had_halted_followers: false,
             observed_until: MonoMs::default(),
             stats: Default::default(),
             wal_fsyncs: Default::default(),

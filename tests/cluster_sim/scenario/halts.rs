@@ -10,8 +10,9 @@ use super::promises::expect_error;
 use super::run_in_world;
 use crate::run_seeds;
 use crate::world::faults::Direction;
-use crate::world::{SimStats, World, world};
+use crate::world::{SimStats, World, step_until, world};
 use aikv_sys::util::hash_slot::key_slot;
+use std::time::Duration;
 
 /// Raises two counters in one transaction. Only the second write needs the new command.
 const COUNT: &[&str] =
@@ -143,6 +144,37 @@ fn stopping_leader_repairs_its_halted_followers() {
             send_command(0, &["SHUTDOWN", "NOSAVE", "FAILOVER"]);
             expect_within(3_000, "successor", || shard_primary_of(0) != Some(0))?;
             expect_within(1_000, "all writes", || shard_primary_of(0).and_then(counters) == Some([40, 40]))
+        })
+    });
+}
+
+/// Each snapshot ends a halt for a moment, and the leader learns of the next halt only with a delay.
+#[test]
+fn leader_can_be_rolled_back_between_a_repair_and_the_next_halt() {
+    run_seeds(16, 400, |seed| {
+        run_in_mixed_trio(seed, 1, || {
+            let mut writes = 0;
+            let mut write = || {
+                writes += 1;
+                call(0, COUNT).is_ok()
+            };
+            let is_reported =
+                || call(0, &["INFO", "health"]).unwrap().text().contains("no follower can apply");
+            expect_within(3_000, "report of the halts", || write() && is_reported())?;
+            expect_within(3_000, "repair", || !is_reported())?;
+            assert!(write());
+            pause(100);
+            send_command(0, &["SHUTDOWN", "NOSAVE"]);
+            let has_exited = || world(|world| world.nodes[0].exits > 0);
+            assert!(step_until(Duration::from_secs(5), has_exited), "the shutdown ends before its timeout");
+            world(|world| {
+                world.kill(0);
+                world.nodes[0].renamed_commands.clear();
+                world.heal();
+            });
+            expect_within(10_000, "all writes", || {
+                shard_primary_of(1).and_then(counters) == Some([writes; 2])
+            })
         })
     });
 }

@@ -161,6 +161,8 @@ pub struct SimNode {
     cluster_secret: String,
     incarnation: u64,
     pub up: bool,
+    /// The number of completed shutdowns. A node without a relay keeps running until the scenario kills it.
+    pub exits: u32,
     clock: Clock,
     /// Clock speed in thousandths of real time.
     clock_rate: u64,
@@ -523,6 +525,7 @@ impl SimNode {
             cluster_secret: random_hex(rng, 64),
             incarnation: 0,
             up: false,
+            exits: 0,
             clock: Clock::fake(START_MS),
             clock_rate: 990 + rng.below(21),
             server: None,

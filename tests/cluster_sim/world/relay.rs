@@ -160,6 +160,7 @@ impl World {
     /// Stops the main thread. The process ends when the relay has closed its connections.
     pub(super) fn exit(&mut self, idx: usize) {
         let node = &mut self.nodes[idx];
+        node.exits += 1;
         let Some(relay) = &mut node.relay else { return };
         node.busy_until = u64::MAX / 2;
         relay.read_inbox();
