@@ -114,6 +114,20 @@ fn script_leaves_a_prefix_only_if_it_outgrows_all_memory() {
 }
 
 #[test]
+fn large_script_leaves_room_for_a_health_check() {
+    const MIB: usize = 1 << 20;
+    for (spare_mib, is_interrupted) in [(8, false), (3, true)] {
+        let mut test = Fixture::guarded();
+        headroom::simulate(32 * MIB);
+        // Each value is stored and propagated.
+        let count = (32 - spare_mib) * MIB / VALUE_BYTES / 2;
+        let script = format!("for i = 1, {count} do redis.call('set', i, ARGV[1]) end");
+        test.send_in_parts(&encode_request(&["EVAL", &script, "0", &value()]));
+        assert_eq!(test.is_interrupted(), is_interrupted, "{spare_mib} MiB");
+    }
+}
+
+#[test]
 fn large_string_is_copied_only_for_propagation() {
     for (percent, expected) in [(42, Applied::Whole), (55, Applied::Nothing)] {
         let request = encode_request(&["SET", "0", &"x".repeat(FREE_BYTES * percent / 100)]);

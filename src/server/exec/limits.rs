@@ -34,6 +34,11 @@ const STORED_ARG_OVERHEAD_BYTES: usize = 16;
 const MAX_ROUNDING_BYTES: usize = 16 << 10;
 /// A command of a transaction or script is checked in advance if its arguments are larger than this.
 const UNCHECKED_ARG_BYTES: usize = 16 << 10;
+/// A script that has taken this much may be endless, and would then always take all of its headroom.
+const LARGE_SCRIPT_BYTES: usize = 16 << 20;
+/// Such a script leaves this much more free. Docker starts each health check inside the container, which
+/// takes about 3 MiB, and the kernel would kill the server for it.
+const HEALTH_CHECK_BYTES: usize = 4 << 20;
 
 /// The error that a script gets if the reply to one of its writes is too large. In the same situation, a
 /// normal client is disconnected.
@@ -339,8 +344,11 @@ impl Limits<'_> {
         let used_bytes =
             |growth| request.owed_bytes.saturating_add_signed(growth).saturating_sub(request.spare_bytes);
         let Some(limit) = self.budget.configured_memory_limit() else {
-            return headroom::request_bytes()
-                .max(headroom::guaranteed_bytes().saturating_sub(used_bytes(growth)));
+            let (used_bytes, room_bytes) = (used_bytes(growth), headroom::request_bytes());
+            if client.role == ClientRole::Script && used_bytes > LARGE_SCRIPT_BYTES {
+                return room_bytes.saturating_sub(HEALTH_CHECK_BYTES);
+            }
+            return room_bytes.max(headroom::guaranteed_bytes().saturating_sub(used_bytes));
         };
         let UnitUsage { cold_savings_bytes, transaction_bytes, .. } = *self.usage();
         // Thawing and freezing do not count, so that the outcome is the same for hot and cold values.
