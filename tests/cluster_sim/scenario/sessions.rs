@@ -406,6 +406,27 @@ fn failover_command_that_has_ended_is_not_completed_by_a_slow_follower() {
     });
 }
 
+#[test]
+fn new_leader_reports_a_follower_as_unreachable_only_after_it_had_time_to_respond() {
+    run_seeds(2, 1_000, |seed| {
+        run_service(seed, || {
+            let (successor, late) = ((leader() + 1) % 3, (leader() + 2) % 3);
+            let unreachable = || {
+                Ok::<_, String>(call(successor, &["CLUSTER", "RAFT"])?.text().matches("unreachable").count())
+            };
+            sleep_ms(3_000);
+            world(|world| world.nodes[late].paused_until = world.now + 300_000);
+            send_command(successor, &["CLUSTER", "FAILOVER"]);
+            for _ in 0..50 {
+                sleep_ms(20);
+                assert_eq!(unreachable()?, 0);
+            }
+            assert_eq!(leader(), successor);
+            Ok(())
+        })
+    });
+}
+
 fn moved_sessions() -> u64 {
     world(|world| world.stats.moved_sessions)
 }

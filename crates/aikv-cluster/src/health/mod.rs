@@ -80,6 +80,9 @@ pub struct MemberReport {
     pub(crate) voters: Vec<MemberId>,
     /// The members that do not respond to this member. Empty unless this member is the leader.
     pub(crate) silent_members: Vec<MemberId>,
+    /// This member has led for less than an election timeout, so a silent member may be about to respond.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_newly_elected: bool,
     /// For each member, the number of committed entries that it has not stored. Empty unless this member
     /// leads a shard. A member that has acknowledged nothing in this term is omitted.
     pub(crate) lag_entries: BTreeMap<MemberId, u64>,

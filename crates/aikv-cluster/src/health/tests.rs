@@ -40,6 +40,7 @@ fn member(id: u64, leader: Option<u64>) -> MemberReport {
         leader: leader.map(MemberId),
         voters: [PRIMARY, REPLICA, WITNESS].map(MemberId).to_vec(),
         silent_members: Vec::new(),
+        is_newly_elected: false,
         lag_entries: BTreeMap::new(),
         last_index: LogIndex(1),
         commit_index: LogIndex(1),
@@ -81,6 +82,18 @@ fn stuck_shard_names_what_it_is_waiting_for() {
         assert!(found.starts_with(expected), "{found}");
     }
     assert_eq!(waiting_for(&[member(REPLICA, Some(PRIMARY))]), None, "only one link is broken");
+}
+
+#[test]
+fn member_that_a_new_leader_has_not_heard_is_judged_by_its_own_report() {
+    let states = |is_newly_elected| {
+        let silent_members = [REPLICA, WITNESS].map(MemberId).to_vec();
+        let leader = MemberReport { silent_members, is_newly_elected, ..member(PRIMARY, Some(PRIMARY)) };
+        let health = assess(&mut HealthMonitor::default(), &[leader, member(REPLICA, None)], 1);
+        health.members.iter().map(|member| member.state.name()).collect::<Vec<_>>()
+    };
+    assert_eq!(states(true), ["online", "online", "unreachable"]);
+    assert_eq!(states(false), ["online", "unreachable", "unreachable"]);
 }
 
 #[test]

@@ -214,6 +214,11 @@ impl RaftGroup {
         tick + self.election_ticks() >= self.ticks
     }
 
+    /// Returns true if this member leads, and has been elected within the election timeout.
+    pub(super) fn is_newly_elected(&self) -> bool {
+        self.leader_state.as_ref().is_some_and(|state| self.is_within_election_timeout(state.elected_tick))
+    }
+
     /// Returns true if a member is in contact with this leader and has a working disk.
     pub(super) fn can_store_entries(&self, id: MemberId) -> bool {
         let Some(leader_state) = &self.leader_state else { return false };

@@ -34,6 +34,7 @@ impl RaftGroup {
             leader: self.live_leader_id(),
             voters: current.voters.iter().copied().map(MemberId).collect(),
             silent_members: self.membership.all_ids().into_iter().filter(is_silent).collect(),
+            is_newly_elected: self.is_newly_elected(),
             lag_entries: progress
                 .map(|(id, progress)| (MemberId(*id), committed.saturating_sub(progress.matched)))
                 .collect(),

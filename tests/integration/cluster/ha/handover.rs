@@ -460,8 +460,7 @@ fn failover_command_takes_either_port_of_a_working_follower() {
     }
     service.cluster.nodes[first].kill();
     let mut client = service.connect(third);
-    wait_until("the report", || {
-        client.line("CLUSTER RAFT").text().matches(" voter unreachable").count() == 2
-    });
+    let unreachable = format!(":{} voter unreachable", service.cluster.nodes[first].port);
+    wait_until("the report", || client.line("CLUSTER RAFT").text().matches(&unreachable).count() == 2);
     client.line(&to(service.service_ports[first])).assert_error("its state is unreachable");
 }
