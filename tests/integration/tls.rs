@@ -612,7 +612,7 @@ fn tls_cluster_encrypts_node_connections() {
 #[test]
 fn enabling_tls_cluster_keeps_cluster_port() {
     let (dir, _) = certificate_dir();
-    let port = aikv_testkit::free_port_with_bus_port(8000..9000).to_string();
+    let port = aikv_testkit::free_port_with_bus_port(4200..4300).to_string();
     let mut options = tls_options(free_port());
     let more = ["--cluster-enabled", "yes", "--cluster-announce-bus-port", "1", "--port", &port];
     options.extend(more.map(str::to_owned));

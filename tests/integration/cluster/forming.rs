@@ -356,7 +356,7 @@ fn meet_stops_reading_an_endless_reply() {
 #[test]
 fn announced_bus_port_selects_the_listening_port_of_redis() {
     // Use a client port below 21864, for which AiKv's default cluster port differs from that of Redis.
-    let port = aikv_testkit::free_port_with_bus_port(7100..8000);
+    let port = aikv_testkit::free_port_with_bus_port(4100..4200);
     let (dir, bus_port) = (tempfile::tempdir().unwrap(), (port + 10_000).to_string());
     let options = ["--port", &port.to_string(), "--cluster-announce-bus-port", &bus_port];
     let _node = ServerProcess::aikv(dir.path(), &[&ENABLED[..], &options].concat());

@@ -7,9 +7,9 @@ redis-cli() {
     command redis-cli $format -h "$IP" -p "$DEFAULT_PORT" "$@"
 }
 
-# A zombie has no working directory. Any other thread may still hold the ports.
+# The ports are free only once each thread is gone or a zombie.
 is_running() {
-    [ -e "$ROOT/$1.pid" ] && readlink /proc/"$(<"$ROOT/$1.pid")"/task/*/cwd | grep -q .
+    [ -e "$ROOT/$1.pid" ] && grep -qsE '^State:\s+[^ZX[:space:]]' /proc/"$(<"$ROOT/$1.pid")"/task/*/status
 }
 
 exec_unit() {

@@ -2,8 +2,8 @@
 
 use crate::AIKV;
 use crate::cluster::harness::ELECTION_TIMEOUT;
+use aikv_testkit::port::is_free;
 use regex::{Captures, Regex};
-use std::net::TcpListener;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -32,7 +32,6 @@ impl Sandbox {
     pub fn new() -> Sandbox {
         // The range of another test looks free while its nodes are down.
         static TRIED_RANGES: AtomicU16 = AtomicU16::new(0);
-        let is_free = |port: u16| TcpListener::bind(("127.0.0.1", port)).is_ok();
         let start = std::process::id() as u16 % 100;
         let next = |_| 8000 + (start + TRIED_RANGES.fetch_add(1, Relaxed)) % 100 * GUIDE_PORTS;
         let mut candidates = (0..100).map(next);
