@@ -193,14 +193,14 @@ impl<'a> GroupView<'a> {
 }
 
 /// Returns a member's state. If the leader has sent a report, that report determines whether the member is
-/// reachable, because only the leader's links matter for the quorum. A new leader has heard from nobody yet,
-/// so a member's own report also counts then.
+/// reachable, because only the leader's links matter for the quorum. A new leader has received no responses
+/// yet, so a member's own report also counts then.
 fn member_state(member: &Member<'_>, leader: Option<&MemberReport>) -> MemberState {
     let report = member.recent_report();
     let is_reachable = leader.map_or(report.is_some(), |leader| {
         let is_known = report.is_some() || leader.voters.contains(&member.id);
-        let is_heard = is_known && !leader.silent_members.contains(&member.id);
-        is_heard || (leader.is_newly_elected && report.is_some())
+        let is_in_contact = is_known && !leader.silent_members.contains(&member.id);
+        is_in_contact || (leader.is_newly_elected && report.is_some())
     });
     match report {
         Some(report) if report.is_disk_stalled => MemberState::DiskStalled,

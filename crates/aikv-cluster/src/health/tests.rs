@@ -85,7 +85,7 @@ fn stuck_shard_names_what_it_is_waiting_for() {
 }
 
 #[test]
-fn member_that_a_new_leader_has_not_heard_is_judged_by_its_own_report() {
+fn own_report_shows_a_member_as_reachable_under_a_new_leader() {
     let states = |is_newly_elected| {
         let silent_members = [REPLICA, WITNESS].map(MemberId).to_vec();
         let leader = MemberReport { silent_members, is_newly_elected, ..member(PRIMARY, Some(PRIMARY)) };
