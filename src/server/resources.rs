@@ -19,6 +19,7 @@ use aikv_sys::file::{self, DiskSpace};
 use aikv_sys::util::memsize::human_bytes;
 use aikv_sys::{alloc, log, process};
 use std::fs::File;
+use std::path::Path;
 
 const WARNING_INTERVAL_MS: u64 = 60_000;
 /// The history is also pruned after writes of this fraction of the disk, because a small disk can fill
@@ -63,9 +64,15 @@ impl Resources {
         self.memory_limit_bytes
     }
 
-    /// Returns `None` before the first measurement, and if the data directory cannot be measured.
+    /// Returns `None` if the data directory cannot be measured.
     pub(crate) fn disk_space(&self) -> Option<DiskSpace> {
         self.disk.space
+    }
+
+    /// Takes the first measurement on this thread, so that the first INFO already has it. Only the start may
+    /// block like that.
+    pub(super) fn measure_disk_at_start(&mut self, config: &Config) {
+        self.disk.space = disk_space(&config.dir);
     }
 
     #[cfg(test)]
@@ -110,7 +117,7 @@ impl Resources {
         let (dir, mut reserve_bytes) = (config.dir.clone(), config.cluster_disk_reserve);
         let (is_node, is_in_container) = (config.cluster_enabled, limit.source() != Source::Machine);
         self.disk_worker.submit(move || {
-            let space = File::open(&dir).ok().and_then(|dir| file::disk_space(&dir));
+            let space = disk_space(&dir);
             if is_node {
                 reserve_bytes = disk_reserve_bytes(reserve_bytes, space.map_or(0, |space| space.total_bytes));
             }
@@ -150,6 +157,10 @@ impl Resources {
             human_bytes(largest.bytes)
         )
     }
+}
+
+fn disk_space(dir: &Path) -> Option<DiskSpace> {
+    file::disk_space(&File::open(dir).ok()?)
 }
 
 /// Divides the resident memory of the last sample, as far as `maxmemory` does not cover it. The parts are

@@ -69,7 +69,6 @@ fn monitoring_guide_shows_real_output() {
     let server = start("");
     let mut client = server.connect();
     client.inline("SETRANGE report 3000000 x");
-    wait_until("the first check of the disk", || run(&server, "aikv status").contains("DISK FREE"));
     check_example(&server, MONITORING, "aikv status");
 
     assert_eq!(client.inline("CONFIG SET maxmemory 1"), "+OK");

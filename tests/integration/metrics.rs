@@ -112,7 +112,6 @@ fn exposition_has_metrics_required_by_dashboards() {
     client.line("SET a 1");
     client.line("GET a");
     client.line("REPLICAOF 127.0.0.1 1");
-    fixture.wait_for("/metrics", "aikv_data_dir_free_bytes");
     let text = fixture.wait_for("/metrics", "redis_master_link_up{");
     for name in REQUIRED_METRICS {
         let has = |line: &str| line.strip_prefix(name).is_some_and(|rest| rest.starts_with([' ', '{']));

@@ -56,6 +56,7 @@ impl Server {
     pub fn start_with_data(&mut self, on_ready: impl FnOnce() + Send + 'static) {
         self.with_persistence(Persistence::enable_saving);
         self.persistence.last_backup = LastBackup::open(&self.config);
+        self.resources.measure_disk_at_start(&self.config);
         file::remove_stale_temp_files(Path::new("."), temp_sync_path);
         let is_node = should_start_in_cluster_mode(&self.config, &self.env.process);
         log::info!(

@@ -48,6 +48,13 @@ fn overdue_backup_warns_only_after_a_first_one_and_fails_no_check() {
 }
 
 #[test]
+fn disk_space_is_known_before_the_first_periodic_job() {
+    let server = &mut TestEnv::new(&[]).server;
+    assert_eq!(server.cron.runs, 0);
+    assert_ne!(field(server, "data_dir_total_bytes"), "0");
+}
+
+#[test]
 fn disk_and_resident_memory_warn_near_their_limits() {
     let server = &mut TestServer::new(config_with(&[]));
     for (percent, expected) in [(89, ""), (91, "disk_filling memory_near_limit"), (89, "")] {
