@@ -154,6 +154,8 @@ impl MultiRaft {
         group.reload_state_machine();
         ready.dropped_members.extend(self.groups.replace_data(ShardGroup { shard_id, group }));
         self.announced_term = Term::default();
+        // The status of the previous member would show the new one as a voter that has caught up.
+        self.status_times.expedite_refresh();
     }
 
     /// Requests a copy of the data member's files, unless the member has no data.

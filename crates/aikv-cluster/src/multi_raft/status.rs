@@ -16,8 +16,8 @@ const STATUS_INTERVAL_US: u64 = 10_000;
 
 /// The times from which the shared status is derived.
 pub(super) struct StatusTimes {
-    /// When the shared status was last refreshed.
-    refreshed_us: u64,
+    /// When the next refresh of the shared status is due.
+    refresh_due_us: u64,
     /// When the metadata group last had a reachable leader.
     meta_leader_seen_us: u64,
     /// When the shard last had a reachable leader.
@@ -26,7 +26,12 @@ pub(super) struct StatusTimes {
 
 impl StatusTimes {
     pub(super) fn new(now_us: u64) -> StatusTimes {
-        StatusTimes { refreshed_us: 0, meta_leader_seen_us: now_us, shard_leader_seen_us: now_us }
+        StatusTimes { refresh_due_us: 0, meta_leader_seen_us: now_us, shard_leader_seen_us: now_us }
+    }
+
+    /// Refreshes the shared status before the main thread receives the events of this iteration.
+    pub(super) fn expedite_refresh(&mut self) {
+        self.refresh_due_us = 0;
     }
 }
 
@@ -65,8 +70,8 @@ impl MultiRaft {
         self.report_fsyncs(ready);
         self.publish_health(status, ready);
         let is_watched = status.watch_followers.load(Ordering::SeqCst);
-        if is_watched || self.now_us >= self.status_times.refreshed_us + STATUS_INTERVAL_US {
-            self.status_times.refreshed_us = self.now_us;
+        if is_watched || self.now_us >= self.status_times.refresh_due_us {
+            self.status_times.refresh_due_us = self.now_us + STATUS_INTERVAL_US;
             let (now_us, timing) = (self.now_us, self.timing);
             let has_passed = |since_us: u64, timeout_us: u64| now_us > since_us + timing.scale(timeout_us);
             if status.is_lease_used.swap(false, Ordering::Relaxed) {

@@ -11,6 +11,7 @@ struct TestNode {
     raft: MultiRaft,
     now_us: u64,
     ready: MultiRaftReady,
+    status: SharedRaftStatus,
     /// Sequence numbers of the requested snapshots.
     snapshot_requests: Vec<u64>,
     /// `(member_id, ready_number)` of the batches that are not written yet.
@@ -59,6 +60,7 @@ impl TestNode {
             raft,
             now_us: 0,
             ready: MultiRaftReady::default(),
+            status: SharedRaftStatus::default(),
             snapshot_requests: Vec::new(),
             unwritten: Vec::new(),
             disk_stalled: false,
@@ -97,8 +99,13 @@ impl TestNode {
     fn tick(&mut self) -> MultiRaftReady {
         self.now_us += 10_000;
         self.raft.tick(self.now_us, &mut self.ready);
+        self.iterate()
+    }
+
+    /// Runs one iteration of the Raft thread, without advancing the clock.
+    fn iterate(&mut self) -> MultiRaftReady {
         self.raft.handle_ready(self.now_us, &mut self.ready);
-        self.raft.publish_status(&SharedRaftStatus::default(), &mut self.ready);
+        self.raft.publish_status(&self.status, &mut self.ready);
         let ready = std::mem::take(&mut self.ready);
         self.unwritten
             .extend(ready.wal_batches.iter().map(|write| (write.member_id, write.batch.ready_number)));
@@ -282,6 +289,30 @@ fn rejected_proposal_publishes_no_topology() {
         }),
         (Some(true), 1)
     );
+}
+
+#[test]
+fn new_replica_does_not_keep_the_status_of_its_former_shard() {
+    use std::sync::atomic::Ordering::Relaxed;
+    let empty_node = |name, number| JoiningNode {
+        shard_id: ShardId::new(number * 10 + 1),
+        ..JoiningNode::example(name, number, Vec::new())
+    };
+    let topology = Topology::single_node(empty_node("a", 1));
+    let mut node = TestNode::recover(bootstrap_members(&"a".into(), &topology));
+    node.run();
+    assert!(node.status.is_voter.load(Relaxed) && node.status.has_caught_up.load(Relaxed));
+    for change in [
+        TopologyChange::AddNode(empty_node("b", 2)),
+        TopologyChange::AddReplica { node_id: "a".into(), primary_id: "b".into(), member_id: MemberId(7) },
+    ] {
+        node.raft.handle_request(ClusterRequest::Propose { proposal_id: None, change }, &mut node.ready);
+    }
+    assert!((0..20).any(|_| {
+        node.iterate();
+        node.raft.data_member_id() == MemberId(7)
+    }));
+    assert!(!node.status.is_voter.load(Relaxed) && !node.status.has_caught_up.load(Relaxed));
 }
 
 #[test]
