@@ -78,6 +78,7 @@ impl Cutover {
         for server in &self.primaries {
             report(&redis_cli(server, server.address(), "CLIENT UNPAUSE"));
         }
+        report("With Sentinel, then restore each replica-priority that you have set to 0.");
         for server in &self.primaries {
             let mut connection = server.connect()?;
             // If the reply is lost, the server may still be paused.

@@ -163,7 +163,7 @@ pub(crate) fn command() -> Command {
     // clap waives the need for `--follow` if an option conflicts with that, so `--cutover` is named too.
     let filter = |arg: Arg| arg.conflicts_with_all(["follow", "cutover"]);
     Command::new("import")
-        .about("Copy keys from files or running servers to a server or cluster")
+        .about("Migrate from Redis, or copy keys from other files and servers")
         .arg(sources.action(ArgAction::Append).value_parser(clap::value_parser!(OsString)).help(
             "A backup or its archive (- for standard input), an RDB file, a server, or any node of a cluster",
         ))

@@ -201,7 +201,7 @@ fn print_plan(path: &Path, import: &Import, contents: &Contents, save: &Save<'_>
         Save::Discard => report("The current data is NOT saved."),
         Save::Undecided => {}
     }
-    report("Stop the applications now, because writes between the save and the flush are lost.");
+    report("Stop the applications now, because the flush deletes their latest writes without a backup.");
     report("Users and options stay as they are.");
     let own_source = backup::source_of(endpoint)?;
     if let Some(other) = backup.map(|backup| &backup.source).filter(|source| **source != own_source) {
@@ -231,8 +231,9 @@ fn replace_data(import: &Import, save: &Save<'_>, interrupts: &Interrupts) -> To
     })?;
     if copied.outcomes.replaced > 0 || copied.target_keys > copied.outcomes.restored {
         warn(
-            "a client has written during the restore. Its writes just before the flush are not in the saved \
-             data, but aikv undo can find them. For exactly the backup, stop that client, and repeat",
+            "a client has written during the restore. Its writes just before the flush are in no backup, \
+             but aikv undo can find them at the latest flush. For exactly the backup, stop that client, and \
+             repeat",
         );
     }
     report(&copied.summary("Restored"));
@@ -244,7 +245,8 @@ fn save_data(endpoint: &Endpoint, location: &str) -> ToolResult<String> {
     progress("Saving the current data");
     let saved = backup::save(endpoint, location)?;
     let way_back = format!(
-        "To go back to the saved data, run this with the same connection options:\n    \
+        "To go back to the saved data, run this with the same connection options.\n\
+         It discards all later writes, unless you use --save-to instead of --no-save:\n    \
          aikv restore {} --to {} --no-save",
         shell_word(Path::new(&saved)),
         endpoint.address

@@ -248,8 +248,9 @@ impl Undo {
                 "\nDo not restore a job queue that is in use: jobs can get lost or run twice. Instead:\n  \
                  1. Leave out all of its keys, counters included, with --exclude. See aikv undo --help.\n  \
                  2. Start a second server on the directory that the undo then keeps and prints:\n{}\n  \
-                 3. Let a worker drain that server, until the last scheduled job is due.\n     \
-                 Jobs that a worker held at the flush can run again.",
+                 3. Jobs that a worker held at the flush are still marked as active there, and can run\n     \
+                 again. Remove those that the worker has finished since.\n  \
+                 4. Let a worker drain that server, until no job is waiting or scheduled. Then stop both.",
                 self.second_server("DIRECTORY")
             ));
         }
