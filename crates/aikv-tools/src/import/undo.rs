@@ -250,7 +250,8 @@ impl Undo {
                  2. Start a second server on the directory that the undo then keeps and prints:\n{}\n  \
                  3. Jobs that a worker held at the flush are still marked as active there, and can run\n     \
                  again. Remove those that the worker has finished since.\n  \
-                 4. Let a worker drain that server, until no job is waiting or scheduled. Then stop both.",
+                 4. Let a worker drain that server, until no job is waiting or scheduled.\n  \
+                 5. Copy any job results back with aikv import, and stop the second server and its worker.",
                 self.second_server("DIRECTORY")
             ));
         }
