@@ -343,7 +343,7 @@ fn verify_key_count(
         }
         0 => format!("Verified: the target has {keys}."),
         fewer if found < expected => format!("Verified: the target has {keys}; {fewer} expired."),
-        more => format!("The target has {keys}. Another client has created {more} of them during the copy."),
+        _ => format!("The target has {keys}. Another client has added keys during the copy."),
     });
     Ok(())
 }
