@@ -3,26 +3,31 @@
 #![forbid(unsafe_code)]
 #![warn(unreachable_pub)]
 
+// The commands.
 mod backup;
-mod backup_source;
 mod check;
-mod check_config;
-mod cli;
-mod command_line;
-mod connection;
-mod full_resync;
-mod generation;
+mod history;
 mod import;
-mod layout;
 mod rebalance;
 mod restore;
+mod status;
+mod undo;
+
+// The entry point, and the parts that the commands share.
+mod command_line;
+mod connection;
+mod consent;
+mod dispatch;
+mod full_resync;
+mod interrupt;
+mod layout;
+mod replay;
 mod scratch;
 mod server_options;
-mod status;
-mod timeline;
+mod transfer;
 
 use aikv_persistence::progress_bar::ProgressBar;
-pub use cli::{command, main};
+pub use dispatch::{command, main};
 use std::io::{self, Write};
 
 /// The error is a message for the operator. The message names the server or file, the reason and the next
@@ -82,4 +87,9 @@ fn describe_duration(seconds: u64) -> String {
         }
     }
     count(seconds, "second")
+}
+
+fn spawn(work: impl FnOnce() + Send + 'static) -> ToolResult<()> {
+    let thread = std::thread::Builder::new().name("aikv-import".to_owned());
+    thread.spawn(work).map(drop).map_err(|error| format!("Cannot start a thread: {error}"))
 }

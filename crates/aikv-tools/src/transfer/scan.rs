@@ -23,7 +23,7 @@ const NEARLY_FULL_PERCENT: u64 = 75;
 
 /// The treatment of a source that evicts or takes writes during the scan.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum LiveSource {
+pub(crate) enum LiveSource {
     Refuse,
     /// `--allow-live-source`.
     Allow,

@@ -2,7 +2,8 @@
 
 use crate::command_line::{flag, option, path_arg};
 use crate::{
-    CommandResult, Failure, backup, check, import, rebalance, report, restore, server_options, status,
+    CommandResult, Failure, backup, check, history, import, rebalance, report, restore, server_options,
+    status, undo,
 };
 use aikv::{print, serve, write_ignoring_errors};
 use aikv_config::{CliAction, CommandLine};
@@ -28,10 +29,10 @@ struct Tool {
 const TOOLS: &[Tool] = &[
     Tool { command: status::command, run: status::run },
     Tool { command: backup::command, run: backup::run },
-    Tool { command: backup::list::backups_command, run: backup::list::backups },
-    Tool { command: backup::list::history_command, run: backup::list::history },
+    Tool { command: backup::list::command, run: backup::list::run },
+    Tool { command: history::command, run: history::run },
     Tool { command: restore::command, run: restore::run },
-    Tool { command: import::undo::command, run: import::undo::run },
+    Tool { command: undo::command, run: undo::run },
     Tool { command: import::command, run: import::run },
     Tool { command: rebalance::command, run: rebalance::run },
     Tool { command: check::command, run: check::run },

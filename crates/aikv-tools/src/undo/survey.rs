@@ -1,13 +1,13 @@
 //! Compares the recovered keys with the target, for the plan of an undo. Writes nothing.
 
-use super::keys::Key;
-use super::options::ImportMode;
-use super::outcomes::Outcomes;
-use super::selection::Selection;
-use super::snapshot::Item;
-use super::source::RdbFile;
-use super::target::{KeyReply, Target};
 use crate::connection::Value;
+use crate::transfer::keys::Key;
+use crate::transfer::options::ImportMode;
+use crate::transfer::outcomes::Outcomes;
+use crate::transfer::selection::Selection;
+use crate::transfer::snapshot::Item;
+use crate::transfer::source::RdbFile;
+use crate::transfer::target::{KeyReply, Target};
 use crate::{ToolResult, count, report};
 use aikv_db::value::Entry;
 use aikv_sys::clock::Clock;

@@ -16,32 +16,32 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 /// The queued commands are sent when their size, summed over all nodes, reaches this many bytes.
-pub(super) const BATCH_BYTES: usize = 256 << 10;
+pub(crate) const BATCH_BYTES: usize = 256 << 10;
 /// Number of bytes of a key that an error message shows.
 const SHOWN_KEY_BYTES: usize = 100;
 const INDEXING_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Encoded commands for one node.
 #[derive(Default)]
-pub(super) struct Batch {
+pub(crate) struct Batch {
     bytes: Vec<u8>,
     /// One item for each command: the key that the command restores, if the caller wants the reply.
     commands: Vec<Option<Key>>,
 }
 
 impl Batch {
-    pub(super) fn of(args: &[&[u8]]) -> Batch {
+    pub(crate) fn of(args: &[&[u8]]) -> Batch {
         let mut batch = Batch::default();
         batch.push(args.iter().copied());
         batch
     }
 
-    pub(super) fn push<'a>(&mut self, args: impl ExactSizeIterator<Item = &'a [u8]>) {
+    pub(crate) fn push<'a>(&mut self, args: impl ExactSizeIterator<Item = &'a [u8]>) {
         push_request(&mut self.bytes, args);
         self.commands.push(None);
     }
 
-    pub(super) fn len_bytes(&self) -> usize {
+    pub(crate) fn len_bytes(&self) -> usize {
         self.bytes.len()
     }
 
@@ -75,13 +75,13 @@ struct TargetNode {
 
 /// The replies to the queued commands so far.
 #[derive(Default)]
-pub(super) struct Replies {
+pub(crate) struct Replies {
     pub integer_sum: u64,
     /// The replies for [`Target::push_key`], which the caller takes.
     pub keys: Vec<KeyReply>,
 }
 
-pub(super) struct KeyReply {
+pub(crate) struct KeyReply {
     pub key: Key,
     pub reply: Value,
 }
@@ -128,16 +128,16 @@ impl TargetNode {
 }
 
 /// Formats a key or command name for a message.
-pub(super) fn show(bytes: &[u8]) -> String {
+pub(crate) fn show(bytes: &[u8]) -> String {
     bytes[..bytes.len().min(SHOWN_KEY_BYTES)].escape_ascii().to_string()
 }
 
-pub(super) fn show_key(db: u64, key: &[u8]) -> String {
+pub(crate) fn show_key(db: u64, key: &[u8]) -> String {
     format!("the key '{}' of database {db}", show(key))
 }
 
 /// One connection to each primary of the target.
-pub(super) struct Target {
+pub(crate) struct Target {
     layout: Layout,
     access: Access,
     nodes: Vec<TargetNode>,
@@ -155,7 +155,7 @@ type IndexNames = BTreeSet<(u64, Vec<u8>)>;
 
 impl Target {
     /// Connects to the server at `address` or, if that is a cluster node, to all primaries of its cluster.
-    pub(super) fn discover(Endpoint { address, access }: &Endpoint) -> ToolResult<Target> {
+    pub(crate) fn discover(Endpoint { address, access }: &Endpoint) -> ToolResult<Target> {
         let mut seed = Connection::open(address, access)?;
         let layout = Layout::fetch(&mut seed)?;
         if !layout.is_cluster && Info::fetch(&mut seed)?.field("role") != "master" {
@@ -172,19 +172,19 @@ impl Target {
     }
 
     /// Opens another set of connections, for the thread of a source.
-    pub(super) fn duplicate(&self) -> ToolResult<Target> {
+    pub(crate) fn duplicate(&self) -> ToolResult<Target> {
         let outdated_indexes = Arc::clone(&self.outdated_indexes);
         Ok(Target { outdated_indexes, ..Target::connect(self.layout.clone(), self.access.clone())? })
     }
 
     /// Returns the indexes that `--replace` has yet to drop. They stay until their keys are copied, so that a
     /// failed import does not leave the target without them.
-    pub(super) fn outdated_indexes(&self) -> MutexGuard<'_, IndexNames> {
+    pub(crate) fn outdated_indexes(&self) -> MutexGuard<'_, IndexNames> {
         self.outdated_indexes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Runs the command `create` for an index of the selected database, after dropping an outdated version.
-    pub(super) fn create_index(&mut self, name: &[u8], create: &[&[u8]]) -> ToolResult<()> {
+    pub(crate) fn create_index(&mut self, name: &[u8], create: &[&[u8]]) -> ToolResult<()> {
         // The lock keeps the thread of another shard from finding the index in between.
         let shared = Arc::clone(&self.outdated_indexes);
         let mut outdated = shared.lock().unwrap_or_else(PoisonError::into_inner);
@@ -216,21 +216,21 @@ impl Target {
         })
     }
 
-    pub(super) fn is_cluster(&self) -> bool {
+    pub(crate) fn is_cluster(&self) -> bool {
         self.layout.is_cluster
     }
 
-    pub(super) fn is_valkey(&self) -> bool {
+    pub(crate) fn is_valkey(&self) -> bool {
         self.layout.is_valkey
     }
 
     /// Queues a command for the owner of `slot`.
-    pub(super) fn push(&mut self, slot: u16, args: &[&[u8]]) -> ToolResult<()> {
+    pub(crate) fn push(&mut self, slot: u16, args: &[&[u8]]) -> ToolResult<()> {
         self.queue(slot, |batch| batch.push(args.iter().copied()))
     }
 
     /// Queues the RESTORE of a key. The key returns in [`Replies::keys`].
-    pub(super) fn push_key(&mut self, key: Key) -> ToolResult<()> {
+    pub(crate) fn push_key(&mut self, key: Key) -> ToolResult<()> {
         self.queue(key_slot(key.name()), |batch| {
             push_request(&mut batch.bytes, key.restore_command());
             batch.commands.push(Some(key));
@@ -238,7 +238,7 @@ impl Target {
     }
 
     /// Queues EXISTS for a key. The key returns in [`Replies::keys`].
-    pub(super) fn push_exists(&mut self, key: Key) -> ToolResult<()> {
+    pub(crate) fn push_exists(&mut self, key: Key) -> ToolResult<()> {
         self.queue(key_slot(key.name()), |batch| {
             push_request(&mut batch.bytes, [b"EXISTS", key.name()].into_iter());
             batch.commands.push(Some(key));
@@ -259,7 +259,7 @@ impl Target {
     ///
     /// # Errors
     /// Fails if an earlier command has failed, or if no new connection can be opened.
-    pub(super) fn run_alone(&mut self, key: &[u8], batch: &Batch) -> ToolResult<Value> {
+    pub(crate) fn run_alone(&mut self, key: &[u8], batch: &Batch) -> ToolResult<Value> {
         self.sync()?;
         let connection = &mut self.nodes[self.owners[usize::from(key_slot(key))]].connection;
         batch.run(connection).or_else(|lost| {
@@ -276,7 +276,7 @@ impl Target {
         })
     }
 
-    pub(super) fn describe_rejected_key(&self, key: &[u8], error: &str) -> String {
+    pub(crate) fn describe_rejected_key(&self, key: &[u8], error: &str) -> String {
         self.nodes[self.owner_of(key_slot(key))].describe_rejection(&show_key(self.db, key), error)
     }
 
@@ -291,50 +291,50 @@ impl Target {
     }
 
     /// Waits until the target has acknowledged all queued commands.
-    pub(super) fn sync(&mut self) -> ToolResult<()> {
+    pub(crate) fn sync(&mut self) -> ToolResult<()> {
         self.send_batch()?;
         self.send_batch()
     }
 
-    pub(super) fn replies(&mut self) -> &mut Replies {
+    pub(crate) fn replies(&mut self) -> &mut Replies {
         &mut self.replies
     }
 
     /// Returns the position of the slot's owner in [`Target::connections`].
-    pub(super) fn owner_of(&self, slot: u16) -> usize {
+    pub(crate) fn owner_of(&self, slot: u16) -> usize {
         self.owners[usize::from(slot)]
     }
 
     /// Waits until all queued commands are acknowledged, then returns the connections.
-    pub(super) fn connections(&mut self) -> ToolResult<impl Iterator<Item = &mut Connection>> {
+    pub(crate) fn connections(&mut self) -> ToolResult<impl Iterator<Item = &mut Connection>> {
         self.sync()?;
         Ok(self.nodes.iter_mut().map(|node| &mut node.connection))
     }
 
     /// Returns the positions of the primaries that have slots.
-    pub(super) fn owners(&self) -> BTreeSet<usize> {
+    pub(crate) fn owners(&self) -> BTreeSet<usize> {
         self.owners.iter().copied().collect()
     }
 
     /// Waits until all queued commands are acknowledged, then returns the connection to the owner of `key`.
-    pub(super) fn connection_for(&mut self, key: &[u8]) -> ToolResult<&mut Connection> {
+    pub(crate) fn connection_for(&mut self, key: &[u8]) -> ToolResult<&mut Connection> {
         self.sync()?;
         Ok(&mut self.nodes[self.owners[usize::from(key_slot(key))]].connection)
     }
 
     /// Runs a command on the owner of `key`, after all queued commands.
-    pub(super) fn call(&mut self, key: &[u8], args: &[&[u8]]) -> ToolResult<Value> {
+    pub(crate) fn call(&mut self, key: &[u8], args: &[&[u8]]) -> ToolResult<Value> {
         self.connection_for(key)?.call(args)
     }
 
     /// Runs a command on all primaries, after all queued commands.
-    pub(super) fn broadcast(&mut self, args: &[&[u8]]) -> ToolResult<()> {
+    pub(crate) fn broadcast(&mut self, args: &[&[u8]]) -> ToolResult<()> {
         self.connections()?.try_for_each(|connection| connection.call(args).map(drop))
     }
 
     /// Selects a database. SELECT is not pipelined, because after a failure the following commands would
     /// write to the wrong database.
-    pub(super) fn select(&mut self, db: u64) -> ToolResult<()> {
+    pub(crate) fn select(&mut self, db: u64) -> ToolResult<()> {
         if db != self.db {
             self.sync()?;
             let advice =
@@ -346,16 +346,16 @@ impl Target {
         Ok(())
     }
 
-    pub(super) fn selected_db(&self) -> u64 {
+    pub(crate) fn selected_db(&self) -> u64 {
         self.db
     }
 
     /// Returns INFO of each primary.
-    pub(super) fn infos(&mut self) -> ToolResult<Vec<Info>> {
+    pub(crate) fn infos(&mut self) -> ToolResult<Vec<Info>> {
         self.connections()?.map(Info::fetch).collect()
     }
 
-    pub(super) fn key_counts(&mut self) -> ToolResult<KeyCounts> {
+    pub(crate) fn key_counts(&mut self) -> ToolResult<KeyCounts> {
         let add = |a: KeyCounts, b: KeyCounts| KeyCounts {
             keys: a.keys + b.keys,
             volatile: a.volatile + b.volatile,
@@ -367,7 +367,7 @@ impl Target {
 
     /// Waits until queries find all keys. Indexing that is paused for lack of memory would never finish.
     /// `check` can end the wait with an error, and also runs after it.
-    pub(super) fn wait_for_indexing(&mut self, check: &mut dyn FnMut() -> ToolResult<()>) -> ToolResult<()> {
+    pub(crate) fn wait_for_indexing(&mut self, check: &mut dyn FnMut() -> ToolResult<()>) -> ToolResult<()> {
         let is_indexing = |info: &Info| {
             info.number("search_number_of_active_indexes_indexing") > 0
                 && info.number("search_indexing_paused") == 0
@@ -383,7 +383,7 @@ impl Target {
     /// TTL on the source just before the key expires. The client's command may reach the target after the old
     /// expire time, and by then the target would have deleted the key. Keys that really expire are still
     /// removed, because the source propagates their deletion.
-    pub(super) fn enter_import_mode(&mut self) -> ToolResult<()> {
+    pub(crate) fn enter_import_mode(&mut self) -> ToolResult<()> {
         for node in &mut self.nodes {
             node.connection.call(&[b"CONFIG", b"SET", b"import-mode", b"yes"]).map_err(|error| {
                 format!("{error}. --follow needs a target with the option import-mode (AiKv or Valkey)")
@@ -394,7 +394,7 @@ impl Target {
     }
 
     /// Lets the target expire keys again. Opens new connections, because the existing ones may be broken.
-    pub(super) fn leave_import_mode(&mut self) -> ToolResult<()> {
+    pub(crate) fn leave_import_mode(&mut self) -> ToolResult<()> {
         let leave = |node: &TargetNode| {
             let mut connection = Connection::open(node.connection.address(), &self.access)?;
             connection.call(&[b"CONFIG", b"SET", b"import-mode", b"no"])

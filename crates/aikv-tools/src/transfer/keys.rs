@@ -17,7 +17,7 @@ const MAX_PIPELINED_BYTES: usize = 512 << 10;
 const MAX_CONSECUTIVE_FAILURES: u32 = 1000;
 
 /// A key on its way to the target.
-pub(super) struct Key {
+pub(crate) struct Key {
     name: Vec<u8>,
     /// The Unix time in milliseconds, or 0 for none.
     expiry: String,
@@ -30,13 +30,13 @@ pub(super) struct Key {
 }
 
 /// The expire time of a hash field.
-pub(super) struct FieldTtl {
+pub(crate) struct FieldTtl {
     field: Vec<u8>,
     at_ms: String,
 }
 
 impl FieldTtl {
-    pub(super) fn list(entry: &Entry) -> impl Iterator<Item = FieldTtl> {
+    pub(crate) fn list(entry: &Entry) -> impl Iterator<Item = FieldTtl> {
         let hash = value::next_field_expiry(entry).map(|_| hash::view_with_expired(entry));
         hash.into_iter().flat_map(|hash| hash.iter()).filter_map(|item| {
             let at_ms = item.expiry?.to_string();
@@ -44,13 +44,13 @@ impl FieldTtl {
         })
     }
 
-    pub(super) fn command<'a>(&'a self, key: &'a [u8]) -> [&'a [u8]; 6] {
+    pub(crate) fn command<'a>(&'a self, key: &'a [u8]) -> [&'a [u8]; 6] {
         [b"HPEXPIREAT", key, self.at_ms.as_bytes(), b"FIELDS", b"1", &self.field]
     }
 }
 
 impl Key {
-    pub(super) fn new(entry: &Entry, mode: ImportMode) -> Key {
+    pub(crate) fn new(entry: &Entry, mode: ImportMode) -> Key {
         Key {
             name: entry.key().to_vec(),
             expiry: entry.expiry().map_or(0, |at| at.max(1)).to_string(),
@@ -61,19 +61,19 @@ impl Key {
         }
     }
 
-    pub(super) fn name(&self) -> &[u8] {
+    pub(crate) fn name(&self) -> &[u8] {
         &self.name
     }
 
-    pub(super) fn expiry(&self) -> &[u8] {
+    pub(crate) fn expiry(&self) -> &[u8] {
         self.expiry.as_bytes()
     }
 
-    pub(super) fn collection(&self) -> Option<Collection> {
+    pub(crate) fn collection(&self) -> Option<Collection> {
         self.collection
     }
 
-    pub(super) fn is_replacing(&self) -> bool {
+    pub(crate) fn is_replacing(&self) -> bool {
         self.is_replacing
     }
 
@@ -87,7 +87,7 @@ impl Key {
         }
     }
 
-    pub(super) fn restore_command(&self) -> impl ExactSizeIterator<Item = &[u8]> {
+    pub(crate) fn restore_command(&self) -> impl ExactSizeIterator<Item = &[u8]> {
         let args: [&[u8]; 6] = [b"RESTORE", &self.name, self.expiry(), &self.payload, b"ABSTTL", b"REPLACE"];
         args.into_iter().take(args.len() - usize::from(!self.is_replacing))
     }
@@ -112,22 +112,22 @@ impl Key {
 }
 
 /// Writes the keys of one source.
-pub(super) struct KeyWriter {
+pub(crate) struct KeyWriter {
     mode: ImportMode,
     outcomes: Outcomes,
     consecutive_failures: u32,
 }
 
 impl KeyWriter {
-    pub(super) fn new(mode: ImportMode) -> KeyWriter {
+    pub(crate) fn new(mode: ImportMode) -> KeyWriter {
         KeyWriter { mode, outcomes: Outcomes::default(), consecutive_failures: 0 }
     }
 
-    pub(super) fn mode(&self) -> ImportMode {
+    pub(crate) fn mode(&self) -> ImportMode {
         self.mode
     }
 
-    pub(super) fn write(&mut self, db: u64, entry: &Entry, target: &mut Target) -> ToolResult<()> {
+    pub(crate) fn write(&mut self, db: u64, entry: &Entry, target: &mut Target) -> ToolResult<()> {
         if db != target.selected_db() {
             self.sync(target)?;
             target.select(db)?;
@@ -150,7 +150,7 @@ impl KeyWriter {
 
     /// Waits for the outcome of every key. Must precede a change of the database, because a reply can cause
     /// further commands.
-    pub(super) fn sync(&mut self, target: &mut Target) -> ToolResult<()> {
+    pub(crate) fn sync(&mut self, target: &mut Target) -> ToolResult<()> {
         target.sync()?;
         self.judge_replies(target)?;
         target.sync()
@@ -189,7 +189,7 @@ impl KeyWriter {
     ///
     /// # Errors
     /// Fails after too many failures in a row.
-    pub(super) fn record_failure(&mut self, message: &str) -> ToolResult<()> {
+    pub(crate) fn record_failure(&mut self, message: &str) -> ToolResult<()> {
         warn(message);
         self.outcomes.failed += 1;
         self.consecutive_failures += 1;
@@ -199,7 +199,7 @@ impl KeyWriter {
         Ok(())
     }
 
-    pub(super) fn finish(mut self, target: &mut Target) -> ToolResult<Outcomes> {
+    pub(crate) fn finish(mut self, target: &mut Target) -> ToolResult<Outcomes> {
         self.sync(target)?;
         self.outcomes.replaced = target.replies().integer_sum;
         Ok(self.outcomes)

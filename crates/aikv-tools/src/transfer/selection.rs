@@ -3,8 +3,8 @@
 use super::ToolResult;
 use super::snapshot::{Consumer, Item};
 use crate::command_line::option;
-use crate::generation::Loss;
-use crate::restore::UNKNOWN_INDEXES;
+use crate::replay::UNKNOWN_INDEXES;
+use crate::replay::generation::Loss;
 use aikv_db::search::saved::{SavedCatalog, redisearch};
 use aikv_sys::util::glob::{self, Case};
 use clap::{Arg, ArgAction, ArgMatches, value_parser};
@@ -12,7 +12,7 @@ use std::ffi::OsString;
 
 /// The values of `--db`, `--match`, `--exclude` and `--accept-loss`.
 #[derive(Clone)]
-pub(super) struct Selection {
+pub(crate) struct Selection {
     pub db: Option<u64>,
     patterns: Vec<Vec<u8>>,
     exclusions: Vec<Vec<u8>>,
@@ -21,7 +21,7 @@ pub(super) struct Selection {
 
 impl Selection {
     /// Returns `--match` and `--exclude`.
-    pub(super) fn args() -> [Arg; 2] {
+    pub(crate) fn args() -> [Arg; 2] {
         let pattern =
             |name| option(name, "PATTERN").action(ArgAction::Append).value_parser(value_parser!(OsString));
         [
@@ -31,7 +31,7 @@ impl Selection {
     }
 
     /// Reads those of the options that the command has.
-    pub(super) fn parse(matches: &ArgMatches) -> Selection {
+    pub(crate) fn parse(matches: &ArgMatches) -> Selection {
         let list = |name: &str| -> Vec<Vec<u8>> {
             let values = matches.try_get_many::<OsString>(name).ok().flatten().into_iter().flatten();
             values.map(|text| text.as_encoded_bytes().to_vec()).collect()
@@ -44,49 +44,49 @@ impl Selection {
         }
     }
 
-    pub(super) fn without_patterns(&self) -> Selection {
+    pub(crate) fn without_patterns(&self) -> Selection {
         Selection { patterns: Vec::new(), exclusions: Vec::new(), ..*self }
     }
 
-    pub(super) fn has_patterns(&self) -> bool {
+    pub(crate) fn has_patterns(&self) -> bool {
         !self.patterns.is_empty()
     }
 
     /// Returns a pattern for SCAN that covers all selected keys.
-    pub(super) fn scan_pattern(&self) -> &[u8] {
+    pub(crate) fn scan_pattern(&self) -> &[u8] {
         if let [only] = &self.patterns[..] { only } else { b"*" }
     }
 
     /// Returns true with `--db` or `--match`. `--exclude` leaves out nothing but its keys.
-    pub(super) fn is_filtered(&self) -> bool {
+    pub(crate) fn is_filtered(&self) -> bool {
         self.db.is_some() || self.has_patterns()
     }
 
-    pub(super) fn has_db(&self, db: u64) -> bool {
+    pub(crate) fn has_db(&self, db: u64) -> bool {
         self.db.is_none_or(|selected| selected == db)
     }
 
     /// A pattern selects only keys, so that replacing one key does not rebuild the indexes.
-    pub(super) fn has_indexes_of(&self, db: u64) -> bool {
+    pub(crate) fn has_indexes_of(&self, db: u64) -> bool {
         !self.has_patterns() && self.has_db(db)
     }
 
-    pub(super) fn is_matched(&self, key: &[u8]) -> bool {
+    pub(crate) fn is_matched(&self, key: &[u8]) -> bool {
         !self.has_patterns()
             || self.patterns.iter().any(|pattern| glob::matches(pattern, key, Case::Sensitive))
     }
 
-    pub(super) fn is_excluded(&self, key: &[u8]) -> bool {
+    pub(crate) fn is_excluded(&self, key: &[u8]) -> bool {
         self.exclusions.iter().any(|pattern| glob::matches(pattern, key, Case::Sensitive))
     }
 
-    pub(super) fn has_key(&self, key: &[u8]) -> bool {
+    pub(crate) fn has_key(&self, key: &[u8]) -> bool {
         self.is_matched(key) && !self.is_excluded(key)
     }
 
     /// Passes on the selected part of `item`. Functions and dictionaries belong to no database or key, so
     /// any filter leaves them out.
-    pub(super) fn pass(&self, item: Item<'_>, consume: Consumer<'_>) -> ToolResult<()> {
+    pub(crate) fn pass(&self, item: Item<'_>, consume: Consumer<'_>) -> ToolResult<()> {
         match item {
             Item::Key { db, entry } if !self.has_db(db) || !self.has_key(entry.key()) => Ok(()),
             Item::Library(_) if self.is_filtered() => Ok(()),

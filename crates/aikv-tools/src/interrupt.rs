@@ -8,18 +8,18 @@ use std::time::Duration;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-pub(super) struct Interrupts {
+pub(crate) struct Interrupts {
     signals: Signals,
     consequence: Mutex<String>,
 }
 
 impl Interrupts {
-    pub(super) fn watch() -> ToolResult<Arc<Interrupts>> {
+    pub(crate) fn watch() -> ToolResult<Arc<Interrupts>> {
         let signals = Signals::install().map_err(|error| format!("signals: {error}"))?;
         let consequence = Mutex::new("Nothing was changed.".to_owned());
         let interrupts = Arc::new(Interrupts { signals, consequence });
         let watched = Arc::clone(&interrupts);
-        super::spawn(move || {
+        crate::spawn(move || {
             loop {
                 watched.exit_if_pending(&watched.consequence.lock().unwrap_or_else(PoisonError::into_inner));
                 std::thread::sleep(POLL_INTERVAL);
@@ -30,7 +30,7 @@ impl Interrupts {
 
     /// Runs a step that changes the target, unless a signal has already arrived. `consequence` follows the
     /// message of an error, or of a signal from now on.
-    pub(super) fn run<T>(&self, consequence: &str, step: impl FnOnce() -> ToolResult<T>) -> ToolResult<T> {
+    pub(crate) fn run<T>(&self, consequence: &str, step: impl FnOnce() -> ToolResult<T>) -> ToolResult<T> {
         let mut current = self.consequence.lock().unwrap_or_else(PoisonError::into_inner);
         self.exit_if_pending(&current);
         consequence.clone_into(&mut current);

@@ -1,7 +1,9 @@
 //! Implements `aikv check`, and the programs `redis-check-rdb` and `redis-check-aof`.
 
+mod config;
+
 use crate::command_line::{flag, option, path, path_arg};
-use crate::{CommandResult, Failure, check_config, report, server_options};
+use crate::{CommandResult, Failure, report, server_options};
 use aikv_config::Config;
 use aikv_db::value::EncodingLimits;
 use aikv_persistence::aof::check::{AofChecker, CheckMode, CheckResult};
@@ -71,7 +73,7 @@ fn config(matches: &ArgMatches) -> CommandResult {
     for warning in warnings {
         report(&format!("Warning: {warning}"));
     }
-    check_config::check(config)?;
+    config::check(config)?;
     report(&format!("{}: configuration is valid", path(matches, "config").display()));
     Ok(())
 }

@@ -17,7 +17,7 @@ use aikv_sys::util::text::io_error_text;
 use std::io::Read;
 
 /// The parts of an RDB that are imported.
-pub(super) enum Item<'a> {
+pub(crate) enum Item<'a> {
     Key {
         db: u64,
         entry: &'a Entry,
@@ -30,13 +30,13 @@ pub(super) enum Item<'a> {
 
 impl Item<'_> {
     /// Returns true for a key of a type from which workers take jobs.
-    pub(super) fn can_be_queue(&self) -> bool {
+    pub(crate) fn can_be_queue(&self) -> bool {
         let Item::Key { entry, .. } = self else { return false };
         matches!(value::entry_type(entry), ValueType::List | ValueType::Zset | ValueType::Stream)
     }
 }
 
-pub(super) type Consumer<'a> = &'a mut dyn FnMut(Item<'_>) -> ToolResult<()>;
+pub(crate) type Consumer<'a> = &'a mut dyn FnMut(Item<'_>) -> ToolResult<()>;
 
 struct Visitor<'a> {
     db: u64,
@@ -76,7 +76,7 @@ impl RdbVisitor for Visitor<'_> {
 }
 
 /// Reads `input` to its end, which must also be the end of the RDB.
-pub(super) fn read_rdb(input: &mut dyn Read, consume: Consumer<'_>) -> ToolResult<()> {
+pub(crate) fn read_rdb(input: &mut dyn Read, consume: Consumer<'_>) -> ToolResult<()> {
     let limits = EncodingLimits::from_config(&Config::default());
     let mut loader = RdbLoader::new(input, limits, ChecksumMode::Verify);
     let mut visitor = Visitor { db: 0, consume };
@@ -100,12 +100,12 @@ pub(super) fn read_rdb(input: &mut dyn Read, consume: Consumer<'_>) -> ToolResul
 }
 
 /// Returns the name in the first line of a function library.
-pub(super) fn library_name(code: &[u8]) -> Option<&[u8]> {
+pub(crate) fn library_name(code: &[u8]) -> Option<&[u8]> {
     code.strip_prefix(b"#!")?.split(u8::is_ascii_whitespace).find_map(|word| word.strip_prefix(b"name="))
 }
 
 /// Writes the items of one snapshot to the target.
-pub(super) struct SnapshotWriter<'a> {
+pub(crate) struct SnapshotWriter<'a> {
     target: &'a mut Target,
     progress: &'a Progress,
     keys: KeyWriter,
@@ -115,12 +115,12 @@ pub(super) struct SnapshotWriter<'a> {
 }
 
 impl<'a> SnapshotWriter<'a> {
-    pub(super) fn new(target: &'a mut Target, progress: &'a Progress, keys: KeyWriter) -> Self {
+    pub(crate) fn new(target: &'a mut Target, progress: &'a Progress, keys: KeyWriter) -> Self {
         let (mode, started_ms) = (keys.mode(), Clock::real().wall_ms());
         SnapshotWriter { target, progress, keys, mode, started_ms, report: SourceReport::default() }
     }
 
-    pub(super) fn write(&mut self, item: Item<'_>) -> ToolResult<()> {
+    pub(crate) fn write(&mut self, item: Item<'_>) -> ToolResult<()> {
         match item {
             Item::Key { db, entry } => self.write_key(db, entry),
             Item::Library(source) => self.write_library(source),
@@ -146,12 +146,12 @@ impl<'a> SnapshotWriter<'a> {
     }
 
     /// See [`KeyWriter::record_failure`].
-    pub(super) fn record_failure(&mut self, message: &str) -> ToolResult<()> {
+    pub(crate) fn record_failure(&mut self, message: &str) -> ToolResult<()> {
         self.keys.record_failure(message)
     }
 
     /// Waits until the target has all keys so far.
-    pub(super) fn sync(&mut self) -> ToolResult<()> {
+    pub(crate) fn sync(&mut self) -> ToolResult<()> {
         self.keys.sync(self.target)
     }
 
@@ -219,7 +219,7 @@ impl<'a> SnapshotWriter<'a> {
     }
 
     /// Waits until the target has acknowledged everything.
-    pub(super) fn finish(self) -> ToolResult<SourceReport> {
+    pub(crate) fn finish(self) -> ToolResult<SourceReport> {
         let mut report = self.report;
         report.outcomes = self.keys.finish(self.target)?;
         Ok(report)

@@ -79,7 +79,7 @@ impl<'a> Monitor<'a> {
             }
             let (keys, selection) = (KeyWriter::new(options.mode), options.selection.clone());
             let source = source.clone();
-            super::spawn(move || drop(sender.send(source.run(target, &progress, keys, &selection))))?;
+            crate::spawn(move || drop(sender.send(source.run(target, &progress, keys, &selection))))?;
         }
         let clock = Clock::real();
         Ok(Monitor {

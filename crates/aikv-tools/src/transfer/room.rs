@@ -86,7 +86,7 @@ impl Room {
     }
 }
 
-pub(super) fn check(sources: &[Source], target: &mut Target, selection: &Selection) -> ToolResult<()> {
+pub(crate) fn check(sources: &[Source], target: &mut Target, selection: &Selection) -> ToolResult<()> {
     let mut rooms = target.connections()?.map(Room::fetch).collect::<ToolResult<Vec<_>>>()?;
     let now_ms = Clock::real().wall_ms();
     for source in sources {

@@ -1,24 +1,26 @@
 //! `aikv undo`: replays the log of a running server into a private directory, and imports the missing keys.
 
-use super::Import;
-use super::consent::{Consent, DRY_RUN_RESULT};
-use super::interrupt::Interrupts;
-use super::options::{ImportMode, ImportOptions};
-use super::selection::Selection;
-use super::source::RdbFile;
-use super::survey::Survey;
-use super::target::Target;
+mod survey;
+
 use crate::command_line::{self, Endpoint, flag, option};
 use crate::connection::Connection;
+use crate::consent::{Consent, DRY_RUN_RESULT};
+use crate::interrupt::Interrupts;
+use crate::replay::timeline::{CutKind, Until};
 use crate::scratch::Scratch;
-use crate::timeline::{CutKind, Until};
-use crate::{CommandResult, Failure, ToolResult, count, progress, report, restore, server_options, warn};
+use crate::transfer::Import;
+use crate::transfer::options::{ImportMode, ImportOptions};
+use crate::transfer::selection::Selection;
+use crate::transfer::source::RdbFile;
+use crate::transfer::target::Target;
+use crate::{CommandResult, Failure, ToolResult, count, progress, replay, report, server_options, warn};
 use aikv_config::{CommandLine, Config};
 use aikv_persistence::manager::kept::shell_word;
 use aikv_sys::util::text::io_error_text;
 use aikv_sys::{file, process};
 use clap::{ArgMatches, Command, value_parser};
 use std::path::{Path, PathBuf};
+use survey::Survey;
 
 /// The file from which a server starts by default.
 const RDB_NAME: &str = "dump.rdb";
@@ -186,9 +188,9 @@ impl Undo {
     /// Writes the RDB file, and prints the start of the plan.
     fn recover(&mut self, until: &Until) -> CommandResult<CutKind> {
         let (dir, loss) = (self.data_dir.display(), self.selection.loss);
-        restore::start_quiet_log()?;
+        replay::start_quiet_log()?;
         progress(&format!("Reading the logs in {dir}"));
-        let cut = restore::find_cut(&self.config, &self.data_dir, until, loss).map_err(|error| {
+        let cut = replay::find_cut(&self.config, &self.data_dir, until, loss).map_err(|error| {
             // The errors of the logs are only texts by now.
             let advice =
                 if error.contains("Permission denied") { DIRECTORY_ADVICE } else { "Nothing was changed." };
@@ -202,7 +204,7 @@ impl Undo {
         }
         let scratch = Scratch::create(self.recovered.path().join("replay"))?;
         scratch.fill(self.config.cluster_disk_reserve, || {
-            let saved = restore::replay(&self.config, cut, scratch.path(), loss)?;
+            let saved = replay::replay(&self.config, cut, scratch.path(), loss)?;
             file::rename_durably(&saved.rdb, &self.rdb()).map_err(|error| io_error_text(&error))
         })?;
         report(&format!("\nPlan: bring back the keys as they were {description}."));

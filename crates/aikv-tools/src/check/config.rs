@@ -2,7 +2,7 @@
 //! current user could use the paths, certificates and ACL users of a configuration. Nothing is created,
 //! locked or bound, so the check is safe while the server is running.
 
-use super::ToolResult;
+use crate::ToolResult;
 use aikv::Server;
 use aikv::check_tier_dir;
 use aikv::print;

@@ -1,96 +1,61 @@
-//! `aikv import`: copies the data of RDB files or running servers (the sources) to a server or cluster (the
-//! target).
+//! Copies the data of RDB files or running servers (the sources) to a server or cluster (the target). Such an
+//! import is the main step of `aikv import`, `aikv undo` and `aikv restore --to`.
 //!
 //! The import connects to both sides as a client. Each source has a thread, which decodes a snapshot and
 //! pipelines `RESTORE` commands over its own connections to the target. With `--follow`, the thread then
 //! applies the source's replication stream. The main thread reports progress, watches the topology of the
 //! sources and verifies the key counts.
 //!
-//! - `options`: the command line. `selection`: the filters.
+//! - `options`: the settings. `selection`: the filters.
 //! - `source`: the sources and their threads. `snapshot`: copies a source's RDB. `stream`: applies a source's
 //!   replication stream. `scan`: reads a source that refuses replication.
 //! - `keys`: writes each key and judges its reply. `pieces`: sends a large key. `outcomes`: the totals.
 //! - `target`: the pipelined writer. `monitor`: reports progress and lag, and decides when an import with
 //!   `--follow` may end. `cutover`: ends it by pausing the source.
-//! - `undo` (with `survey`) and `rollback` (with `room`): the commands that end in an import. `consent` and
-//!   `interrupt`: their question and their signals. See docs/design/procedures.md.
+//! - `room`: checks that the data fits into the target.
 
-mod consent;
 mod cutover;
-mod interrupt;
-mod keys;
+pub(crate) mod keys;
 mod monitor;
-mod options;
-mod outcomes;
+pub(crate) mod options;
+pub(crate) mod outcomes;
 mod pieces;
-pub(crate) mod rollback;
-mod room;
+pub(crate) mod room;
 mod scan;
-mod selection;
-mod snapshot;
-mod source;
+pub(crate) mod selection;
+pub(crate) mod snapshot;
+pub(crate) mod source;
 mod stream;
-mod survey;
-mod target;
-pub(crate) mod undo;
+pub(crate) mod target;
 
-use super::backup::catalog::Backup;
-use super::backup::settings::Settings;
-use super::generation::Loss;
-use super::layout::KeyCounts;
-use super::scratch::Scratch;
-use super::{CommandResult, ToolResult, backup_source, count, report, warn};
+use crate::backup::catalog::Backup;
+use crate::layout::KeyCounts;
+use crate::replay::datasets;
+use crate::replay::generation::Loss;
+use crate::scratch::Scratch;
+use crate::{ToolResult, count, report, warn};
 use aikv_sys::clock::Clock;
 use aikv_sys::signals::Signals;
 use aikv_sys::util::text::io_error_text;
-use clap::ArgMatches;
 use cutover::Cutover;
 use monitor::Monitor;
-pub(crate) use options::command;
-use options::{ImportMode, ImportOptions, Part, SourceName};
+use options::{ImportMode, ImportOptions, SourceName};
 use outcomes::Outcomes;
+pub(crate) use scan::LiveSource;
 use source::{Definitions, Source, SourceReport};
 use target::Target;
-
-/// Runs the import that the command line describes.
-pub(crate) fn run(matches: &ArgMatches) -> CommandResult {
-    Ok(import(ImportOptions::parse(matches)?)?)
-}
-
-fn import(options: ImportOptions) -> ToolResult<()> {
-    let mut target = Target::discover(&options.target)?;
-    let mut import = Import::open(options)?;
-    let (endpoint, passwords) = (import.options.target.clone(), import.options.passwords);
-    let settings = load_settings(&import.options.parts, &import.backups)?;
-    settings.iter().try_for_each(|settings| settings.check(&endpoint, passwords))?;
-    if import.options.parts.contains(&Part::Data) {
-        import.check(&mut target)?;
-        if import.options.mode == ImportMode::Follow {
-            import.follow(&mut target)?;
-        } else {
-            import.copy(&mut target)?.report(&import.options);
-        }
-    }
-    settings.map_or(Ok(()), |settings| settings.apply(&endpoint, passwords))
-}
-
-fn spawn(work: impl FnOnce() + Send + 'static) -> ToolResult<()> {
-    let thread = std::thread::Builder::new().name("aikv-import".to_owned());
-    thread.spawn(work).map(drop).map_err(|error| format!("Cannot start a thread: {error}"))
-}
 
 /// Replaces each archive with a temporary directory, because an import reads its sources twice.
 fn extract_archives(sources: &mut [SourceName]) -> ToolResult<Vec<Scratch>> {
     let mut extracted = Vec::new();
     for source in sources {
         let SourceName::Stored(path) = source else { continue };
-        if !backup_source::is_archive(path) {
+        if !datasets::is_archive(path) {
             continue;
         }
         let name = format!("aikv-import-{:x}", aikv_sys::process::os_random_u64());
         let scratch = Scratch::create(std::env::temp_dir().join(name))?;
-        let extract =
-            || backup_source::extract_if_archive(path, scratch.path()).map_err(|e| io_error_text(&e));
+        let extract = || datasets::extract_if_archive(path, scratch.path()).map_err(|e| io_error_text(&e));
         scratch.fill(0, extract).map_err(|error| format!("Cannot extract {}: {error}", path.display()))?;
         if Backup::find(scratch.path())?.is_none() {
             return Err(format!(
@@ -104,54 +69,29 @@ fn extract_archives(sources: &mut [SourceName]) -> ToolResult<Vec<Scratch>> {
     Ok(extracted)
 }
 
-/// Returns `None` if only the data is selected.
-fn load_settings(parts: &[Part], backups: &[Backup]) -> ToolResult<Option<Settings>> {
-    let mut settings: Option<Settings> = None;
-    for part in parts {
-        match (part, backups) {
-            (Part::Data, _) => {}
-            (Part::Users, [Backup { users: Some(file), .. }]) => {
-                settings.get_or_insert_default().load_users(file)?
-            }
-            (Part::Options, [Backup { options: Some(file), .. }]) => {
-                settings.get_or_insert_default().load_options(file)?
-            }
-            (Part::Options, [Backup { users: Some(_), .. }]) => {
-                return Err(
-                    "The backup has no options, because its user could not run CONFIG GET. Leave options \
-                            out of --parts"
-                        .to_owned(),
-                );
-            }
-            _ => return Err("--parts users and options need exactly one backup of an AiKv server".to_owned()),
-        }
-    }
-    Ok(settings)
-}
-
 /// An import whose sources are resolved.
-struct Import {
-    options: ImportOptions,
-    sources: Vec<Source>,
-    backups: Vec<Backup>,
-    extracted: Vec<Scratch>,
+pub(crate) struct Import {
+    pub options: ImportOptions,
+    pub sources: Vec<Source>,
+    pub backups: Vec<Backup>,
+    pub extracted: Vec<Scratch>,
     /// Filled by [`Import::check`], like the number of selected keys in the files.
-    definitions: Definitions,
-    stored_keys: u64,
+    pub definitions: Definitions,
+    pub stored_keys: u64,
 }
 
 /// The result of [`Import::copy`].
-struct Copied {
-    outcomes: Outcomes,
+pub(crate) struct Copied {
+    pub outcomes: Outcomes,
     libraries: u64,
     expired: u64,
     /// The number of keys on the target afterward.
-    target_keys: u64,
+    pub target_keys: u64,
 }
 
 impl Copied {
     /// Returns the last line of a command, which starts with `verb`.
-    fn summary(&self, verb: &str) -> String {
+    pub(crate) fn summary(&self, verb: &str) -> String {
         let mut line = format!("{verb} {}", count(self.outcomes.restored, "key"));
         if self.libraries > 0 {
             line += &format!(" and {}", count(self.libraries, "function library"));
@@ -168,7 +108,7 @@ impl Copied {
         line + "."
     }
 
-    fn report(&self, options: &ImportOptions) {
+    pub(crate) fn report(&self, options: &ImportOptions) {
         self.outcomes.report_skipped();
         if self.outcomes.collections() > 0 {
             warn("the elements of the skipped collections, such as waiting jobs, are not copied");
@@ -184,7 +124,7 @@ impl Copied {
 }
 
 impl Import {
-    fn open(mut options: ImportOptions) -> ToolResult<Import> {
+    pub(crate) fn open(mut options: ImportOptions) -> ToolResult<Import> {
         let (extracted, mut backups) = (extract_archives(&mut options.sources)?, Vec::new());
         let sources = source::discover(&options, &mut backups)?;
         Ok(Import {
@@ -198,7 +138,7 @@ impl Import {
     }
 
     /// Must precede the copy. Writes nothing.
-    fn check(&mut self, target: &mut Target) -> ToolResult<()> {
+    pub(crate) fn check(&mut self, target: &mut Target) -> ToolResult<()> {
         for source in &self.sources {
             self.stored_keys += source.check(target, &self.options, &mut self.definitions)?;
         }
@@ -206,7 +146,7 @@ impl Import {
     }
 
     /// Copies one snapshot of each source, and verifies the result.
-    fn copy(&self, target: &mut Target) -> ToolResult<Copied> {
+    pub(crate) fn copy(&self, target: &mut Target) -> ToolResult<Copied> {
         let Import { options, definitions, .. } = self;
         definitions.check_existing_indexes(target, options.mode)?;
         let before = target.key_counts()?;
@@ -234,7 +174,7 @@ impl Import {
     }
 
     /// Copies the sources and applies their replication streams until the operator ends the import.
-    fn follow(&self, target: &mut Target) -> ToolResult<()> {
+    pub(crate) fn follow(&self, target: &mut Target) -> ToolResult<()> {
         if let keys @ 1.. = target.key_counts()?.keys {
             return Err(format!(
                 "--follow needs an empty target, because the source's writes could overwrite its keys, but \

@@ -1,16 +1,16 @@
 //! `aikv restore --to`: returns a running server or cluster to a backup. Whatever can be checked is checked
 //! before the first deletion.
 
-use super::consent::{Consent, DRY_RUN_RESULT};
-use super::interrupt::Interrupts;
-use super::options::{ImportMode, ImportOptions};
-use super::selection::Selection;
-use super::source::{Definitions, Source};
-use super::target::Target;
-use super::{Import, room};
 use crate::command_line::{self, Endpoint, flag, option};
 use crate::connection::{Connection, is_refusal};
+use crate::consent::{Consent, DRY_RUN_RESULT};
+use crate::interrupt::Interrupts;
 use crate::layout::Info;
+use crate::transfer::options::{ImportMode, ImportOptions};
+use crate::transfer::selection::Selection;
+use crate::transfer::source::{Definitions, Source};
+use crate::transfer::target::Target;
+use crate::transfer::{Import, room};
 use crate::{CommandResult, Failure, ToolResult, backup, count, progress, report, server_options, warn};
 use aikv_db::value::{Entry, ValueType, string};
 use aikv_persistence::manager::kept::shell_word;
@@ -190,7 +190,7 @@ fn print_plan(path: &Path, import: &Import, contents: &Contents, save: &Save<'_>
         Some(backup) if import.extracted.is_empty() => backup.location.clone(),
         _ => path.display().to_string(),
     };
-    let made = backup.and_then(|backup| backup.time).map(crate::timeline::describe_age);
+    let made = backup.and_then(|backup| backup.time).map(crate::replay::timeline::describe_age);
     let made = made.unwrap_or_else(|| "at an unknown time".to_owned());
     report("\nPlan: delete all keys, search indexes and functions of the target, and import the backup.");
     report(&format!("  Target: {}, with {}", endpoint.address, count(contents.keys, "key")));

@@ -10,13 +10,13 @@ const SHOWN_KEYS: usize = 10;
 
 /// A value with elements. Unlike a newer string, a newer collection does not supersede the old one.
 #[derive(Clone, Copy)]
-pub(super) struct Collection {
+pub(crate) struct Collection {
     kind: ValueType,
     length: usize,
 }
 
 impl Collection {
-    pub(super) fn of(entry: &Entry) -> Option<Collection> {
+    pub(crate) fn of(entry: &Entry) -> Option<Collection> {
         let kind = Some(value::entry_type(entry)).filter(|kind| *kind != ValueType::String)?;
         Some(Collection { kind, length: value::reported_len(entry)? })
     }
@@ -30,7 +30,7 @@ struct SkippedCollection {
 
 /// Numbers of keys.
 #[derive(Default)]
-pub(super) struct Outcomes {
+pub(crate) struct Outcomes {
     pub restored: u64,
     /// The restored keys that have overwritten another.
     pub replaced: u64,
@@ -44,16 +44,16 @@ pub(super) struct Outcomes {
 }
 
 impl Outcomes {
-    pub(super) fn existing(&self) -> u64 {
+    pub(crate) fn existing(&self) -> u64 {
         self.existing
     }
 
-    pub(super) fn collections(&self) -> u64 {
+    pub(crate) fn collections(&self) -> u64 {
         self.collections
     }
 
     /// Records that the target has a key of this name.
-    pub(super) fn record_skipped(&mut self, db: u64, key: &Key) {
+    pub(crate) fn record_skipped(&mut self, db: u64, key: &Key) {
         let name = key.name();
         self.existing += 1;
         if self.first_existing.len() < SHOWN_KEYS {
@@ -71,7 +71,7 @@ impl Outcomes {
         self.largest.truncate(SHOWN_KEYS);
     }
 
-    pub(super) fn add(&mut self, other: &Outcomes) {
+    pub(crate) fn add(&mut self, other: &Outcomes) {
         self.restored += other.restored;
         self.replaced += other.replaced;
         self.failed += other.failed;
@@ -84,7 +84,7 @@ impl Outcomes {
         }
     }
 
-    pub(super) fn report_skipped(&self) {
+    pub(crate) fn report_skipped(&self) {
         if self.existing > 0 {
             let (keys, names) = (count(self.existing, "key"), self.first_existing.join("', '"));
             report(&format!("Skipped {keys} that the target already has, starting with '{names}'."));
@@ -92,7 +92,7 @@ impl Outcomes {
         self.report_collections();
     }
 
-    pub(super) fn report_collections(&self) {
+    pub(crate) fn report_collections(&self) {
         if self.collections > 0 {
             let collections = count(self.collections, "collection");
             report(&format!("The existing keys include {collections}. The largest, by their old contents:"));

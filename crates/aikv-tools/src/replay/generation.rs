@@ -1,7 +1,7 @@
 //! Reads a generation, which is an AOF base or a Raft snapshot with the log that follows it, and copies it up
 //! to a position. A position is the number of commands of the log that precede it.
 
-use super::{report, warn};
+use crate::{report, warn};
 use aikv::{read_aux_fields, read_time_mark};
 use aikv_cluster::ids::LogIndex;
 use aikv_cluster::wal::{self, OpenedMember};
@@ -19,25 +19,25 @@ use std::io::{self, BufRead, BufReader, BufWriter, ErrorKind, Read, Seek, Write}
 use std::path::{Path, PathBuf};
 
 /// Tries three times, because a running server may be replacing the files.
-pub(super) fn open_with_retries<T>(open: impl Fn() -> io::Result<T>) -> io::Result<T> {
+pub(crate) fn open_with_retries<T>(open: impl Fn() -> io::Result<T>) -> io::Result<T> {
     open().or_else(|_| open()).or_else(|_| open())
 }
 
 /// The treatment of data that a tool cannot load.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Loss {
+pub(crate) enum Loss {
     Refuse,
     /// `--accept-loss`.
     Accept,
 }
 
 impl Loss {
-    pub(super) fn from_flag(accepts_loss: bool) -> Loss {
+    pub(crate) fn from_flag(accepts_loss: bool) -> Loss {
         if accepts_loss { Loss::Accept } else { Loss::Refuse }
     }
 
     /// Fails or warns.
-    pub(super) fn report(self, problem: &str) -> Result<(), String> {
+    pub(crate) fn report(self, problem: &str) -> Result<(), String> {
         if self == Loss::Refuse {
             return Err(format!("{problem}. To continue without that data, add --accept-loss"));
         }
@@ -47,7 +47,7 @@ impl Loss {
 }
 
 /// An item of a log.
-pub(super) enum Record<'a> {
+pub(crate) enum Record<'a> {
     Command(Args<'a>),
     /// In an AOF: the following commands were written in the second that starts at this time.
     SecondStarts(UnixMs),
@@ -63,7 +63,7 @@ enum Log {
 }
 
 /// The open files of a generation.
-pub(super) struct Generation {
+pub(crate) struct Generation {
     path: PathBuf,
     log: Log,
     /// See [`KeptGeneration::successor`].
@@ -72,7 +72,7 @@ pub(super) struct Generation {
 
 impl Generation {
     /// Opens an AOF by its manifest, or a Raft member by its directory.
-    pub(super) fn open(path: &Path) -> io::Result<Generation> {
+    pub(crate) fn open(path: &Path) -> io::Result<Generation> {
         let successor = KeptGeneration::read(file::directory_of(path)).and_then(|kept| kept.successor);
         let log = if path.is_dir() {
             Log::Raft(open_with_retries(|| OpenedMember::open(path, successor.map(LogIndex)))?)
@@ -83,7 +83,7 @@ impl Generation {
     }
 
     /// Returns the sequence number of the base, or the index of the snapshot.
-    pub(super) fn number(&self) -> u64 {
+    pub(crate) fn number(&self) -> u64 {
         match &self.log {
             Log::Aof(aof) => aof.manifest.base_seq(),
             Log::Raft(member) => member.snapshot_index().0,
@@ -114,7 +114,7 @@ impl Generation {
 
     /// Returns the Unix time in seconds at which the base was started. A base that was once a whole AOF has
     /// no such time.
-    pub(super) fn base_second(&self) -> io::Result<Option<i64>> {
+    pub(crate) fn base_second(&self) -> io::Result<Option<i64>> {
         const HEAD_BYTES: u64 = 256;
         if self.base_name().ends_with(".base.rdb") {
             return Ok(self.aux_field("ctime")?.and_then(|text| parse_i64(&text)));
@@ -127,7 +127,7 @@ impl Generation {
     }
 
     /// Passes the log to `visit`. With [`Loss::Accept`], a damaged log ends where the damage is noticed.
-    pub(super) fn read(&self, config: &Config, loss: Loss, visit: Visit<'_>) -> io::Result<()> {
+    pub(crate) fn read(&self, config: &Config, loss: Loss, visit: Visit<'_>) -> io::Result<()> {
         let result = match &self.log {
             Log::Aof(aof) => aof.read_incrs(config, &mut |item| match item {
                 IncrItem::Command(args) => visit(Record::Command(args)),
@@ -177,7 +177,7 @@ impl Generation {
     }
 
     /// Writes the base and the log up to `position`, or all of the log, as a new AOF.
-    pub(super) fn copy_to(
+    pub(crate) fn copy_to(
         &self,
         aof_dir: &AofDir,
         position: Option<u64>,

@@ -1,8 +1,8 @@
 //! Finds the dataset in the argument of `aikv restore`: a file, a tar archive, a directory or an S3 location.
 //! Nothing here modifies the backup.
 
-use super::backup::catalog::Backup;
-use super::{progress, report, warn};
+use crate::backup::catalog::Backup;
+use crate::{progress, report, warn};
 use aikv_cluster::raft_group::MemberKind;
 use aikv_cluster::wal::{OpenedMember, member_kind};
 use aikv_config::{Config, KEPT_DIR_PREFIX};
@@ -30,7 +30,7 @@ const MAX_DEPTH: usize = 8;
 
 /// The files from which a dataset can be loaded.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Dataset {
+pub(crate) enum Dataset {
     /// The manifest of a multi-part AOF.
     Manifest(PathBuf),
     /// The base file of a multi-part AOF that has lost its manifest, and the recreated manifest.
@@ -48,7 +48,7 @@ pub(super) enum Dataset {
 }
 
 impl Dataset {
-    pub(super) fn path(&self) -> &Path {
+    pub(crate) fn path(&self) -> &Path {
         let (Dataset::Manifest(path)
         | Dataset::Unlisted(path, _)
         | Dataset::SingleFile(path)
@@ -59,13 +59,13 @@ impl Dataset {
     }
 }
 
-pub(super) fn is_local(backup: &Path) -> bool {
-    backup != STANDARD_INPUT && !super::backup::is_remote(&backup.to_string_lossy())
+pub(crate) fn is_local(backup: &Path) -> bool {
+    backup != STANDARD_INPUT && !crate::backup::is_remote(&backup.to_string_lossy())
 }
 
 /// Returns the datasets in `backup`: at most one AOF, followed by at most one RDB file. An archive is
 /// extracted into the empty directory `scratch`.
-pub(super) fn find_datasets(backup: &Path, scratch: &Path, config: &Config) -> io::Result<Vec<Dataset>> {
+pub(crate) fn find_datasets(backup: &Path, scratch: &Path, config: &Config) -> io::Result<Vec<Dataset>> {
     if extract_if_archive(backup, scratch)? {
         return search(scratch, scratch, config);
     }
@@ -93,7 +93,7 @@ pub(super) fn find_datasets(backup: &Path, scratch: &Path, config: &Config) -> i
 }
 
 /// Returns true for standard input, and for a file that is a tar archive.
-pub(super) fn is_archive(path: &Path) -> bool {
+pub(crate) fn is_archive(path: &Path) -> bool {
     // A value in a data file can have the magic number of an archive.
     let is_archive = |head: Vec<u8>| is_tar(&head) && !is_data_file(&head);
     path == STANDARD_INPUT || (path.is_file() && open(path).and_then(read_head).is_ok_and(is_archive))
@@ -104,7 +104,7 @@ fn is_data_file(head: &[u8]) -> bool {
 }
 
 /// Extracts `source` into the empty directory `target`. Returns false if `source` is not an archive.
-pub(super) fn extract_if_archive(source: &Path, target: &Path) -> io::Result<bool> {
+pub(crate) fn extract_if_archive(source: &Path, target: &Path) -> io::Result<bool> {
     if !is_archive(source) {
         return Ok(false);
     }
@@ -118,7 +118,7 @@ pub(super) fn extract_if_archive(source: &Path, target: &Path) -> io::Result<boo
 
 /// Returns the manifests or member directories of all generations of one server, oldest first. `source` is a
 /// manifest, or a directory with a live log, a history or both.
-pub(super) fn find_logs(source: &Path, config: &Config) -> io::Result<Vec<PathBuf>> {
+pub(crate) fn find_logs(source: &Path, config: &Config) -> io::Result<Vec<PathBuf>> {
     let source = source.canonicalize()?;
     let live = if source.is_dir() {
         Listing::new(&source, config)?.log(&source, config)?
@@ -149,7 +149,7 @@ fn history_of(live: &Path) -> Vec<KeptGeneration> {
 }
 
 /// Opens a file, and decompresses it if it is in gzip format.
-pub(super) fn open(path: &Path) -> io::Result<Box<dyn Read>> {
+pub(crate) fn open(path: &Path) -> io::Result<Box<dyn Read>> {
     let file = file::open(path)?;
     let length = file.metadata()?.len();
     decompress(ProgressReader::new(file, length))
@@ -258,7 +258,7 @@ fn find_locations(dir: &Path, depth: usize) -> Vec<PathBuf> {
 }
 
 fn is_scratch_dir(name: &str) -> bool {
-    name.starts_with(super::restore::SCRATCH_PREFIX)
+    name.starts_with(super::SCRATCH_PREFIX)
 }
 
 /// Returns true if `dir` is the data directory of a cluster node.

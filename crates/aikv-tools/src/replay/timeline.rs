@@ -1,7 +1,7 @@
 //! Lists the times and flushes in the logs of a server, and finds the place at which `--until` cuts one.
 
 use super::generation::{Generation, Loss, Record};
-use super::{ToolResult, warn};
+use crate::{ToolResult, warn};
 use aikv_config::Config;
 use aikv_db::resp::Args;
 use aikv_persistence::history::PRECISION_MS;
@@ -14,14 +14,14 @@ use std::path::{Path, PathBuf};
 use std::{fmt, io};
 
 /// The argument of `--until`.
-pub(super) enum Until {
+pub(crate) enum Until {
     Flush,
     Time(UnixMs),
     Position { generation: String, position: u64 },
 }
 
 impl Until {
-    pub(super) fn parse(text: &str) -> ToolResult<Until> {
+    pub(crate) fn parse(text: &str) -> ToolResult<Until> {
         if text.eq_ignore_ascii_case("flush") {
             return Ok(Until::Flush);
         }
@@ -66,9 +66,9 @@ fn show(time: UnixMs) -> String {
 }
 
 /// Returns a text such as "3 hours ago".
-pub(super) fn describe_age(time: UnixMs) -> String {
+pub(crate) fn describe_age(time: UnixMs) -> String {
     let seconds = Clock::real().wall_ms().saturating_sub(time.as_ms()).max(0).unsigned_abs() / 1000;
-    format!("{} ago", super::describe_duration(seconds))
+    format!("{} ago", crate::describe_duration(seconds))
 }
 
 fn plus_ms(time: UnixMs, ms: i64) -> UnixMs {
@@ -254,7 +254,7 @@ impl Survey {
 }
 
 /// The part of a log that a restore applies.
-pub(super) struct Cut {
+pub(crate) struct Cut {
     pub generation: Generation,
     pub position: u64,
     /// The flush or the time at which the log is cut.
@@ -265,7 +265,7 @@ pub(super) struct Cut {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum CutKind {
+pub(crate) enum CutKind {
     /// `db` is the database of a FLUSHDB.
     BeforeFlush {
         db: Option<u64>,
@@ -282,7 +282,7 @@ struct Place {
 }
 
 /// The generations of one server, oldest first.
-pub(super) struct Timeline {
+pub(crate) struct Timeline {
     surveys: Vec<Survey>,
     /// The newest generation stays open, because the server may replace it. The others do not, so that the
     /// server can free their space.
@@ -293,7 +293,7 @@ pub(super) struct Timeline {
 
 impl Timeline {
     /// Reads the logs at `paths`, which are in the order of their age.
-    pub(super) fn read(paths: &[PathBuf], config: &Config, loss: Loss) -> Timeline {
+    pub(crate) fn read(paths: &[PathBuf], config: &Config, loss: Loss) -> Timeline {
         let mut timeline = Timeline { surveys: Vec::new(), newest: None, errors: Vec::new() };
         for path in paths.iter().rev() {
             let mut add = |generation: Generation| {
@@ -318,7 +318,7 @@ impl Timeline {
         timeline
     }
 
-    pub(super) fn is_complete(&self) -> bool {
+    pub(crate) fn is_complete(&self) -> bool {
         self.errors.is_empty()
     }
 
@@ -359,7 +359,7 @@ impl Timeline {
     }
 
     /// Finds the cut. An error lists what is available.
-    pub(super) fn cut(self, until: &Until) -> ToolResult<Cut> {
+    pub(crate) fn cut(self, until: &Until) -> ToolResult<Cut> {
         let Place { index, position, description, kind } = match until {
             Until::Time(time) => self.find_time(*time)?,
             Until::Flush => self.find_only_flush().map_err(|reason| format!("{reason}:\n{self}"))?,

@@ -1,8 +1,8 @@
 //! `--cutover`: ends an import with `--follow` by pausing the writes of the source.
 
-use super::consent::Consent;
 use super::source::{ServerSource, Source};
 use crate::connection::{Address, Connection, Value};
+use crate::consent::Consent;
 use crate::layout::Info;
 use crate::{ToolResult, report, warn};
 use aikv_sys::signals::Signals;
@@ -62,7 +62,7 @@ impl Cutover {
             self.check_sentinels()?;
         }
         let ((sender, answer), consent) = (channel(), self.consent);
-        super::spawn(move || drop(sender.send(consent.confirm(QUESTION))))?;
+        crate::spawn(move || drop(sender.send(consent.confirm(QUESTION))))?;
         Ok(answer)
     }
 

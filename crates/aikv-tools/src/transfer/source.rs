@@ -38,11 +38,11 @@ const IDLE_WAIT: Duration = Duration::from_millis(100);
 const PUBLISH_INTERVAL_BYTES: u64 = 1 << 20;
 
 /// Advice that is appended to every error caused by a failover or resharding of the source.
-pub(super) const START_AGAIN: &str = "When the source is stable, empty the target and start the import again";
+pub(crate) const START_AGAIN: &str = "When the source is stable, empty the target and start the import again";
 
 /// The result of importing one source.
 #[derive(Default)]
-pub(super) struct SourceReport {
+pub(crate) struct SourceReport {
     /// Number of keys sent to the target. With `--follow`, this is instead the number of keys that the
     /// source had when the import ended.
     pub keys: u64,
@@ -57,7 +57,7 @@ pub(super) struct SourceReport {
 }
 
 impl SourceReport {
-    pub(super) fn count_key(&mut self, expiry_ms: Option<i64>) {
+    pub(crate) fn count_key(&mut self, expiry_ms: Option<i64>) {
         self.keys += 1;
         if let Some(at_ms) = expiry_ms {
             *self.expiries.entry(at_ms / EXPIRY_BUCKET_MS).or_default() += 1;
@@ -68,14 +68,14 @@ impl SourceReport {
     }
 
     /// Returns an upper bound for the number of written keys that have expired by `now_ms`.
-    pub(super) fn keys_due_by(&self, now_ms: i64) -> u64 {
+    pub(crate) fn keys_due_by(&self, now_ms: i64) -> u64 {
         self.expiries.range(..=now_ms / EXPIRY_BUCKET_MS).map(|(_, keys)| keys).sum()
     }
 }
 
 /// The state that a source's thread shares with the main thread.
 #[derive(Default)]
-pub(super) struct Progress {
+pub(crate) struct Progress {
     keys: AtomicU64,
     /// The replication offset that the target has acknowledged. Unset until the snapshot is copied.
     applied_offset: OnceLock<AtomicU64>,
@@ -84,21 +84,21 @@ pub(super) struct Progress {
 }
 
 impl Progress {
-    pub(super) fn keys(&self) -> u64 {
+    pub(crate) fn keys(&self) -> u64 {
         self.keys.load(Ordering::Relaxed)
     }
 
-    pub(super) fn set_keys(&self, keys: u64) {
+    pub(crate) fn set_keys(&self, keys: u64) {
         self.keys.store(keys, Ordering::Relaxed);
     }
 
-    pub(super) fn applied_offset(&self) -> Option<u64> {
+    pub(crate) fn applied_offset(&self) -> Option<u64> {
         self.applied_offset.get().map(|offset| offset.load(Ordering::SeqCst))
     }
 
     /// Returns the number of applied writes that must have come from clients. Deletions do not count, because
     /// expiry causes them too.
-    pub(super) fn client_writes(&self) -> u64 {
+    pub(crate) fn client_writes(&self) -> u64 {
         self.client_writes.load(Ordering::SeqCst)
     }
 
@@ -108,14 +108,14 @@ impl Progress {
     }
 
     /// Makes the thread apply all writes that the source has made so far, and then exit.
-    pub(super) fn request_finish(&self) {
+    pub(crate) fn request_finish(&self) {
         self.should_finish.store(true, Ordering::SeqCst);
     }
 }
 
 /// The contents of the sources other than keys. Every shard of a source repeats these definitions.
 #[derive(Default)]
-pub(super) struct Definitions {
+pub(crate) struct Definitions {
     /// The code of the function libraries that the target has or is going to get.
     libraries: BTreeSet<Vec<u8>>,
     /// The names of the search indexes, by database.
@@ -124,16 +124,16 @@ pub(super) struct Definitions {
 
 impl Definitions {
     /// With `--replace`, returns the code of the libraries of the stored sources.
-    pub(super) fn libraries(&self) -> impl Iterator<Item = &[u8]> {
+    pub(crate) fn libraries(&self) -> impl Iterator<Item = &[u8]> {
         self.libraries.iter().map(Vec::as_slice)
     }
 
-    pub(super) fn has_indexes(&self) -> bool {
+    pub(crate) fn has_indexes(&self) -> bool {
         !self.indexes.is_empty()
     }
 
     /// Returns the names of the target's indexes in `db`. A server without search has none.
-    pub(super) fn indexes_of(target: &mut Target, db: u64) -> ToolResult<BTreeSet<Vec<u8>>> {
+    pub(crate) fn indexes_of(target: &mut Target, db: u64) -> ToolResult<BTreeSet<Vec<u8>>> {
         target.select(db)?;
         Ok(target
             .call(b"", &[b"FT._LIST"])
@@ -142,7 +142,7 @@ impl Definitions {
     }
 
     /// Makes sure that each index gets its saved schema, by replacing the target's version or by failing.
-    pub(super) fn check_existing_indexes(&self, target: &mut Target, mode: ImportMode) -> ToolResult<()> {
+    pub(crate) fn check_existing_indexes(&self, target: &mut Target, mode: ImportMode) -> ToolResult<()> {
         if mode == ImportMode::SkipExisting {
             return Ok(());
         }
@@ -161,7 +161,7 @@ impl Definitions {
     }
 
     /// Checks that the target has accepted each index.
-    pub(super) fn verify_indexes(&self, target: &mut Target) -> ToolResult<()> {
+    pub(crate) fn verify_indexes(&self, target: &mut Target) -> ToolResult<()> {
         let mut missing = Vec::new();
         for (db, names) in &self.indexes {
             missing.extend(names.difference(&Definitions::indexes_of(target, *db)?).map(|name| show(name)));
@@ -195,7 +195,7 @@ impl Definitions {
 }
 
 #[derive(Clone)]
-pub(super) enum RdbFile {
+pub(crate) enum RdbFile {
     /// Stays open, because a save or a flush replaces the `dump.rdb` of a running server.
     Local {
         path: PathBuf,
@@ -205,7 +205,7 @@ pub(super) enum RdbFile {
 }
 
 impl RdbFile {
-    pub(super) fn local(path: &Path) -> ToolResult<RdbFile> {
+    pub(crate) fn local(path: &Path) -> ToolResult<RdbFile> {
         let file =
             File::open(path).map_err(|error| format!("{}: {}", path.display(), io_error_text(&error)))?;
         Ok(RdbFile::Local { path: path.to_owned(), file: Arc::new(file) })
@@ -222,7 +222,7 @@ impl RdbFile {
     }
 
     /// Reads the selected items, with a progress bar.
-    pub(super) fn read(&self, selection: &Selection, consume: snapshot::Consumer<'_>) -> ToolResult<()> {
+    pub(crate) fn read(&self, selection: &Selection, consume: snapshot::Consumer<'_>) -> ToolResult<()> {
         let bytes = match self {
             RdbFile::Local { file, .. } => file.metadata().map_or(0, |found| found.len()),
             RdbFile::OfBackup(file) => file.bytes(),
@@ -296,13 +296,13 @@ impl RdbFile {
 }
 
 #[derive(Clone)]
-pub(super) enum Source {
+pub(crate) enum Source {
     File(RdbFile),
     Server(Arc<ServerSource>),
 }
 
 /// A standalone server, or the primary of one shard.
-pub(super) struct ServerSource {
+pub(crate) struct ServerSource {
     address: Address,
     access: Access,
     /// Whether the server owns each slot.
@@ -345,7 +345,7 @@ fn find_files(path: &Path, mode: ImportMode, backups: &mut Vec<Backup>) -> ToolR
 
 /// Resolves the sources on the command line. The address of one cluster node expands to one source for each
 /// shard of that cluster, and so does a backup. The backups are also added to `backups`.
-pub(super) fn discover(options: &ImportOptions, backups: &mut Vec<Backup>) -> ToolResult<Vec<Source>> {
+pub(crate) fn discover(options: &ImportOptions, backups: &mut Vec<Backup>) -> ToolResult<Vec<Source>> {
     let (mut sources, mut run_ids, mut deployments) = (Vec::new(), BTreeSet::new(), 0);
     for name in &options.sources {
         let Endpoint { address, access } = match name {
@@ -380,11 +380,11 @@ pub(super) fn discover(options: &ImportOptions, backups: &mut Vec<Backup>) -> To
 }
 
 impl Source {
-    pub(super) fn as_server(&self) -> Option<&Arc<ServerSource>> {
+    pub(crate) fn as_server(&self) -> Option<&Arc<ServerSource>> {
         if let Source::Server(server) = self { Some(server) } else { None }
     }
 
-    pub(super) fn check_still_exists(&self) -> ToolResult<()> {
+    pub(crate) fn check_still_exists(&self) -> ToolResult<()> {
         let Source::File(file) = self else { return Ok(()) };
         let read =
             |mut input: Box<dyn Read + '_>| input.read_exact(&mut [0]).map_err(|error| io_error_text(&error));
@@ -393,7 +393,7 @@ impl Source {
 
     /// Checks for problems that would make the import fail, before anything is written. Returns the number of
     /// selected keys of a file, and 0 for a server.
-    pub(super) fn check(
+    pub(crate) fn check(
         &self,
         target: &mut Target,
         options: &ImportOptions,
@@ -425,7 +425,7 @@ impl Source {
     }
 
     /// Imports this source. Runs on the source's own thread.
-    pub(super) fn run(
+    pub(crate) fn run(
         &self,
         target: Target,
         progress: &Progress,
@@ -467,15 +467,15 @@ impl ServerSource {
         }
     }
 
-    pub(super) fn address(&self) -> &Address {
+    pub(crate) fn address(&self) -> &Address {
         &self.address
     }
 
-    pub(super) fn access(&self) -> &Access {
+    pub(crate) fn access(&self) -> &Access {
         &self.access
     }
 
-    pub(super) fn connect(&self) -> ToolResult<Connection> {
+    pub(crate) fn connect(&self) -> ToolResult<Connection> {
         Connection::open(&self.address, &self.access)
     }
 
@@ -493,7 +493,7 @@ impl ServerSource {
     }
 
     /// Returns the number of keys that the server had when the import started.
-    pub(super) fn initial_keys(&self) -> u64 {
+    pub(crate) fn initial_keys(&self) -> u64 {
         self.info.key_counts().keys
     }
 
@@ -502,7 +502,7 @@ impl ServerSource {
     /// # Errors
     /// Fails after a failover, a resharding or the loss of the server's link to its primary. The server may
     /// then be missing writes to the slots that it had when the import started.
-    pub(super) fn poll(&self, connection: &mut Connection) -> ToolResult<Info> {
+    pub(crate) fn poll(&self, connection: &mut Connection) -> ToolResult<Info> {
         let address = &self.address;
         let info = Info::fetch(connection).map_err(link_lost)?;
         if info.field("role") != self.info.field("role") {

@@ -7,7 +7,7 @@ use clap::{Arg, ArgMatches};
 use std::io::{self, IsTerminal};
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Consent {
+pub(crate) enum Consent {
     Ask,
     /// `--yes`.
     Given,
@@ -15,15 +15,15 @@ pub(super) enum Consent {
 }
 
 impl Consent {
-    pub(super) fn yes_arg() -> Arg {
+    pub(crate) fn yes_arg() -> Arg {
         flag("yes").help("Do not ask for confirmation")
     }
 
-    pub(super) fn dry_run_arg() -> Arg {
+    pub(crate) fn dry_run_arg() -> Arg {
         flag("dry-run").help("Print the plan, and change nothing")
     }
 
-    pub(super) fn parse(matches: &ArgMatches) -> Consent {
+    pub(crate) fn parse(matches: &ArgMatches) -> Consent {
         if matches!(matches.try_get_one("dry-run"), Ok(Some(true))) {
             Consent::DryRun
         } else if matches.get_flag("yes") {
@@ -34,7 +34,7 @@ impl Consent {
     }
 
     /// Fails if a confirmation is needed and standard input is not a terminal.
-    pub(super) fn check_terminal(self) -> ToolResult<()> {
+    pub(crate) fn check_terminal(self) -> ToolResult<()> {
         if self == Consent::Ask && !io::stdin().is_terminal() {
             return Err("Nothing was changed, because there is no terminal to ask on. Add --yes".to_owned());
         }
@@ -42,7 +42,7 @@ impl Consent {
     }
 
     /// Passes on the result of a check for a missing option. In a dry run, that is only a warning.
-    pub(super) fn require(self, checked: ToolResult<()>) -> ToolResult<()> {
+    pub(crate) fn require(self, checked: ToolResult<()>) -> ToolResult<()> {
         match checked {
             Err(obstacle) if self == Consent::DryRun => warn(&obstacle),
             Err(obstacle) => return Err(format!("{obstacle}. Nothing was changed")),
@@ -53,7 +53,7 @@ impl Consent {
 
     /// Fails unless the operator agrees. Any input other than yes or no repeats the question, so that a
     /// stray key does not discard a long preparation.
-    pub(super) fn confirm(self, question: &str) -> ToolResult<()> {
+    pub(crate) fn confirm(self, question: &str) -> ToolResult<()> {
         debug_assert!(self != Consent::DryRun);
         if self == Consent::Given {
             return Ok(());
@@ -72,4 +72,4 @@ impl Consent {
 }
 
 /// The last line of `--dry-run`.
-pub(super) const DRY_RUN_RESULT: &str = "Nothing was changed, because this was a dry run.";
+pub(crate) const DRY_RUN_RESULT: &str = "Nothing was changed, because this was a dry run.";

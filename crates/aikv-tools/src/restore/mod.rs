@@ -1,0 +1,210 @@
+//! `aikv restore`. The backup is first verified and saved as an RDB file, from which both storage engines can
+//! start. Only then are the existing data files moved aside. With `--until`, the source is a server's log up
+//! to some moment. `rollback` restores into a running server.
+
+mod rollback;
+
+use crate::command_line::{flag, option, path, path_arg};
+use crate::replay::generation::Loss;
+use crate::replay::timeline::Until;
+use crate::replay::{SCRATCH_PREFIX, Verified, datasets, find_cut, replay, start_quiet_log, verify};
+use crate::scratch::Scratch;
+use crate::{CommandResult, Failure, ToolResult, count, report, server_options};
+use aikv::{data_dir, print};
+use aikv_cluster::node_file;
+use aikv_config::{CommandLine, Config};
+use aikv_persistence::manager::aof_dir_in;
+use aikv_persistence::manager::data_dir::has_data_files;
+use aikv_persistence::manager::kept::{KeptDir, restore_command};
+use aikv_sys::clock::Clock;
+use aikv_sys::util::text::io_error_text;
+use aikv_sys::{file, fork, process};
+use clap::{ArgMatches, Command};
+use std::os::unix::fs::{MetadataExt, chown};
+use std::path::Path;
+use std::{fs, io};
+
+const UNTIL_HELP: &str = "Replay a server's log only up to `flush`, a time such as 2027-01-31T14:05:00Z,\n\
+    or a position from aikv history. Needs an empty --data-dir";
+const AFTER_HELP: &str = "\
+The backup is verified first. For a stopped server, pass its file and options; the previous data is kept.
+For a running server or cluster, pass --to. That prints a plan, and asks before it deletes anything.
+
+Examples:
+  aikv restore /backup/aikv --config /etc/aikv/config.toml
+  aikv restore /backup/aikv --to db-1:6379 --save-to /backup/before-rollback
+  aikv restore /var/lib/aikv --until flush --data-dir /var/tmp/rescued";
+
+pub(crate) fn command() -> Command {
+    Command::new("restore")
+        .about("Return a stopped or running server, or a cluster, to a backup")
+        .override_usage("aikv restore <BACKUP> [OPTIONS] [--OPTION VALUE]...")
+        .arg(
+            path_arg("backup", "BACKUP").help("A file, a directory, s3://BUCKET/PREFIX, or - for an archive"),
+        )
+        .args(server_options::args())
+        .arg(option("until", "MOMENT").help(UNTIL_HELP))
+        .arg(flag("accept-loss").help("Leave out the search indexes and writes that cannot be loaded"))
+        .args(rollback::args())
+        .after_help(AFTER_HELP)
+}
+
+/// Runs `aikv restore`.
+pub(crate) fn run(matches: &ArgMatches) -> CommandResult {
+    if matches.contains_id("to") {
+        return rollback::run(matches);
+    }
+    let until = matches.get_one::<String>("until").map(|text| Until::parse(text));
+    let until = until.transpose().map_err(Failure::Usage)?;
+    let line = server_options::command_line(matches)?;
+    let (config, _) = server_options::load(&line)?;
+    start_quiet_log()?;
+    let loss = Loss::from_flag(matches.get_flag("accept-loss"));
+    Ok(restore(config, &line, path(matches, "backup"), until, loss)?)
+}
+
+/// Replaces the data in the configured directory with that of the source.
+fn restore(
+    mut config: Config,
+    line: &CommandLine,
+    source: &Path,
+    until: Option<Until>,
+    loss: Loss,
+) -> ToolResult<()> {
+    // The option is on by default, for the tail that a crash leaves. A backup can lack any amount of data, so
+    // the operator must ask for that.
+    config.aof_load_truncated &= has_option(line, "aof-load-truncated");
+    let failed = |reason: String| format!("Cannot restore {}: {reason}", source.display());
+    let mut backup = source.to_owned();
+    if datasets::is_local(&backup) {
+        let absolute = fs::metadata(&backup).and_then(|_| std::path::absolute(&backup));
+        backup = absolute.map_err(|error| failed(io_error_text(&error)))?;
+    }
+    if until.is_some() {
+        check_rescue_dir(&config, line, &backup).map_err(failed)?;
+    }
+    check_destination(&config).map_err(failed)?;
+    data_dir::enter(&config)?;
+    let _locks = data_dir::lock_for_restore(&mut config)?;
+    check_not_node(&config, line).map_err(failed)?;
+    remove_stale_scratch_dirs();
+    // The scratch directory is in the data directory, so that the result can be renamed into place.
+    let scratch =
+        Scratch::create(config.dir.join(format!("{SCRATCH_PREFIX}{}", process::pid()))).map_err(failed)?;
+    let verified = scratch.fill(config.cluster_disk_reserve, || match &until {
+        Some(until) => rescue(&config, &backup, scratch.path(), until, loss),
+        None => verify(&config, &backup, scratch.path(), loss)
+            .map_err(|reason| format!("{reason}. The data directory is unchanged.")),
+    });
+    install(&config, &verified.map_err(failed)?).map_err(|error| failed(io_error_text(&error)))
+}
+
+fn has_option(line: &CommandLine, name: &str) -> bool {
+    line.options.lines().any(|option| option.split(' ').next() == Some(name))
+}
+
+/// Fails if the working directory belongs to a cluster node, which would ignore the restored file. A
+/// standalone server can share its directory with the node of another port, but only `--port` shows that.
+fn check_not_node(config: &Config, line: &CommandLine) -> ToolResult<()> {
+    const USE_IMPORT: &str = "a cluster node keeps its data in the Raft log. Use aikv restore --to, as \
+        described in docs/guides/backup.md";
+    let nodes = node_file::find_node_dirs();
+    // In a node's container, the variables describe that node, and not a directory on the command line.
+    let has_cluster_option = line
+        .options
+        .lines()
+        .any(|option| option.starts_with("cluster-enabled") || option.starts_with("cluster-mode"));
+    let is_other_dir = has_option(line, "dir") && !has_cluster_option;
+    if (config.cluster_enabled && !is_other_dir)
+        || node_file::has_node_file(config.identifying_port())
+        || nodes.iter().any(|node| node.port.is_none())
+    {
+        return Err(USE_IMPORT.to_owned());
+    }
+    match nodes.first() {
+        Some(node) if !has_option(line, "port") => Err(format!(
+            "{} exists, and {USE_IMPORT}. If a standalone server shares the directory, pass its --port",
+            config.dir.join(&node.path).display()
+        )),
+        _ => Ok(()),
+    }
+}
+
+/// Fails if the data directory is merely derived from where the operator happens to be.
+fn check_destination(config: &Config) -> ToolResult<()> {
+    let is_at_config_file = config.config_file.as_deref().and_then(Path::parent)
+        == config.start_dir.canonicalize().ok().as_deref();
+    if config.sources.is_dir_explicit || is_at_config_file || has_data_files(&config.dir, config) {
+        return Ok(());
+    }
+    Err(format!(
+        "{0} has no data files of this configuration, so the server may look elsewhere. Pass the server's \
+         options or file, as in --config /etc/aikv/config.toml, or confirm the directory with \
+         --data-dir {0}",
+        config.dir.display()
+    ))
+}
+
+/// Fails unless the destination of `--until` is separate from all data that a server may use.
+fn check_rescue_dir(config: &Config, line: &CommandLine, source: &Path) -> ToolResult<()> {
+    let is_leftover = |entry: fs::DirEntry| {
+        let name = entry.file_name().to_string_lossy().into_owned();
+        name == "lost+found" || name.starts_with(SCRATCH_PREFIX)
+    };
+    let is_empty = fs::read_dir(&config.dir).into_iter().flatten().flatten().all(is_leftover);
+    let existing = config.dir.ancestors().find_map(|dir| dir.canonicalize().ok()).unwrap_or_default();
+    let is_in_source = source.canonicalize().is_ok_and(|source| existing.starts_with(source));
+    if has_option(line, "dir") && is_empty && !is_in_source {
+        return Ok(());
+    }
+    Err("--until needs --data-dir with a new or empty directory outside the source".to_owned())
+}
+
+/// Deletes the copies that interrupted restores left in the working directory.
+fn remove_stale_scratch_dirs() {
+    for entry in fs::read_dir(".").into_iter().flatten().flatten() {
+        let pid = entry.file_name().to_str().and_then(|name| name.strip_prefix(SCRATCH_PREFIX)?.parse().ok());
+        if pid.is_some_and(|pid| pid == process::pid() || !fork::is_running(pid)) {
+            let _ = fs::remove_dir_all(entry.path());
+        }
+    }
+}
+
+/// Replays a log of `source` up to `until`, and saves the result in `scratch`.
+fn rescue(config: &Config, source: &Path, scratch: &Path, until: &Until, loss: Loss) -> ToolResult<Verified> {
+    let extracted = scratch.join("archive");
+    let is_archive = file::create_dirs_durably(&extracted)
+        .and_then(|()| datasets::extract_if_archive(source, &extracted))
+        .map_err(|error| io_error_text(&error))?;
+    let cut = find_cut(config, if is_archive { &extracted } else { source }, until, loss)?;
+    report(&format!("Stopping {}", cut.description));
+    replay(config, cut, scratch, loss)
+}
+
+/// Moves the existing data aside and puts the verified RDB file in its place. The old AOF is moved aside
+/// last. After an interrupted restore, the next start therefore loads the old AOF or the new RDB file, or
+/// reports that both exist.
+fn install(config: &Config, verified: &Verified) -> io::Result<()> {
+    let (aof_dir, target) = (aof_dir_in(config.dir.clone(), config), config.dir.join(&config.dbfilename));
+    // Give the new RDB file the same owner as the data directory. If root runs the restore, the service user
+    // must still be able to read the file.
+    let dir = fs::metadata(&config.dir)?;
+    let _ = chown(&verified.rdb, Some(dir.uid()), Some(dir.gid()));
+    let mut kept = KeptDir::new(&config.dir, Clock::real().wall_ms() / 1000);
+    let installed = kept
+        .keep_until_replaced(Path::new(&config.dbfilename))
+        .and_then(|()| file::rename_durably(&verified.rdb, &target))
+        .and_then(|()| kept.keep_aof(&aof_dir))
+        .and_then(|()| kept.keep_file(Path::new(&config.appendfilename)));
+    if let Some(path) = kept.path() {
+        let undo = restore_command(config, path);
+        print(&format!(
+            "Moved the previous data to {}. To go back to it, run:\n    {undo}\n",
+            path.display()
+        ));
+    }
+    installed?;
+    let keys = count(verified.keys as u64, "key");
+    report(&format!("Restored {keys} to {}. {}", target.display(), verified.next_step));
+    Ok(())
+}

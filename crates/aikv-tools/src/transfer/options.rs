@@ -1,0 +1,70 @@
+//! The sources, the target and the mode of an import.
+
+use super::scan::LiveSource;
+use super::selection::Selection;
+use crate::backup::settings::Passwords;
+use crate::command_line::Endpoint;
+use crate::consent::Consent;
+use std::path::PathBuf;
+
+/// Determines whether the import overwrites existing keys on the target, and whether it applies the source's
+/// replication stream after the snapshot.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ImportMode {
+    /// A key or function library that exists on the target is an error.
+    Copy,
+    /// `--replace`: existing keys and libraries are overwritten.
+    Replace,
+    /// `--skip-existing`: existing keys, libraries and indexes are kept.
+    SkipExisting,
+    /// `--follow`: the replication stream is applied after the snapshot.
+    Follow,
+}
+
+/// A part of a backup that `--parts` selects.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Part {
+    Data,
+    Users,
+    Options,
+}
+
+/// A source on the command line.
+pub(crate) enum SourceName {
+    /// An RDB file, an archive, or the location of backups.
+    Stored(PathBuf),
+    Server(Endpoint),
+}
+
+pub(crate) struct ImportOptions {
+    pub sources: Vec<SourceName>,
+    pub target: Endpoint,
+    pub passwords: Passwords,
+    pub mode: ImportMode,
+    pub parts: Vec<Part>,
+    pub selection: Selection,
+    pub live_source: LiveSource,
+    /// `Some` with `--cutover`.
+    pub cutover: Option<Consent>,
+}
+
+impl ImportOptions {
+    /// Returns the options that copy only the data of one backup or RDB file.
+    pub(crate) fn for_stored(
+        path: PathBuf,
+        target: Endpoint,
+        mode: ImportMode,
+        selection: Selection,
+    ) -> Self {
+        ImportOptions {
+            sources: vec![SourceName::Stored(path)],
+            target,
+            passwords: Passwords::Refuse,
+            mode,
+            parts: vec![Part::Data],
+            selection,
+            live_source: LiveSource::Refuse,
+            cutover: None,
+        }
+    }
+}
