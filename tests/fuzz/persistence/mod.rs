@@ -37,7 +37,7 @@ const COMMANDS_PER_BATCH: usize = 100;
 const MAX_EXTRA_BATCHES: usize = 50;
 
 /// Write commands that a standalone server cannot run, or that do not concern the dataset.
-const EXCLUDED: &[&str] = &["cluster|flushslot", "cluster|trimslots", "backup|record"];
+pub(crate) const EXCLUDED: &[&str] = &["cluster|flushslot", "cluster|trimslots", "backup|record"];
 
 const COMMON_OPTIONS: &str = "--enable-debug-assert yes --appendonly yes \
     --appendfsync no --auto-aof-rewrite-percentage 0 --repl-ping-replica-period 9999 \

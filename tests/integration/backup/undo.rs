@@ -3,10 +3,13 @@
 use super::{Shell, digest, run_all, send, start};
 use crate::cluster::ha::ServiceCluster;
 use crate::cluster::harness::Cluster;
+use aikv::testing::server::command_table;
 use aikv_cluster::ids::{GroupId, MemberId};
 use aikv_cluster::raft_group::{MemberKind, MemberLog, WalBatch};
 use aikv_cluster::wal::Wal;
+use aikv_db::command::spec::Flags;
 use aikv_testkit::{Client, Reply, ServerProcess, wait_until};
+use regex::Regex;
 use std::path::Path;
 
 const HISTORY: &str = "--engine aidb --history-max-size 1gb";
@@ -262,13 +265,62 @@ fn restore_of_a_node_drops_overwritten_entries_and_refuses_what_it_cannot_apply(
     shell.run("cp -r deposed damaged; sed -i 's/^b/x/' damaged/*/log.*");
     write("witness", MemberKind::Witness, &[(1, "SET a 1")]);
     write("newer", MemberKind::Data, &[(1, "REPLCONF GETACK aikv-new a b")]);
-    write("trimmed", MemberKind::Data, &[(1, "CLUSTER TRIMSLOTS RANGES 1 0 0")]);
+    write("failing", MemberKind::Data, &[(1, "RENAME a b")]);
     for (name, reason) in [
         ("damaged", "is corrupt"),
         ("witness", "has no dataset"),
         ("newer", "aikv-new"),
-        ("trimmed", "cannot be applied"),
+        ("failing", "deleted keys and old values can return"),
     ] {
         shell.fails(&format!("aikv restore {name} --data-dir data"), reason);
     }
+}
+
+/// Each kind of entry in the log of a node, apart from the writes that `fuzz_persistence` replays.
+const NODE_ENTRIES: &[&str] = &[
+    "select 0",
+    "multi",
+    "mset a 1 b 1",
+    "exec",
+    "ping",
+    // The key `b` is in this slot.
+    "cluster trimslots RANGES 1 3300 3300",
+    "script load return",
+    "script flush",
+    "publish channel text",
+    "spublish channel text",
+    "pfcount missing",
+    "replconf GETACK *",
+    "replconf GETACK aikv-acl-user name on",
+    "replconf GETACK aikv-options maxmemory 1",
+    "replconf GETACK aikv-handover 1 node",
+    "replconf GETACK aikv-scripts 1 return",
+    "replconf GETACK aikv-backup unix-ms 1",
+    "replconf GETACK aikv-time unix-ms 1",
+];
+/// A node logs only the effects of these commands.
+const NEVER_LOGGED: &[&str] = &["eval", "evalsha", "fcall", "cluster|flushslot", "backup|record"];
+
+#[test]
+fn every_kind_of_entry_in_the_log_of_a_node_is_replayed() {
+    let source = include_str!("../../../src/cluster/private_record.rs");
+    let constant = Regex::new(r#"const \w+: [^=]+= b"(aikv-[^"]+)""#).unwrap();
+    let mut kinds =
+        Vec::from_iter(constant.captures_iter(source).map(|it| format!("replconf GETACK {}", &it[1])));
+    for spec in command_table().commands().iter().map(|command| command.spec) {
+        let is_logged = spec.flags.any(Flags::WRITE | Flags::MAY_REPLICATE | Flags::WRITE_IN_CLUSTER);
+        let is_fuzzed =
+            spec.flags.any(Flags::WRITE) && !crate::fuzz_persistence::EXCLUDED.contains(&spec.name);
+        if is_logged && !is_fuzzed && !NEVER_LOGGED.contains(&spec.name) {
+            kinds.push(spec.name.replace('|', " "));
+        }
+    }
+    kinds.retain(|kind| !NODE_ENTRIES.iter().any(|entry| entry.starts_with(kind)));
+    assert!(kinds.is_empty(), "add examples of {kinds:?} to NODE_ENTRIES");
+
+    let (shell, records) = (Shell::new(), Vec::from_iter((1..).zip(NODE_ENTRIES.iter().copied())));
+    write_member(&shell.dir.path().join("node"), MemberKind::Data, &records);
+    let server = shell.restore("node");
+    server.connect().line("CLUSTER TRIMSLOTS RANGES 1 0 16383").assert_error("cluster support disabled");
+    assert_eq!(["EXISTS a", "EXISTS b"].map(|line| send(&server, line)), [Reply::Int(1), Reply::Int(0)]);
 }

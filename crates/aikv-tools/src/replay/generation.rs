@@ -39,7 +39,10 @@ impl Loss {
     /// Fails or warns.
     pub(crate) fn report(self, problem: &str) -> Result<(), String> {
         if self == Loss::Refuse {
-            return Err(format!("{problem}. To continue without that data, add --accept-loss"));
+            return Err(format!(
+                "{problem}. To continue without that data, add --accept-loss. If that leaves out writes of a \
+                 log, deleted keys and old values can return"
+            ));
         }
         warn(problem);
         Ok(())

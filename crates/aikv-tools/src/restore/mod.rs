@@ -44,7 +44,11 @@ pub(crate) fn command() -> Command {
         )
         .args(server_options::args())
         .arg(option("until", "MOMENT").help(UNTIL_HELP))
-        .arg(flag("accept-loss").help("Leave out the search indexes and writes that cannot be loaded"))
+        .arg(
+            flag("accept-loss").help(
+                "Skip indexes and writes that cannot be loaded. Deleted keys and old values can return",
+            ),
+        )
         .args(rollback::args())
         .after_help(AFTER_HELP)
 }

@@ -61,7 +61,7 @@ pub(crate) fn command() -> Command {
         .arg(path("data-dir", "DIR").help("The server's data directory [default: ask a local server]"))
         .arg(path("config", "FILE").help("The server's configuration, for renamed commands or a disk tier"))
         .arg(path("work-dir", "DIR").default_value("/var/tmp").help("Where to put the recovered data"))
-        .arg(flag("accept-loss").help("Leave out the parts of the log that cannot be loaded"))
+        .arg(flag("accept-loss").help("Skip what cannot be replayed. Deleted keys and old values can return"))
         .args(command_line::connection_args())
         .after_help(AFTER_HELP)
 }

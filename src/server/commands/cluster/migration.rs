@@ -13,7 +13,10 @@ use aikv_cluster::topology::{Topology, TopologyChange, slots_in};
 use aikv_db::command::Outcome;
 use aikv_db::command::args::is_keyword;
 use aikv_db::command::error::{self, CmdError, CmdResult};
+use aikv_db::keyspace::change_log::event;
+use aikv_db::keyspace::{DeleteReason, HashedKey, Keyspace};
 use aikv_db::resp::Reply;
+use aikv_sys::util::hash_slot::{SLOTS, key_slot};
 use aikv_sys::util::num;
 
 const NOT_PRIMARY: CmdError = CmdError::new("ERR Slot migrations can only be started on a primary");
@@ -308,6 +311,11 @@ pub(super) fn trim_slots(ctx: &mut ServerCtx<'_>) -> CmdResult {
         return Err(error::SYNTAX);
     }
     let slots: Vec<u16> = slots_in(&ranges).collect();
+    if ctx.client.role == ClientRole::Internal && !ctx.server.cluster.is_enabled() {
+        replay_trim(&mut ctx.server.keyspace, &slots);
+        ctx.client.reply.ok();
+        return Ok(Outcome::Done);
+    }
     let cluster = super::sharded_state(ctx)?;
     if matches!(ctx.client.role, ClientRole::Normal | ClientRole::Script)
         && let Some(slot) = slots
@@ -319,4 +327,19 @@ pub(super) fn trim_slots(ctx: &mut ServerCtx<'_>) -> CmdResult {
     ctx.server.if_node(|node, cluster_ctx| node.delete_slot_keys(cluster_ctx, &slots));
     ctx.client.reply.ok();
     Ok(Outcome::Done)
+}
+
+/// Applies CLUSTER TRIMSLOTS when `aikv undo` or `aikv restore` replays the log of a node. Without a cluster,
+/// the keys are not stored by slot, so this visits all of them.
+fn replay_trim(keyspace: &mut Keyspace, slots: &[u16]) {
+    let mut is_trimmed = vec![false; usize::from(SLOTS)];
+    for slot in slots {
+        is_trimmed[usize::from(*slot)] = true;
+    }
+    let trimmed = keyspace.entries(0).filter(|entry| is_trimmed[usize::from(key_slot(entry.key()))]);
+    let keys: Vec<Box<[u8]>> = trimmed.map(|entry| entry.key().into()).collect();
+    for key in keys {
+        keyspace.remove(0, HashedKey::new(&key), DeleteReason::Server);
+        keyspace.record_write(0, &key, event::DEL);
+    }
 }
