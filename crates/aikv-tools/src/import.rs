@@ -4,7 +4,7 @@ use crate::backup::catalog::Backup;
 use crate::backup::settings::{Passwords, Settings};
 use crate::command_line::{self, AccessOptions, SERVER_HELP, flag, text};
 use crate::consent::Consent;
-use crate::transfer::options::{ImportMode, ImportOptions, Part, SourceName};
+use crate::transfer::options::{ImportMode, ImportOptions, Part, Purpose, SourceName};
 use crate::transfer::selection::Selection;
 use crate::transfer::target::Target;
 use crate::transfer::{Import, LiveSource};
@@ -129,6 +129,7 @@ fn parse_options(matches: &ArgMatches) -> CommandResult<ImportOptions> {
         target: TARGET.endpoint(text(matches, "to"), matches)?,
         passwords,
         mode,
+        purpose: Purpose::Import,
         selection: Selection::parse(matches),
         live_source: if matches.get_flag("allow-live-source") {
             LiveSource::Allow

@@ -25,6 +25,10 @@ fn readme_undoes_a_flush_with_the_shipped_configuration() {
     reader.replace("FLUSHALL", "<<< $'FLUSHALL\\nWAITAOF 1 0 0'");
     let _server = reader.start();
     let output = reader.run("aikv undo");
+    let plan = output.lines().skip_while(|line| !line.starts_with("Reading the logs"));
+    // A slow copy adds lines of progress.
+    let length = plan.filter(|line| !line.starts_with("Copying")).position(|line| line == "\"hello\"");
+    assert!(matches!(length, Some(..=10)) && !output.contains("queue"), "{output}");
     assert!(output.contains(" ago") && output.ends_with("Restored 1 key.\n\"hello\"\n"), "{output}");
 }
 

@@ -85,7 +85,9 @@ fn queue_that_exists_again_stops_the_undo_and_is_served_by_the_printed_command()
     let undo = |rest| undo_line(server.port, rest);
     shell.fails(&undo("--yes >&2"), "'q' in database 0: list of length 3");
     assert_eq!(send(&server, "DBSIZE"), Reply::Int(1));
+    assert!(shell.run(&undo("--dry-run")).contains("aikv undo --help"));
     let output = shell.run(&undo("--yes --exclude q --exclude id"));
+    assert!(output.contains("Let a worker drain") && !output.contains("--help"), "{output}");
     assert_eq!(["EXISTS id user", "LLEN q"].map(|line| send(&server, line)), [Reply::Int(1), Reply::Int(1)]);
     send(&server, "FT.INFO i");
 
@@ -218,7 +220,7 @@ fn until_never_guesses_and_explains_its_result() {
     let _lock = aikv_sys::file::try_lock(&shell.dir.path().join("copy/appendonlydir/appendonly.aof.lock"));
     shell.run("aikv restore copy --data-dir whole");
     let output = shell.run(&format!("aikv restore copy {until} --data-dir new 2>&1"));
-    for text in ["Database 0: 1 key\nDatabase 2: 2 keys\n1 more key expired", "aikv undo"] {
+    for text in ["1 key in database 0\nFound 2 keys in database 2\nLeaving out 1 key", "aikv undo"] {
         assert!(output.contains(text), "{output}");
     }
     shell.run("mkdir both; mv copy new both");
@@ -261,7 +263,7 @@ fn restore_of_a_node_drops_overwritten_entries_and_refuses_what_it_cannot_apply(
     write("deposed", MemberKind::Data, &[(1, "SET a 1"), (2, "SET b 1"), (3, "SET c 1"), (2, "SET d 1")]);
     shell.run("printf '#RAFT:ent' >> deposed/*/log.*");
     let output = shell.run("aikv restore deposed --data-dir data");
-    assert!(output.contains("2 entries beyond") && output.contains("Restored 2 keys"), "{output}");
+    assert!(output.contains("Restored 2 keys"), "{output}");
     shell.run("cp -r deposed damaged; sed -i 's/^b/x/' damaged/*/log.*");
     write("witness", MemberKind::Witness, &[(1, "SET a 1")]);
     write("newer", MemberKind::Data, &[(1, "REPLCONF GETACK aikv-new a b")]);

@@ -48,7 +48,6 @@ struct Payload {
 struct EntryIndex {
     snapshot: LogId,
     entries: Vec<Payload>,
-    commit: LogIndex,
     /// The log conflicts with the snapshot, whose installation is not finished.
     is_superseded: bool,
 }
@@ -95,7 +94,6 @@ impl OpenedMember {
         }
         if let Some(last) = last_index {
             index.truncate_after(last);
-            index.commit = last;
             if index.last() < last {
                 indexed = indexed.and(Err(corrupt(member_dir, format!("the WAL ends before entry {last}"))));
             }
@@ -116,11 +114,6 @@ impl OpenedMember {
     /// Returns the number of entries after the snapshot.
     pub fn entry_count(&self) -> u64 {
         self.index.entries.len() as u64
-    }
-
-    /// Returns the number of entries beyond the stored commit index.
-    pub fn unconfirmed_entries(&self) -> u64 {
-        self.index.last().0.saturating_sub(self.index.commit.0).min(self.entry_count())
     }
 
     /// Returns true if the member has never had a write.
@@ -171,7 +164,6 @@ impl EntryIndex {
                 _ => return Err(corrupt(path, format!("the WAL record at offset {end} is corrupt"))),
             };
             end += record.size as u64;
-            self.commit = self.commit.max(record.header.commit);
             let length = match record.header.record_type {
                 RecordType::Normal => record.payload.len(),
                 RecordType::ConfChange => 0,

@@ -210,18 +210,12 @@ impl Generation {
             return Err(io::Error::other("the log has become shorter; try again"));
         }
         incr.flush()?;
-        self.report_caveats();
+        self.report_other_shards();
         manifest.store(&aof_dir.manifest_path())
     }
 
-    fn report_caveats(&self) {
-        let Log::Raft(member) = &self.log else { return };
-        if let count @ 1.. = member.unconfirmed_entries() {
-            report(&format!(
-                "The log ends with {count} entries beyond the stored commit index, which are treated like \
-                 the others. That is normal, but those of a deposed leader may never have been committed."
-            ));
-        }
+    fn report_other_shards(&self) {
+        let Log::Raft(_) = &self.log else { return };
         let mut node_dir = file::directory_of(&self.path).to_owned();
         if let Some(kept) = KeptGeneration::read(&node_dir) {
             node_dir = file::directory_of(&node_dir).with_file_name(kept.owner);

@@ -96,11 +96,13 @@ fn report_databases(server: &Server) -> usize {
     let (keyspace, now_ms, mut total) = (&server.keyspace, Clock::real().wall_ms(), 0);
     for db in (0..keyspace.databases()).filter(|db| !keyspace.db(*db).is_empty()) {
         let keys = keyspace.entries(db).filter(|entry| entry.expiry().is_none_or(|at| at > now_ms)).count();
-        progress(&format!("Database {db}: {}", count(keys as u64, "key")));
+        progress(&format!("Found {} in database {db}", count(keys as u64, "key")));
         total += keys;
     }
     let expired = keyspace.stats.expired + (keyspace.total_keys() - total) as u64;
-    progress(&format!("{} expired since.", count(expired, "more key")));
+    if expired > 0 {
+        progress(&format!("Leaving out {} that expired since then", count(expired, "key")));
+    }
     total
 }
 
@@ -149,7 +151,7 @@ fn save(mut server: Server) -> Result<Verified, String> {
     Ok(Verified {
         rdb: server.config.dir.join(&server.config.dbfilename),
         keys: server.keyspace.total_keys(),
-        next_step: "Start the server now.".to_owned(),
+        next_step: "A server that starts there loads this file.".to_owned(),
     })
 }
 

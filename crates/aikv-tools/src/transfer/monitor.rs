@@ -3,7 +3,7 @@
 
 use super::cutover::Cutover;
 use super::keys::KeyWriter;
-use super::options::ImportOptions;
+use super::options::{ImportOptions, Purpose};
 use super::source::{Progress, ServerSource, Source, SourceReport};
 use super::target::Target;
 use crate::connection::Connection;
@@ -49,6 +49,7 @@ pub(super) struct Monitor<'a> {
     /// `Some` with `--follow`. Without that option, no signal handler is installed, so a signal ends the
     /// process.
     signals: Option<&'a Signals>,
+    purpose: Purpose,
     phase: Phase,
     clock: Clock,
     started_ns: u64,
@@ -69,7 +70,9 @@ impl<'a> Monitor<'a> {
         let (sender, results) = channel();
         let (mut all_progress, mut servers) = (Vec::new(), Vec::new());
         for source in sources {
-            progress(&format!("Importing {source}"));
+            if options.purpose == Purpose::Import {
+                progress(&format!("Importing {source}"));
+            }
             let (progress, sender, target) =
                 (Arc::<Progress>::default(), sender.clone(), target.duplicate()?);
             all_progress.push(Arc::clone(&progress));
@@ -87,6 +90,7 @@ impl<'a> Monitor<'a> {
             progress: all_progress,
             servers,
             signals,
+            purpose: options.purpose,
             phase: Phase::Running,
             started_ns: clock.mono_ns(),
             clock,
@@ -126,7 +130,7 @@ impl<'a> Monitor<'a> {
         // Check the sources once more. If a slot moved after the last check, its keys could be missing from
         // the target.
         self.poll_sources()?;
-        if self.signals.is_none() {
+        if self.signals.is_none() && self.purpose == Purpose::Import {
             progress(&self.status());
         }
         Ok(reports)

@@ -21,6 +21,15 @@ pub(crate) enum ImportMode {
     Follow,
 }
 
+/// The command that an import is a part of.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Purpose {
+    /// `aikv import`, or a rollback.
+    Import,
+    /// The source is a temporary file, which the progress lines do not name.
+    Undo,
+}
+
 /// A part of a backup that `--parts` selects.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Part {
@@ -41,6 +50,7 @@ pub(crate) struct ImportOptions {
     pub target: Endpoint,
     pub passwords: Passwords,
     pub mode: ImportMode,
+    pub purpose: Purpose,
     pub parts: Vec<Part>,
     pub selection: Selection,
     pub live_source: LiveSource,
@@ -61,6 +71,7 @@ impl ImportOptions {
             target,
             passwords: Passwords::Refuse,
             mode,
+            purpose: Purpose::Import,
             parts: vec![Part::Data],
             selection,
             live_source: LiveSource::Refuse,

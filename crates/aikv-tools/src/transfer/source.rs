@@ -1,7 +1,7 @@
 //! Finds and checks the sources of an import, and implements the thread that imports each source.
 
 use super::keys::KeyWriter;
-use super::options::{ImportMode, ImportOptions, SourceName};
+use super::options::{ImportMode, ImportOptions, Purpose, SourceName};
 use super::outcomes::Outcomes;
 use super::scan::LiveSource;
 use super::selection::Selection;
@@ -401,7 +401,9 @@ impl Source {
     ) -> ToolResult<u64> {
         let result = match self {
             Source::File(file) => {
-                crate::progress(&format!("Checking {self}"));
+                if options.purpose == Purpose::Import {
+                    crate::progress(&format!("Checking {self}"));
+                }
                 file.check(target, options, definitions)
             }
             Source::Server(server) => {

@@ -9,7 +9,7 @@ use crate::interrupt::Interrupts;
 use crate::replay::timeline::{CutKind, Until};
 use crate::scratch::Scratch;
 use crate::transfer::Import;
-use crate::transfer::options::{ImportMode, ImportOptions};
+use crate::transfer::options::{ImportMode, ImportOptions, Purpose};
 use crate::transfer::selection::Selection;
 use crate::transfer::source::RdbFile;
 use crate::transfer::target::Target;
@@ -30,14 +30,23 @@ const DIRECTORY_ADVICE: &str =
     "Run this on the server's machine with sudo, or name the directory with --data-dir";
 const AFTER_HELP: &str = "\
 The undo reads the server's log, prints a plan, and asks. It needs as much memory as the server.
-A time needs --match. Exclude job queues, as the last examples do for Celery, BullMQ and Dramatiq.
-The plan explains how to run their jobs.
+A time needs --match. In a sharded cluster, run the undo once for each shard.
+
+Do not restore a job queue that is in use: jobs can get lost or run twice. Exclude all of its keys,
+counters included, as the last examples do for Celery, BullMQ, Dramatiq and RQ. The undo then prints
+how to run the old jobs from a second server.
 
 Examples:
   aikv undo
   aikv undo --until 2027-01-31T14:05:00Z --match 'session:*'
   aikv undo --exclude celery --exclude '_kombu.*' --exclude 'unacked*'
-  aikv undo --exclude 'bull:*' --exclude 'dramatiq:*'";
+  aikv undo --exclude 'bull:*' --exclude 'dramatiq:*' --exclude 'rq:*'";
+const DRAIN_STEPS: &str = "\
+To run the jobs of an excluded queue:
+  1. Jobs that a worker held at that moment are still marked as active on the second server, and can
+     run again. Remove those that the worker has finished since.
+  2. Let a worker drain that server, until no job is waiting or scheduled.
+  3. Copy any job results back with aikv import, and stop the second server and its worker.";
 
 pub(crate) fn command() -> Command {
     let path = |name, value| option(name, value).value_parser(value_parser!(PathBuf));
@@ -207,7 +216,7 @@ impl Undo {
             let saved = replay::replay(&self.config, cut, scratch.path(), loss)?;
             file::rename_durably(&saved.rdb, &self.rdb()).map_err(|error| io_error_text(&error))
         })?;
-        report(&format!("\nPlan: bring back the keys as they were {description}."));
+        report(&format!("Plan: bring back the keys as they were {description}."));
         report(&format!("  Directory:  {dir}\n  Target:     {}", self.endpoint.address));
         Ok(kind)
     }
@@ -219,7 +228,7 @@ impl Undo {
         if survey.total(|keys| keys.missing + keys.existing + keys.excluded) == 0 {
             return Err("No key of that moment is selected. Check --until and --match".to_owned());
         }
-        self.explain(kind);
+        self.explain(&survey);
         self.consent.require(self.check_collections(kind, &survey))?;
         if self.consent == Consent::DryRun {
             return Ok(DRY_RUN_RESULT.to_owned());
@@ -236,7 +245,7 @@ impl Undo {
         self.copy(kind, &survey, interrupts)
     }
 
-    fn explain(&self, kind: CutKind) {
+    fn explain(&self, survey: &Survey) {
         report(match self.existing {
             Existing::Replace => "Existing keys are OVERWRITTEN with their old values.",
             _ => "Only the missing keys are copied. Existing keys keep their new values.",
@@ -245,17 +254,9 @@ impl Undo {
         if self.selection.has_patterns() {
             report("With --match, no search indexes or functions are restored.");
         }
-        if kind != CutKind::AtTime {
-            report(&format!(
-                "\nDo not restore a job queue that is in use: jobs can get lost or run twice. Instead:\n  \
-                 1. Leave out all of its keys, counters included, with --exclude. See aikv undo --help.\n  \
-                 2. Start a second server on the directory that the undo then keeps and prints:\n{}\n  \
-                 3. Jobs that a worker held at the flush are still marked as active there, and can run\n     \
-                 again. Remove those that the worker has finished since.\n  \
-                 4. Let a worker drain that server, until no job is waiting or scheduled.\n  \
-                 5. Copy any job results back with aikv import, and stop the second server and its worker.",
-                self.second_server("DIRECTORY")
-            ));
+        if survey.may_have_queues() {
+            report("If these keys include a job queue that is in use, its jobs can get lost or run twice.");
+            report("Leave it out with --exclude, as aikv undo --help explains.");
         }
     }
 
@@ -265,7 +266,6 @@ impl Undo {
 
     fn check_collections(&self, kind: CutKind, survey: &Survey) -> ToolResult<()> {
         if kind != CutKind::AtTime {
-            report("");
             survey.existing().report_collections();
         }
         match survey.existing().collections() {
@@ -283,6 +283,7 @@ impl Undo {
             if self.existing == Existing::Replace { ImportMode::Replace } else { ImportMode::SkipExisting };
         let options =
             ImportOptions::for_stored(self.rdb(), self.endpoint.clone(), mode, self.selection.clone());
+        let options = ImportOptions { purpose: Purpose::Undo, ..options };
         let (mut import, mut target) = (Import::open(options)?, self.target()?);
         import.check(&mut target)?;
         let (was_kept, path) = (self.recovered.is_kept(), self.recovered.path());
@@ -299,11 +300,12 @@ impl Undo {
         } else {
             self.recovered.delete();
         }
-        if is_flush && excluded + skipped > 0 {
-            report(
-                "To read the other keys, or drain a queue that was NOT restored, run this as the same user:",
-            );
+        if excluded > 0 || (is_flush && skipped > 0) {
+            report("To read the keys that were NOT restored, start a second server as the same user:");
             report(&self.second_server(&shell_word(path)));
+        }
+        if excluded > 0 {
+            report(DRAIN_STEPS);
         }
         let summary = copied.summary("Restored");
         if copied.outcomes.collections() > 0 && self.must_restore_collections(kind) {

@@ -28,6 +28,8 @@ pub(super) struct Counts {
 pub(super) struct Survey {
     databases: BTreeMap<u64, Counts>,
     existing: Outcomes,
+    /// Whether a selected key has a type from which workers take jobs.
+    may_have_queues: bool,
 }
 
 impl Survey {
@@ -35,6 +37,7 @@ impl Survey {
         let (mut survey, now_ms) = (Survey::default(), Clock::real().wall_ms());
         file.read(&selection.without_patterns(), &mut |item| match item {
             Item::Key { db, entry } if entry.expiry().is_none_or(|at| at > now_ms) => {
+                survey.may_have_queues |= item.can_be_queue() && selection.has_key(entry.key());
                 survey.add(db, entry, selection, target)
             }
             _ => Ok(()),
@@ -84,6 +87,10 @@ impl Survey {
     /// Returns the selected keys that the target has.
     pub(super) fn existing(&self) -> &Outcomes {
         &self.existing
+    }
+
+    pub(super) fn may_have_queues(&self) -> bool {
+        self.may_have_queues
     }
 
     pub(super) fn report(&self) {
