@@ -41,6 +41,7 @@ mod shown_output;
 mod sketch_limits;
 mod snapshot;
 mod strangers;
+mod terminal;
 mod tls;
 
 use aikv_testkit::{Readiness, ServerProcess};

@@ -69,6 +69,17 @@ pub(super) struct Access {
 }
 
 impl Access {
+    /// Returns an indented command for the operator. The password stays secret.
+    pub(super) fn redis_cli(&self, address: &Address, command: &str) -> String {
+        let login = match &self.login[..] {
+            [] => String::new(),
+            [_] => " -a YOUR_PASSWORD".to_owned(),
+            [user, ..] => format!(" --user {user} -a YOUR_PASSWORD"),
+        };
+        let tls = if self.tls.is_some() { " --tls" } else { "" };
+        format!("    redis-cli -h {} -p {}{tls}{login} {command}", address.host, address.port)
+    }
+
     fn tls_advice(&self) -> String {
         if self.tls.is_none() {
             return String::new();

@@ -3,6 +3,7 @@
 use super::{Shell, digest, run_all, send, start};
 use crate::cluster::ha::ServiceCluster;
 use crate::cluster::harness::Cluster;
+use crate::terminal::Terminal;
 use aikv::testing::server::command_table;
 use aikv_cluster::ids::{GroupId, MemberId};
 use aikv_cluster::raft_group::{MemberKind, MemberLog, WalBatch};
@@ -21,7 +22,7 @@ fn undo_line(port: u16, rest: &str) -> String {
 fn undo_while_a_client_writes(mut client: Client, port: u16) {
     run_all(
         &mut client,
-        "SET zero 1,SELECT 3,MSET a 1 counter 1000000,MULTI,SET half 1,FLUSHALL,EXEC,SET counter 0",
+        "SET zero 1,SELECT 3,MSET a 1 counter 0,MULTI,SET half 1,FLUSHALL,EXEC,SET counter 0",
     );
     // A leader can acknowledge a write that only its followers have stored so far.
     let is_logged = || Shell::new().command(&undo_line(port, "--dry-run")).output().unwrap().status.success();
@@ -99,6 +100,43 @@ fn queue_that_exists_again_stops_the_undo_and_is_served_by_the_printed_command()
     assert_eq!(send(&second, "LLEN q"), Reply::Int(3));
     assert_eq!(second.connect().info("aof_enabled"), "1");
     assert!(shell.run(&undo("--yes --skip-existing")).ends_with("Restored 1 key. Kept 2 existing keys.\n"));
+}
+
+#[test]
+#[ignore = "needs redis-cli"]
+fn counters_that_went_backward_stop_the_undo_until_the_printed_commands_have_raised_them() {
+    let (shell, server) = (Shell::new(), start(HISTORY));
+    let (client, undo) = (&mut server.connect(), |rest| undo_line(server.port, rest));
+    run_all(client, "SELECT 2,MSET order 1 id[*] 100 nul\0 -5 higher 5 ttl 5 text 5 list 5,FLUSHALL");
+    run_all(client, "MSET id[*] 3 nul\0 -7 higher 6 text x,SET ttl 1 EX 9999,RPUSH list a,WAITAOF 1 0 0");
+    shell.fails(&undo("--yes > plan"), "2 counters went backward");
+    assert!(shell.run("cat plan").contains("'id[*]' in database 2: was 100, is 3"));
+    assert_eq!(client.line("EXISTS order"), Reply::Int(0));
+    let output = shell.run(&undo("--yes --skip-existing"));
+    assert!(output.contains("was 100") && output.lines().last().unwrap().contains("2 counters"), "{output}");
+    client.line("INCRBY id[*] 200");
+    assert_eq!(shell.run("grep redis-cli plan | bash"), "300\n-5\n");
+    assert!(!shell.run(&undo("--yes")).contains("counter"));
+}
+
+#[test]
+fn counter_that_restarts_during_the_question_or_the_copy_fails_the_undo() {
+    let server = start(HISTORY);
+    let client = &mut server.connect();
+    run_all(client, "SET order 1,SELECT 1,SET id 9,FLUSHALL,WAITAOF 1 0 0");
+    let mut undo = Terminal::start(&undo_line(server.port, ""));
+    undo.wait_for("[yes/no]");
+    client.line("INCR id");
+    undo.enter("yes");
+    undo.expect(false, "Nothing was changed");
+
+    run_all(client, "DEL id,CLIENT PAUSE 999999 WRITE");
+    let undo = Terminal::start(&undo_line(server.port, "--yes"));
+    wait_until("the first RESTORE", || client.info("blocked_clients") == "1");
+    undo.process.signal(libc::SIGSTOP);
+    run_all(client, "CLIENT UNPAUSE,INCR id");
+    undo.process.signal(libc::SIGCONT);
+    undo.expect(false, "Kept 1 existing key. 1 counter went backward");
 }
 
 #[test]

@@ -76,7 +76,7 @@ impl Cutover {
         self.check_sentinels()?;
         report("Pausing the writes. To resume the source instead of switching, run:");
         for server in &self.primaries {
-            report(&redis_cli(server, server.address(), "CLIENT UNPAUSE"));
+            report(&server.access().redis_cli(server.address(), "CLIENT UNPAUSE"));
         }
         report("With Sentinel, then restore each replica-priority that you have set to 0.");
         for server in &self.primaries {
@@ -118,7 +118,7 @@ impl Cutover {
                 Ok(_) => format!("\nResumed the writes of {address}. Do not switch the clients."),
                 Err(reason) => format!(
                     "\n{address} MAY STILL BE PAUSED: {reason}. Run:\n{}",
-                    redis_cli(&server, address, "CLIENT UNPAUSE")
+                    server.access().redis_cli(address, "CLIENT UNPAUSE")
                 ),
             };
         }
@@ -141,17 +141,6 @@ fn pause_writes(connection: &mut Connection, duration_ms: &[u8]) -> ToolResult<(
     })
 }
 
-/// Returns an indented command for `address`, which is `server` or its replica. The password stays secret.
-fn redis_cli(server: &ServerSource, address: &Address, command: &str) -> String {
-    let login = match &server.access().login[..] {
-        [] => String::new(),
-        [_] => " -a YOUR_PASSWORD".to_owned(),
-        [user, ..] => format!(" --user {user} -a YOUR_PASSWORD"),
-    };
-    let tls = if server.access().tls.is_some() { " --tls" } else { "" };
-    format!("    redis-cli -h {} -p {}{tls}{login} {command}", address.host, address.port)
-}
-
 /// A pause blocks the PUBLISH of a Sentinel, and the PING behind it. The Sentinels then promote a replica,
 /// which takes writes that the import never sees.
 fn check_sentinel(server: &ServerSource) -> ToolResult<()> {
@@ -172,7 +161,7 @@ fn check_sentinel(server: &ServerSource) -> ToolResult<()> {
     for replica in Info::fetch(&mut connection)?.replica_addresses() {
         match Connection::open(&replica, server.access()).and_then(|mut replica| Info::fetch(&mut replica)) {
             Ok(info) if info.field("slave_priority") == "0" => {}
-            Ok(_) => commands.push(redis_cli(server, &replica, "CONFIG SET replica-priority 0")),
+            Ok(_) => commands.push(server.access().redis_cli(&replica, "CONFIG SET replica-priority 0")),
             Err(error) => warn(&format!(
                 "cannot check the replica {replica}: {error}. Unless it has replica-priority 0, {RISK}"
             )),

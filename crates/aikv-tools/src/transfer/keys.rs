@@ -1,13 +1,13 @@
 //! Writes keys to the target, and judges the reply for each: the key is restored, is skipped or has failed.
 
 use super::ToolResult;
-use super::options::ImportMode;
+use super::options::{ImportMode, Purpose};
 use super::outcomes::{Collection, Outcomes};
 use super::pieces;
 use super::target::{Batch, KeyReply, Target};
 use crate::connection::{Value, is_refusal};
 use crate::warn;
-use aikv_db::value::{self, DigitBuffer, Entry, hash};
+use aikv_db::value::{self, DigitBuffer, Entry, ValueType, hash, string};
 use aikv_persistence::rdb::{Compression, dump};
 use aikv_sys::util::hash_slot::key_slot;
 
@@ -27,6 +27,8 @@ pub(crate) struct Key {
     /// The field TTLs that are not in the payload.
     field_ttls: Vec<FieldTtl>,
     collection: Option<Collection>,
+    /// The value, if that is an integer.
+    integer: Option<i64>,
 }
 
 /// The expire time of a hash field.
@@ -58,6 +60,10 @@ impl Key {
             payload: Vec::new(),
             field_ttls: Vec::new(),
             collection: Collection::of(entry),
+            integer: match value::entry_type(entry) {
+                ValueType::String => string::as_int(entry),
+                _ => None,
+            },
         }
     }
 
@@ -71,6 +77,10 @@ impl Key {
 
     pub(crate) fn collection(&self) -> Option<Collection> {
         self.collection
+    }
+
+    pub(crate) fn integer(&self) -> Option<i64> {
+        self.integer
     }
 
     pub(crate) fn is_replacing(&self) -> bool {
@@ -114,13 +124,14 @@ impl Key {
 /// Writes the keys of one source.
 pub(crate) struct KeyWriter {
     mode: ImportMode,
+    purpose: Purpose,
     outcomes: Outcomes,
     consecutive_failures: u32,
 }
 
 impl KeyWriter {
-    pub(crate) fn new(mode: ImportMode) -> KeyWriter {
-        KeyWriter { mode, outcomes: Outcomes::default(), consecutive_failures: 0 }
+    pub(crate) fn new(mode: ImportMode, purpose: Purpose) -> KeyWriter {
+        KeyWriter { mode, purpose, outcomes: Outcomes::default(), consecutive_failures: 0 }
     }
 
     pub(crate) fn mode(&self) -> ImportMode {
@@ -169,6 +180,9 @@ impl KeyWriter {
             Some("BUSYKEY") if self.mode == ImportMode::SkipExisting => {
                 self.consecutive_failures = 0;
                 self.outcomes.record_skipped(target.selected_db(), &key);
+                if self.purpose == Purpose::Undo {
+                    self.outcomes.record_integer(target.selected_db(), &key);
+                }
                 Ok(())
             }
             // The replication stream must not be applied to a missing key.

@@ -80,7 +80,8 @@ impl<'a> Monitor<'a> {
                 let (connection, progress) = (server.connect()?, Arc::clone(&progress));
                 servers.push(WatchedServer { server: Arc::clone(server), connection, progress, offset: 0 });
             }
-            let (keys, selection) = (KeyWriter::new(options.mode), options.selection.clone());
+            let (keys, selection) =
+                (KeyWriter::new(options.mode, options.purpose), options.selection.clone());
             let source = source.clone();
             crate::spawn(move || drop(sender.send(source.run(target, &progress, keys, &selection))))?;
         }

@@ -26,7 +26,8 @@ pub(crate) enum ImportMode {
 pub(crate) enum Purpose {
     /// `aikv import`, or a rollback.
     Import,
-    /// The source is a temporary file, which the progress lines do not name.
+    /// The source is a temporary file, which the progress lines do not name. The outcomes list the skipped
+    /// integers.
     Undo,
 }
 

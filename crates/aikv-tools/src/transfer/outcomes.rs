@@ -6,7 +6,7 @@ use super::{count, report};
 use aikv_db::value::{self, Entry, ValueType};
 
 /// Number of skipped keys, and of skipped collections, that are named.
-const SHOWN_KEYS: usize = 10;
+pub(crate) const SHOWN_KEYS: usize = 10;
 
 /// A value with elements. Unlike a newer string, a newer collection does not supersede the old one.
 #[derive(Clone, Copy)]
@@ -28,6 +28,15 @@ struct SkippedCollection {
     line: String,
 }
 
+/// A key that the target has, and that is an integer in the source.
+#[derive(Clone)]
+pub(crate) struct SkippedInteger {
+    pub db: u64,
+    pub name: Vec<u8>,
+    /// The value in the source.
+    pub value: i64,
+}
+
 /// Numbers of keys.
 #[derive(Default)]
 pub(crate) struct Outcomes {
@@ -41,6 +50,7 @@ pub(crate) struct Outcomes {
     first_existing: Vec<String>,
     /// Longest first.
     largest: Vec<SkippedCollection>,
+    integers: Vec<SkippedInteger>,
 }
 
 impl Outcomes {
@@ -65,6 +75,17 @@ impl Outcomes {
         self.rank(SkippedCollection { length, line });
     }
 
+    /// Lists a skipped key if it is an integer. Only the undo does so, because the list grows with the data.
+    pub(crate) fn record_integer(&mut self, db: u64, key: &Key) {
+        if let Some(value) = key.integer() {
+            self.integers.push(SkippedInteger { db, name: key.name().to_vec(), value });
+        }
+    }
+
+    pub(crate) fn integers(&self) -> &[SkippedInteger] {
+        &self.integers
+    }
+
     fn rank(&mut self, collection: SkippedCollection) {
         let rank = self.largest.partition_point(|other| other.length >= collection.length);
         self.largest.insert(rank, collection);
@@ -78,6 +99,7 @@ impl Outcomes {
         self.existing += other.existing;
         self.collections += other.collections;
         self.first_existing.extend_from_slice(&other.first_existing);
+        self.integers.extend_from_slice(&other.integers);
         self.first_existing.truncate(SHOWN_KEYS);
         for collection in &other.largest {
             self.rank(collection.clone());

@@ -1,5 +1,6 @@
 //! `aikv undo`: replays the log of a running server into a private directory, and imports the missing keys.
 
+mod counters;
 mod survey;
 
 use crate::command_line::{self, Endpoint, flag, option};
@@ -8,17 +9,19 @@ use crate::consent::{Consent, DRY_RUN_RESULT};
 use crate::interrupt::Interrupts;
 use crate::replay::timeline::{CutKind, Until};
 use crate::scratch::Scratch;
-use crate::transfer::Import;
 use crate::transfer::options::{ImportMode, ImportOptions, Purpose};
+use crate::transfer::outcomes::Outcomes;
 use crate::transfer::selection::Selection;
 use crate::transfer::source::RdbFile;
 use crate::transfer::target::Target;
+use crate::transfer::{Copied, Import};
 use crate::{CommandResult, Failure, ToolResult, count, progress, replay, report, server_options, warn};
 use aikv_config::{CommandLine, Config};
 use aikv_persistence::manager::kept::shell_word;
 use aikv_sys::util::text::io_error_text;
 use aikv_sys::{file, process};
 use clap::{ArgMatches, Command, value_parser};
+use counters::LowCounters;
 use std::path::{Path, PathBuf};
 use survey::Survey;
 
@@ -28,9 +31,14 @@ const NEEDS_MATCH: &str = "Going back to a time needs --match PATTERN, because f
     sessions are missing keys too";
 const DIRECTORY_ADVICE: &str =
     "Run this on the server's machine with sudo, or name the directory with --data-dir";
+const COLLECTION_ADVICE: &str = "and the undo merges nothing. Leave out job queues with --exclude. For \
+    others, keep the new contents with --skip-existing, or the old with --replace --match";
+const COUNTER_ADVICE: &str = "Run the commands above, and then repeat the undo. If the lower values are \
+    right, add --skip-existing";
 const AFTER_HELP: &str = "\
 The undo reads the server's log, prints a plan, and asks. It needs as much memory as the server.
-A time needs --match. In a sharded cluster, run the undo once for each shard.
+A time needs --match. In a sharded cluster, run the undo once for each shard. Start with a --dry-run
+for each, because a counter on one shard can hand out the IDs of records on another.
 
 Do not restore a job queue that is in use: jobs can get lost or run twice. Exclude all of its keys,
 counters included, as the last examples do for Celery, BullMQ, Dramatiq and RQ. The undo then prints
@@ -59,7 +67,10 @@ pub(crate) fn command() -> Command {
                 .help("The only flush, a time with a zone, or a position from aikv history"),
         )
         .args(Selection::args())
-        .arg(flag("skip-existing").help("Continue although lists, hashes or other collections exist again"))
+        .arg(
+            flag("skip-existing")
+                .help("Continue although collections exist again, or counters went backward"),
+        )
         .arg(
             flag("replace")
                 .requires("match")
@@ -78,7 +89,8 @@ pub(crate) fn command() -> Command {
 /// The treatment of the selected keys that the server has.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Existing {
-    /// Keep them, but after a flush stop if one is a collection, whose old elements would stay lost.
+    /// Keep them, but after a flush stop if one is a collection, whose old elements would stay lost, or a
+    /// counter that went backward.
     Undecided,
     Skip,
     Replace,
@@ -109,6 +121,7 @@ pub(crate) fn run(matches: &ArgMatches) -> CommandResult {
     let kind = undo.recover(&until)?;
     if is_sharded {
         report("This undoes only the shard of that directory. Repeat it with a node of each other shard.");
+        report("If IDs come from a counter, first check each shard for that counter with --dry-run.");
     }
     if !has_history {
         warn("the server shows no history, so its next rewrite or snapshot may delete this log");
@@ -229,7 +242,10 @@ impl Undo {
             return Err("No key of that moment is selected. Check --until and --match".to_owned());
         }
         self.explain(&survey);
-        self.consent.require(self.check_collections(kind, &survey))?;
+        if kind != CutKind::AtTime && self.existing != Existing::Undecided {
+            self.report_existing(kind, survey.existing())?;
+        }
+        self.check(kind, &survey)?;
         if self.consent == Consent::DryRun {
             return Ok(DRY_RUN_RESULT.to_owned());
         }
@@ -238,9 +254,9 @@ impl Undo {
             question += &format!(", and overwrite {}", survey.total(|keys| keys.existing));
         }
         self.consent.confirm(&format!("{question}?"))?;
-        if self.consent == Consent::Ask && self.must_restore_collections(kind) {
+        if self.consent == Consent::Ask {
             // The application has kept running while the question was open.
-            self.consent.require(self.check_collections(kind, &self.survey()?))?;
+            self.check(kind, &self.survey()?)?;
         }
         self.copy(kind, &survey, interrupts)
     }
@@ -260,22 +276,43 @@ impl Undo {
         }
     }
 
-    fn must_restore_collections(&self, kind: CutKind) -> bool {
+    /// Returns true if a collection or a counter that has started again stops the undo.
+    fn is_undecided(&self, kind: CutKind) -> bool {
         kind != CutKind::AtTime && self.existing == Existing::Undecided
     }
 
-    fn check_collections(&self, kind: CutKind, survey: &Survey) -> ToolResult<()> {
-        if kind != CutKind::AtTime {
-            survey.existing().report_collections();
+    /// Finds the counters among the `existing` keys that stay too low.
+    fn low_counters(&self, kind: CutKind, existing: &Outcomes) -> ToolResult<LowCounters> {
+        if kind == CutKind::AtTime || self.existing == Existing::Replace {
+            return Ok(LowCounters::default());
         }
-        match survey.existing().collections() {
-            number @ 1.. if self.must_restore_collections(kind) => Err(format!(
-                "The server has {} again, and the undo merges nothing. Leave out job queues with --exclude. \
-                 For others, keep the new contents with --skip-existing, or the old with --replace --match",
-                count(number, "collection")
-            )),
-            _ => Ok(()),
+        LowCounters::find(existing.integers(), &mut self.target()?)
+    }
+
+    /// Fails with all reasons against the copy at once, because each new attempt replays the log.
+    fn check(&self, kind: CutKind, survey: &Survey) -> ToolResult<()> {
+        let mut obstacles = Vec::new();
+        if self.is_undecided(kind) {
+            let counters = self.report_existing(kind, survey.existing())?;
+            if let number @ 1.. = survey.existing().collections() {
+                obstacles.push(format!(
+                    "The server has {} again, {COLLECTION_ADVICE}",
+                    count(number, "collection")
+                ));
+            }
+            if let Some(summary) = counters.summary() {
+                obstacles.push(format!("{summary}. {COUNTER_ADVICE}"));
+            }
         }
+        self.consent.require(if obstacles.is_empty() { Ok(()) } else { Err(obstacles.join(".\n")) })
+    }
+
+    /// Lists the collections and the counters that a flush has restarted.
+    fn report_existing(&self, kind: CutKind, existing: &Outcomes) -> ToolResult<LowCounters> {
+        let counters = self.low_counters(kind, existing)?;
+        existing.report_collections();
+        counters.report(&self.endpoint);
+        Ok(counters)
     }
 
     fn copy(&self, kind: CutKind, survey: &Survey, interrupts: &Interrupts) -> ToolResult<String> {
@@ -288,33 +325,46 @@ impl Undo {
         import.check(&mut target)?;
         let (was_kept, path) = (self.recovered.is_kept(), self.recovered.path());
         let consequence = format!("The undo is incomplete. The recovered data is kept in {}", path.display());
-        let copied = interrupts.run(&consequence, || {
+        let (copied, counters) = interrupts.run(&consequence, || {
             self.recovered.keep();
-            import.copy(&mut target)
+            let copied = import.copy(&mut target)?;
+            // Only the skipped keys count, because the application may lower a restored one.
+            let counters = self.low_counters(kind, &copied.outcomes)?;
+            Ok((copied, counters))
         })?;
-        let is_flush = kind != CutKind::AtTime;
         let excluded = survey.total(|keys| keys.excluded);
         let skipped = copied.outcomes.existing() + survey.total(|keys| keys.unmatched);
-        if was_kept || excluded > 0 || (is_flush && skipped > 0) {
+        let has_other_keys = excluded > 0 || (kind != CutKind::AtTime && skipped > 0);
+        if was_kept || has_other_keys {
             self.keep_recovered();
         } else {
             self.recovered.delete();
         }
-        if excluded > 0 || (is_flush && skipped > 0) {
+        if has_other_keys {
             report("To read the keys that were NOT restored, start a second server as the same user:");
             report(&self.second_server(&shell_word(path)));
         }
         if excluded > 0 {
             report(DRAIN_STEPS);
         }
-        let summary = copied.summary("Restored");
-        if copied.outcomes.collections() > 0 && self.must_restore_collections(kind) {
+        self.conclude(kind, &copied, &counters)
+    }
+
+    /// Returns the last line. Fails if a key that needs a decision has appeared during the copy.
+    fn conclude(&self, kind: CutKind, copied: &Copied, counters: &LowCounters) -> ToolResult<String> {
+        let (summary, mut findings) = (copied.summary("Restored"), String::new());
+        if copied.outcomes.collections() > 0 && self.is_undecided(kind) {
             copied.outcomes.report_collections();
-            return Err(format!(
-                "{summary} The collections above appeared during the copy, and lack their old elements"
-            ));
+            findings += " The collections above appeared during the copy, and lack their old elements.";
         }
-        Ok(summary)
+        if let Some(finding) = counters.summary() {
+            counters.report(&self.endpoint);
+            findings += &format!(" {finding}, so new records can overwrite restored ones. See above.");
+        }
+        if self.is_undecided(kind) && !findings.is_empty() {
+            return Err(summary + &findings);
+        }
+        Ok(summary + &findings)
     }
 
     fn keep_recovered(&self) {

@@ -74,6 +74,7 @@ impl Survey {
                 _ => {
                     counts.existing += 1;
                     self.existing.record_skipped(db, &key);
+                    self.existing.record_integer(db, &key);
                 }
             }
         }
