@@ -140,6 +140,33 @@ fn counter_that_restarts_during_the_question_or_the_copy_fails_the_undo() {
 }
 
 #[test]
+fn undo_evicts_keys_only_with_permission() {
+    let (shell, server) = (Shell::new(), start(&format!("{HISTORY} --maxmemory 12mb")));
+    let (client, undo) = (&mut server.connect(), |rest| undo_line(server.port, rest));
+    for prefix in ["old", "new"] {
+        for number in 0..70 {
+            run_all(client, &format!("SET {prefix}:{number} {}", "x".repeat(90_000)));
+        }
+        run_all(client, if prefix == "old" { "FLUSHALL SYNC" } else { "WAITAOF 1 0 0" });
+    }
+    for policy in ["noeviction", "volatile-lru"] {
+        client.line(&format!("CONFIG SET maxmemory-policy {policy}"));
+        shell.fails(&undo("--yes --allow-eviction"), "cannot make room");
+    }
+    client.line("CONFIG SET maxmemory-policy allkeys-lru");
+    shell.fails(&undo("--yes"), "add --allow-eviction. Nothing was changed");
+    shell.run(&undo("--yes --match old:1"));
+    assert_eq!(client.line("DBSIZE"), Reply::Int(71));
+    // The plan does not know by how much a replaced value grows.
+    for number in 0..70 {
+        run_all(client, &format!("SET old:{number} x"));
+    }
+    shell.fails(&undo("--yes --match 'old:*' --replace"), "has evicted");
+    run_all(client, "DEL old:1 old:2,CONFIG SET maxmemory 6mb");
+    assert!(shell.run(&undo("--yes --allow-eviction 2>&1")).contains("has evicted"));
+}
+
+#[test]
 fn undo_to_a_time_changes_only_the_matching_keys() {
     let (shell, server) = (Shell::new(), start(HISTORY));
     write_timed_aof(&shell, &[(0, "MSET a 1 b 1 job 1"), (0, "RPUSH c old"), (30, "DEL a b job")]);

@@ -4,6 +4,7 @@ use super::ToolResult;
 use super::options::{ImportMode, Purpose};
 use super::outcomes::{Collection, Outcomes};
 use super::pieces;
+use super::room::Footprint;
 use super::target::{Batch, KeyReply, Target};
 use crate::connection::{Value, is_refusal};
 use crate::warn;
@@ -29,6 +30,8 @@ pub(crate) struct Key {
     collection: Option<Collection>,
     /// The value, if that is an integer.
     integer: Option<i64>,
+    /// Zero unless the key comes from [`Key::measure`].
+    footprint: Footprint,
 }
 
 /// The expire time of a hash field.
@@ -60,11 +63,21 @@ impl Key {
             payload: Vec::new(),
             field_ttls: Vec::new(),
             collection: Collection::of(entry),
+            footprint: Footprint::default(),
             integer: match value::entry_type(entry) {
                 ValueType::String => string::as_int(entry),
                 _ => None,
             },
         }
+    }
+
+    /// Returns a key for a plan. A copy does not pay for measuring the value.
+    pub(crate) fn measure(entry: &Entry) -> Key {
+        Key { footprint: Footprint::of(entry), ..Key::new(entry, ImportMode::SkipExisting) }
+    }
+
+    pub(crate) fn footprint(&self) -> Footprint {
+        self.footprint
     }
 
     pub(crate) fn name(&self) -> &[u8] {

@@ -39,7 +39,7 @@ use aikv_sys::signals::Signals;
 use aikv_sys::util::text::io_error_text;
 use cutover::Cutover;
 use monitor::Monitor;
-use options::{ImportMode, ImportOptions, SourceName};
+use options::{ImportMode, ImportOptions, Purpose, SourceName};
 use outcomes::Outcomes;
 pub(crate) use scan::LiveSource;
 use source::{Definitions, Source, SourceReport};
@@ -155,7 +155,9 @@ impl Import {
         // The target may have closed the idle connections.
         *target = target.duplicate()?;
         let after = target.key_counts()?;
-        check_evictions(after.evicted.saturating_sub(before.evicted), outcomes.restored)?;
+        if options.purpose == Purpose::Import {
+            check_evictions(after.evicted.saturating_sub(before.evicted), outcomes.restored)?;
+        }
         // These options are for a target that is in use, whose number of keys proves nothing.
         if options.mode != ImportMode::SkipExisting && !options.selection.is_filtered() {
             verify_key_count(&reports, &outcomes, before, after)?;

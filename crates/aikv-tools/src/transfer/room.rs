@@ -1,4 +1,4 @@
-//! Estimates whether the sources would fit into the target after a flush, and writes nothing.
+//! Estimates whether data fits under the `maxmemory` of the target, and writes nothing.
 
 use super::ToolResult;
 use super::selection::Selection;
@@ -10,6 +10,7 @@ use crate::layout::Info;
 use aikv_db::value::{self, Entry};
 use aikv_sys::clock::Clock;
 use aikv_sys::util::hash_slot::key_slot;
+use aikv_sys::util::memsize::human_bytes;
 
 /// The cost of a key in the hash table, and again in the index of expire times.
 const TABLE_BYTES_PER_KEY: u64 = 16;
@@ -18,8 +19,30 @@ const BUFFER_BYTES: u64 = 1 << 20;
 /// The margin for the error of the estimate is this fraction of the data.
 const MARGIN_DIVISOR: u64 = 20;
 
+/// The memory that a key needs.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Footprint {
+    bytes: u64,
+    has_ttl: bool,
+}
+
+impl Footprint {
+    pub(crate) fn of(entry: &Entry) -> Footprint {
+        let has_ttl = entry.expiry().is_some();
+        let bytes = value::memory_bytes(entry) as u64 + TABLE_BYTES_PER_KEY * (1 + u64::from(has_ttl));
+        Footprint { bytes, has_ttl }
+    }
+}
+
+/// The treatment of a target that must evict keys to hold the data.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Eviction {
+    Refuse,
+    Allow,
+}
+
 /// The memory of one primary of the target.
-struct Room {
+pub(crate) struct Room {
     address: String,
     info: Info,
     exempt_databases: Vec<u64>,
@@ -53,9 +76,13 @@ impl Room {
         })
     }
 
-    fn add(&mut self, db: u64, entry: &Entry) {
-        let has_ttl = entry.expiry().is_some();
-        let bytes = value::memory_bytes(entry) as u64 + TABLE_BYTES_PER_KEY * (1 + u64::from(has_ttl));
+    /// Returns the primaries in the order of [`Target::owner_of`].
+    pub(crate) fn fetch_all(target: &mut Target) -> ToolResult<Vec<Room>> {
+        target.connections()?.map(Room::fetch).collect()
+    }
+
+    /// Counts a key that is to be copied.
+    pub(crate) fn add(&mut self, db: u64, Footprint { bytes, has_ttl }: Footprint) {
         let is_evictable = if has_ttl { self.evicts_volatile } else { self.evicts_persistent };
         self.data_bytes += bytes;
         if !is_evictable || self.exempt_databases.contains(&db) {
@@ -63,7 +90,70 @@ impl Room {
         }
     }
 
-    fn check(&self) -> ToolResult<()> {
+    /// Returns the memory that counts toward `maxmemory`.
+    fn used_bytes(&self) -> u64 {
+        self.info.number("used_memory").saturating_sub(self.info.number("mem_not_counted_for_evict"))
+    }
+
+    /// Returns by how much `bytes` exceed `maxmemory`.
+    fn excess_bytes(&self, bytes: u64) -> u64 {
+        match self.info.number("maxmemory") {
+            0 => 0,
+            limit_bytes => bytes.saturating_sub(limit_bytes),
+        }
+    }
+
+    /// Estimates how much of the existing data the policy can evict, as if all keys had the same size.
+    fn evictable_bytes(&self) -> u64 {
+        let fixed_bytes = self.info.number("used_memory_startup") + self.info.number("mem_exempt");
+        let counts = self.info.key_counts();
+        let keys = match (self.evicts_persistent, self.evicts_volatile) {
+            (true, _) => counts.keys,
+            (false, true) => counts.volatile.min(counts.keys),
+            (false, false) => 0,
+        };
+        self.used_bytes().saturating_sub(fixed_bytes) / counts.keys.max(1) * keys
+    }
+
+    fn describe_use(&self) -> String {
+        let (used, limit) = (human_bytes(self.used_bytes()), human_bytes(self.info.number("maxmemory")));
+        format!("{} uses {used} with a maxmemory of {limit}", self.address)
+    }
+
+    /// Checks that the added keys fit beside the existing ones.
+    pub(crate) fn check_beside_existing(&self, eviction: Eviction) -> ToolResult<()> {
+        let Room { info, data_bytes, unevictable_bytes, .. } = self;
+        let backlog_bytes = info.number("repl_backlog_active") * info.number("repl_backlog_size");
+        let buffer_bytes = BUFFER_BYTES + backlog_bytes.saturating_sub(info.number("repl_backlog_histlen"));
+        let with_margin = |bytes: u64| bytes + bytes / MARGIN_DIVISOR + buffer_bytes.min(bytes);
+        let needed_bytes = self.used_bytes() + with_margin(*data_bytes);
+        if *data_bytes == 0 || self.excess_bytes(needed_bytes) == 0 {
+            return Ok(());
+        }
+        let shortage = format!(
+            "the missing keys do not fit: they need about {}, and {}",
+            human_bytes(with_margin(*data_bytes)),
+            self.describe_use()
+        );
+        let refusal =
+            format!("Raise maxmemory to at least {}mb, because {shortage}", needed_bytes.div_ceil(1 << 20));
+        let lasting_bytes = self.used_bytes() - self.evictable_bytes() + with_margin(*unevictable_bytes);
+        let can_make_room = self.has_cold_values || self.excess_bytes(lasting_bytes) == 0;
+        if !can_make_room {
+            return Err(format!("{refusal}. The policy {} cannot make room", info.eviction_policy()));
+        }
+        if self.evicts_volatile && eviction == Eviction::Refuse {
+            return Err(format!(
+                "{refusal}. To let the server evict keys, even newer ones, add --allow-eviction"
+            ));
+        }
+        let doubt =
+            if self.has_cold_values { "unless compression or the disk tier saves enough, " } else { "" };
+        crate::warn(&format!("{doubt}{shortage}"));
+        Ok(())
+    }
+
+    fn check_after_flush(&self) -> ToolResult<()> {
         let Room { address, info, unevictable_bytes, .. } = self;
         let needed_bytes = unevictable_bytes
             + unevictable_bytes / MARGIN_DIVISOR
@@ -86,19 +176,20 @@ impl Room {
     }
 }
 
+/// Checks that the files would fit after a flush, apart from the keys that the target can evict.
 pub(crate) fn check(sources: &[Source], target: &mut Target, selection: &Selection) -> ToolResult<()> {
-    let mut rooms = target.connections()?.map(Room::fetch).collect::<ToolResult<Vec<_>>>()?;
+    let mut rooms = Room::fetch_all(target)?;
     let now_ms = Clock::real().wall_ms();
     for source in sources {
         let Source::File(file) = source else { continue };
         file.read(selection, &mut |item| match item {
             Item::Key { db, entry } if entry.expiry().is_none_or(|at| at > now_ms) => {
-                rooms[target.owner_of(key_slot(entry.key()))].add(db, entry);
+                rooms[target.owner_of(key_slot(entry.key()))].add(db, Footprint::of(entry));
                 target.select(db)
             }
             _ => Ok(()),
         })?;
     }
-    let errors: Vec<String> = rooms.iter().filter_map(|room| room.check().err()).collect();
+    let errors: Vec<String> = rooms.iter().filter_map(|room| room.check_after_flush().err()).collect();
     if errors.is_empty() { Ok(()) } else { Err(errors.join("\n")) }
 }

@@ -11,6 +11,7 @@ use crate::replay::timeline::{CutKind, Until};
 use crate::scratch::Scratch;
 use crate::transfer::options::{ImportMode, ImportOptions, Purpose};
 use crate::transfer::outcomes::Outcomes;
+use crate::transfer::room::Eviction;
 use crate::transfer::selection::Selection;
 use crate::transfer::source::RdbFile;
 use crate::transfer::target::Target;
@@ -77,6 +78,7 @@ pub(crate) fn command() -> Command {
                 .conflicts_with("skip-existing")
                 .help("Also overwrite existing keys with their old values. Needs --match"),
         )
+        .arg(flag("allow-eviction").help("Continue although the server must evict keys, even newer ones"))
         .args([Consent::dry_run_arg(), Consent::yes_arg()])
         .arg(path("data-dir", "DIR").help("The server's data directory [default: ask a local server]"))
         .arg(path("config", "FILE").help("The server's configuration, for renamed commands or a disk tier"))
@@ -100,6 +102,7 @@ struct Undo {
     endpoint: Endpoint,
     selection: Selection,
     existing: Existing,
+    eviction: Eviction,
     consent: Consent,
     data_dir: PathBuf,
     config: Config,
@@ -191,7 +194,8 @@ impl Undo {
             (false, false) => Existing::Undecided,
         };
         let (selection, consent) = (Selection::parse(matches), Consent::parse(matches));
-        Ok(Undo { endpoint, selection, existing, consent, data_dir, config, recovered })
+        let eviction = if matches.get_flag("allow-eviction") { Eviction::Allow } else { Eviction::Refuse };
+        Ok(Undo { endpoint, selection, existing, eviction, consent, data_dir, config, recovered })
     }
 
     /// Each step opens a new connection, because a server can close idle connections or fail over in between.
@@ -236,7 +240,7 @@ impl Undo {
 
     /// Returns the last line of the output.
     fn plan_and_copy(&self, kind: CutKind, interrupts: &Interrupts) -> ToolResult<String> {
-        let survey = self.survey()?;
+        let mut survey = self.survey()?;
         survey.report();
         if survey.total(|keys| keys.missing + keys.existing + keys.excluded) == 0 {
             return Err("No key of that moment is selected. Check --until and --match".to_owned());
@@ -256,7 +260,8 @@ impl Undo {
         self.consent.confirm(&format!("{question}?"))?;
         if self.consent == Consent::Ask {
             // The application has kept running while the question was open.
-            self.check(kind, &self.survey()?)?;
+            survey = self.survey()?;
+            self.check(kind, &survey)?;
         }
         self.copy(kind, &survey, interrupts)
     }
@@ -304,6 +309,9 @@ impl Undo {
                 obstacles.push(format!("{summary}. {COUNTER_ADVICE}"));
             }
         }
+        for room in survey.rooms() {
+            obstacles.extend(room.check_beside_existing(self.eviction).err());
+        }
         self.consent.require(if obstacles.is_empty() { Ok(()) } else { Err(obstacles.join(".\n")) })
     }
 
@@ -327,7 +335,9 @@ impl Undo {
         let consequence = format!("The undo is incomplete. The recovered data is kept in {}", path.display());
         let (copied, counters) = interrupts.run(&consequence, || {
             self.recovered.keep();
+            let before = survey.evicted_keys(&mut target)?;
             let copied = import.copy(&mut target)?;
+            self.check_evictions(survey.evicted_keys(&mut target)?.saturating_sub(before))?;
             // Only the skipped keys count, because the application may lower a restored one.
             let counters = self.low_counters(kind, &copied.outcomes)?;
             Ok((copied, counters))
@@ -348,6 +358,20 @@ impl Undo {
             report(DRAIN_STEPS);
         }
         self.conclude(kind, &copied, &counters)
+    }
+
+    /// The plan has only an estimate, which omits search indexes and the growth of replaced values.
+    fn check_evictions(&self, evicted: u64) -> ToolResult<()> {
+        if evicted == 0 {
+            return Ok(());
+        }
+        let finding =
+            format!("evicted {} during the copy, which can include newer ones", count(evicted, "key"));
+        if self.eviction == Eviction::Refuse {
+            return Err(format!("The server has {finding}. Raise its maxmemory, or add --allow-eviction"));
+        }
+        warn(&format!("the server has {finding}"));
+        Ok(())
     }
 
     /// Returns the last line. Fails if a key that needs a decision has appeared during the copy.

@@ -2,8 +2,8 @@
 
 use crate::connection::Value;
 use crate::transfer::keys::Key;
-use crate::transfer::options::ImportMode;
 use crate::transfer::outcomes::Outcomes;
+use crate::transfer::room::Room;
 use crate::transfer::selection::Selection;
 use crate::transfer::snapshot::Item;
 use crate::transfer::source::RdbFile;
@@ -11,7 +11,8 @@ use crate::transfer::target::{KeyReply, Target};
 use crate::{ToolResult, count, report};
 use aikv_db::value::Entry;
 use aikv_sys::clock::Clock;
-use std::collections::BTreeMap;
+use aikv_sys::util::hash_slot::key_slot;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Numbers of keys.
 #[derive(Default)]
@@ -28,13 +29,18 @@ pub(super) struct Counts {
 pub(super) struct Survey {
     databases: BTreeMap<u64, Counts>,
     existing: Outcomes,
+    /// The memory of each primary, with its missing keys.
+    rooms: Vec<Room>,
+    /// The positions of the primaries that own selected keys.
+    owners: BTreeSet<usize>,
     /// Whether a selected key has a type from which workers take jobs.
     may_have_queues: bool,
 }
 
 impl Survey {
     pub(super) fn take(file: &RdbFile, selection: &Selection, target: &mut Target) -> ToolResult<Survey> {
-        let (mut survey, now_ms) = (Survey::default(), Clock::real().wall_ms());
+        let mut survey = Survey { rooms: Room::fetch_all(target)?, ..Survey::default() };
+        let now_ms = Clock::real().wall_ms();
         file.read(&selection.without_patterns(), &mut |item| match item {
             Item::Key { db, entry } if entry.expiry().is_none_or(|at| at > now_ms) => {
                 survey.may_have_queues |= item.can_be_queue() && selection.has_key(entry.key());
@@ -59,7 +65,7 @@ impl Survey {
         } else if selection.is_excluded(entry.key()) {
             counts.excluded += 1;
         } else {
-            target.push_exists(Key::new(entry, ImportMode::SkipExisting))?;
+            target.push_exists(Key::measure(entry))?;
         }
         self.count_replies(target)
     }
@@ -68,9 +74,14 @@ impl Survey {
         let db = target.selected_db();
         for KeyReply { key, reply } in std::mem::take(&mut target.replies().keys) {
             let counts = self.databases.entry(db).or_default();
+            let owner = target.owner_of(key_slot(key.name()));
+            self.owners.insert(owner);
             match reply {
                 Value::Error(error) => return Err(target.describe_rejected_key(key.name(), &error)),
-                Value::Int(0) => counts.missing += 1,
+                Value::Int(0) => {
+                    counts.missing += 1;
+                    self.rooms[owner].add(db, key.footprint());
+                }
                 _ => {
                     counts.existing += 1;
                     self.existing.record_skipped(db, &key);
@@ -88,6 +99,21 @@ impl Survey {
     /// Returns the selected keys that the target has.
     pub(super) fn existing(&self) -> &Outcomes {
         &self.existing
+    }
+
+    /// Returns the evictions so far, without those of the shards that the undo does not write to.
+    pub(super) fn evicted_keys(&self, target: &mut Target) -> ToolResult<u64> {
+        let infos = target.infos()?;
+        Ok(self
+            .owners
+            .iter()
+            .filter_map(|owner| infos.get(*owner))
+            .map(|info| info.key_counts().evicted)
+            .sum())
+    }
+
+    pub(super) fn rooms(&self) -> &[Room] {
+        &self.rooms
     }
 
     pub(super) fn may_have_queues(&self) -> bool {
