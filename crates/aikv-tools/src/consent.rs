@@ -51,25 +51,38 @@ impl Consent {
         Ok(())
     }
 
-    /// Fails unless the operator agrees. Any input other than yes or no repeats the question, so that a
-    /// stray key does not discard a long preparation.
+    /// Fails unless the operator agrees.
     pub(crate) fn confirm(self, question: &str) -> ToolResult<()> {
+        if self.ask(question)? { Ok(()) } else { Err(CANCELED.to_owned()) }
+    }
+
+    /// Returns true if the operator agrees. Fails without a terminal, and at the end of the input.
+    pub(crate) fn ask(self, question: &str) -> ToolResult<bool> {
         debug_assert!(self != Consent::DryRun);
         if self == Consent::Given {
-            return Ok(());
+            return Ok(true);
         }
         self.check_terminal()?;
-        loop {
-            write_ignoring_errors(&mut io::stderr(), &format!("{question} [yes/no] "));
-            let answer = io::stdin().lines().next().and_then(Result::ok).unwrap_or_else(|| "no".to_owned());
-            match answer.trim().to_ascii_lowercase().as_str() {
-                "y" | "yes" => return Ok(()),
-                "n" | "no" => return Err("Canceled".to_owned()),
-                _ => {}
-            }
+        prompt(&format!("{question} [yes/no]"), |answer| match answer.to_ascii_lowercase().as_str() {
+            "y" | "yes" => Some(true),
+            "n" | "no" => Some(false),
+            _ => None,
+        })
+    }
+}
+
+/// Repeats the question until `parse` accepts the answer, so that a stray key does not discard a long
+/// preparation. Fails at the end of the input.
+pub(crate) fn prompt<T>(question: &str, parse: impl Fn(&str) -> Option<T>) -> ToolResult<T> {
+    loop {
+        write_ignoring_errors(&mut io::stderr(), &format!("{question} "));
+        let line = io::stdin().lines().next().and_then(Result::ok).ok_or(CANCELED)?;
+        if let Some(answer) = parse(line.trim()) {
+            return Ok(answer);
         }
     }
 }
 
+const CANCELED: &str = "Canceled";
 /// The last line of `--dry-run`.
 pub(crate) const DRY_RUN_RESULT: &str = "Nothing was changed, because this was a dry run.";

@@ -1,6 +1,7 @@
 //! Tests of `aikv import`, and of nodes and standalone servers that find each other's files.
 
 use super::harness::{Cluster, text};
+use crate::terminal::Terminal;
 use crate::{AIKV, start};
 use aikv_testkit::port::free_port;
 use aikv_testkit::{Client, Reply, ServerProcess, reference, wait_until};
@@ -318,6 +319,51 @@ fn cutover_refuses_an_unsafe_source_before_it_copies() {
     import(CUTOVER).expect(true, "Switch the clients");
 }
 
+fn cut_over_at_terminal(source: &ServerProcess, target: &ServerProcess) -> Terminal {
+    Terminal::start(&format!("aikv import {} --to {} --follow --cutover", address(source), address(target)))
+}
+
+#[test]
+fn cutover_keeps_following_after_no_and_fails_at_the_end_of_the_input() {
+    for (answer, is_success, message) in [("yes", true, "both sides have 1 key"), ("\x04", false, "Canceled")]
+    {
+        let (source, target) = ([start("")], start(""));
+        let mut import = cut_over_at_terminal(&source[0], &target);
+        import.wait_for("[yes/no]");
+        import.enter("no");
+        import.wait_for("[yes/no]");
+        run(&source, &["SET later 1"]);
+        import.enter(answer);
+        import.expect(is_success, message);
+    }
+}
+
+#[test]
+fn cutover_needs_room_before_its_question_and_tolerates_a_full_cache_at_its_end() {
+    let (source, options) = ([start("")], "--maxmemory 5mb --maxmemory-policy allkeys-lru");
+    run(&source, &["DEBUG POPULATE 200 key 50000"]);
+    Import::start(&address(&source[0]), &start(options), CUTOVER).expect(false, "does not fit");
+    for (percent, is_success, message) in [(60, false, "Resumed the writes"), (88, true, "Verified")] {
+        run(&source, &["SET writable 1"]);
+        let target = [start(options)];
+        let mut import = cut_over_at_terminal(&source[0], &target[0]);
+        import.wait_for("does not fit");
+        run(&target, &["CONFIG SET maxmemory 1gb"]);
+        import.wait_for("[yes/no]");
+        let used_bytes: u64 = target[0].connect().info("used_memory").parse().unwrap();
+        run(&target, &[&format!("CONFIG SET maxmemory {}", used_bytes * percent / 100)]);
+        import.enter("yes");
+        import.expect(is_success, message);
+    }
+}
+
+#[test]
+fn unusable_target_is_refused_before_the_advice_to_flush_it() {
+    let (source, target) = (start(""), [start("")]);
+    run(&target, &["SET a 1", "ACL SETUSER default -config|set"]);
+    Import::start(&address(&source), &target[0], CUTOVER).expect(false, "the option import-mode");
+}
+
 #[test]
 fn failed_cutover_resumes_the_source() {
     let (source, target) = ([start("--repl-diskless-sync-delay 99999")], [start("")]);
@@ -332,12 +378,12 @@ fn failed_cutover_resumes_the_source() {
 #[test]
 fn cutover_fails_after_a_signal_or_a_write_during_the_pause() {
     for reason in ["Aborted by a signal", "in spite of the pause"] {
-        let (source, target) = ([start("--repl-diskless-sync-delay 99999")], start(""));
-        let import = Import::start(&address(&source[0]), &target, CUTOVER);
-        wait_until("the PSYNC", || source[0].connect().info("connected_slaves") == "1");
+        let (source, target) = ([start("")], start(""));
+        let mut import = cut_over_at_terminal(&source[0], &target);
+        import.wait_for("[yes/no]");
         // With no keys to copy, the import next needs the target for the verification.
         target.signal(libc::SIGSTOP);
-        run(&source, &["CONFIG SET repl-diskless-sync-delay 0"]);
+        import.enter("yes");
         wait_until("the end of the stream", || source[0].connect().info("connected_slaves") == "0");
         if reason.contains("signal") {
             import.process.signal(libc::SIGHUP);

@@ -1,6 +1,9 @@
 //! `--cutover`: ends an import with `--follow` by pausing the writes of the source.
 
+use super::room::{Eviction, Room};
 use super::source::{ServerSource, Source};
+use super::target::Target;
+use crate::command_line::Endpoint;
 use crate::connection::{Address, Connection, Value};
 use crate::consent::Consent;
 use crate::layout::Info;
@@ -24,13 +27,14 @@ struct Paused {
 
 pub(super) struct Cutover {
     consent: Consent,
+    target: Endpoint,
     primaries: Vec<Arc<ServerSource>>,
     paused: Vec<Paused>,
 }
 
 impl Cutover {
     /// Checks the sources, and prints the plan.
-    pub(super) fn prepare(sources: &[Source], target: &Address, consent: Consent) -> ToolResult<Cutover> {
+    pub(super) fn prepare(sources: &[Source], target: &Endpoint, consent: Consent) -> ToolResult<Cutover> {
         let primaries: Vec<_> = sources.iter().filter_map(Source::as_server).cloned().collect();
         for server in &primaries {
             let mut connection = server.connect()?;
@@ -46,23 +50,32 @@ impl Cutover {
         }
         let names: Vec<_> = sources.iter().map(Source::to_string).collect();
         report(&format!(
-            "Plan: copy {} to {target}, and follow the writes. Once the copy has caught up, pause\nthe \
+            "Plan: copy {} to {}, and follow the writes. Once the copy has caught up, pause\nthe \
              writes of the source for a day, apply the rest, and verify. You then switch the clients.",
-            names.join(", ")
+            names.join(", "),
+            target.address
         ));
         consent.check_terminal()?;
-        Ok(Cutover { consent, primaries, paused: Vec::new() })
+        Ok(Cutover { consent, target: target.clone(), primaries, paused: Vec::new() })
+    }
+
+    /// Returns a message if the copy exceeds the `maxmemory` of a primary of the target.
+    pub(super) fn find_shortage(&self) -> ToolResult<Option<String>> {
+        let rooms = Room::fetch_all(&mut Target::discover(&self.target)?)?;
+        let shortages: Vec<_> =
+            rooms.iter().filter_map(|room| room.check_imported(Eviction::Refuse).err()).collect();
+        Ok((!shortages.is_empty()).then(|| shortages.join(".\n")))
     }
 
     /// Prompts on another thread, so that the caller keeps watching the sources and the signals.
-    pub(super) fn ask(&self) -> ToolResult<Receiver<ToolResult<()>>> {
+    pub(super) fn ask(&self) -> ToolResult<Receiver<ToolResult<bool>>> {
         const QUESTION: &str =
             "The copy has caught up, and keeps following. Pause the writes of the source now?";
         if self.consent == Consent::Ask {
             self.check_sentinels()?;
         }
         let ((sender, answer), consent) = (channel(), self.consent);
-        crate::spawn(move || drop(sender.send(consent.confirm(QUESTION))))?;
+        crate::spawn(move || drop(sender.send(consent.ask(QUESTION))))?;
         Ok(answer)
     }
 

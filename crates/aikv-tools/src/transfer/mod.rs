@@ -41,6 +41,7 @@ use cutover::Cutover;
 use monitor::Monitor;
 use options::{ImportMode, ImportOptions, Purpose, SourceName};
 use outcomes::Outcomes;
+use room::{Eviction, Room, TOLERATED_DIVISOR};
 pub(crate) use scan::LiveSource;
 use source::{Definitions, Source, SourceReport};
 use target::Target;
@@ -177,6 +178,8 @@ impl Import {
 
     /// Copies the sources and applies their replication streams until the operator ends the import.
     pub(crate) fn follow(&self, target: &mut Target) -> ToolResult<()> {
+        // The advice to flush must not reach a server that was named by mistake.
+        target.check_import_mode()?;
         if let keys @ 1.. = target.key_counts()?.keys {
             return Err(format!(
                 "--follow needs an empty target, because the source's writes could overwrite its keys, but \
@@ -186,7 +189,7 @@ impl Import {
             ));
         }
         let address = &self.options.target.address;
-        let prepare = |consent| Cutover::prepare(&self.sources, address, consent);
+        let prepare = |consent| Cutover::prepare(&self.sources, &self.options.target, consent);
         let mut cutover = self.options.cutover.map(prepare).transpose()?;
         let signals = Signals::install().map_err(|error| format!("signals: {error}"))?;
         let mut error = match self.follow_and_verify(target, &signals, &mut cutover) {
@@ -231,6 +234,9 @@ impl Import {
                 "Verification failed: the source has {expected} keys, but the target has {found}. No other \
                  client may write to the target before the import has ended"
             ));
+        }
+        for room in Room::fetch_all(&mut reconnected)? {
+            room.check_imported(Eviction::Allow).map_err(|error| format!("Verification failed. {error}"))?;
         }
         target.leave_import_mode()?;
         reconnected
@@ -290,9 +296,7 @@ fn verify_key_count(
     Ok(())
 }
 
-/// A full cache cannot take all of its own backup, because buffers and the backlog need room too.
 fn check_evictions(evicted: u64, copied: u64) -> ToolResult<()> {
-    const TOLERATED_DIVISOR: u64 = 5;
     let finding = format!("the target evicts keys, and has lost {evicted} during the import");
     if evicted > copied / TOLERATED_DIVISOR {
         return Err(format!(

@@ -11,6 +11,7 @@ use crate::{ToolResult, progress};
 use aikv_persistence::progress_bar::ProgressBar;
 use aikv_sys::clock::Clock;
 use aikv_sys::signals::{Signal, Signals};
+use std::io::{self, IsTerminal};
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::Duration;
@@ -32,8 +33,10 @@ struct WatchedServer {
 
 enum Phase {
     Running,
+    /// The question of `--cutover` waits until the operator has raised the `maxmemory` of the target.
+    WaitingForRoom,
     /// The question of `--cutover` is open.
-    Asking(Receiver<ToolResult<()>>),
+    Asking(Receiver<ToolResult<bool>>),
     /// The pause follows once the import has caught up again.
     Confirmed,
     /// The operator has asked the import to end, but clients may still write to the source.
@@ -121,7 +124,8 @@ impl<'a> Monitor<'a> {
                         && self.lag_bytes().is_none()
                     {
                         bar.draw(self.copied_keys(), total);
-                    } else if polls.is_multiple_of(POLLS_PER_LINE) && !matches!(self.phase, Phase::Asking(_))
+                    } else if polls.is_multiple_of(POLLS_PER_LINE)
+                        && !matches!(self.phase, Phase::WaitingForRoom | Phase::Asking(_))
                     {
                         progress(&self.status());
                     }
@@ -183,13 +187,17 @@ impl<'a> Monitor<'a> {
             cutover.check(signals)?;
         }
         match &self.phase {
-            Phase::Running if has_caught_up => self.phase = Phase::Asking(cutover.ask()?),
-            Phase::Asking(answer) => {
-                if let Ok(answer) = answer.try_recv() {
-                    answer?;
-                    self.phase = Phase::Confirmed;
-                }
+            Phase::Running | Phase::WaitingForRoom if has_caught_up => {
+                self.phase = self.ask_if_fitting(cutover)?
             }
+            Phase::Asking(answer) => match answer.try_recv().ok().transpose()? {
+                Some(true) => self.phase = Phase::Confirmed,
+                Some(false) => {
+                    progress("Not pausing yet. Answer yes when you are ready, or press Ctrl-C to give up.");
+                    self.phase = Phase::Running;
+                }
+                None => {}
+            },
             Phase::Confirmed if has_caught_up => {
                 cutover.pause()?;
                 self.finish();
@@ -197,6 +205,20 @@ impl<'a> Monitor<'a> {
             _ => {}
         }
         Ok(())
+    }
+
+    /// Returns the next phase of a cutover that has caught up.
+    fn ask_if_fitting(&self, cutover: &Cutover) -> ToolResult<Phase> {
+        let Some(shortage) = cutover.find_shortage()? else { return Ok(Phase::Asking(cutover.ask()?)) };
+        if !io::stdin().is_terminal() {
+            return Err(shortage);
+        }
+        if matches!(self.phase, Phase::Running) {
+            progress(&format!(
+                "{shortage}.\nThe copy keeps following until you have done so with CONFIG SET."
+            ));
+        }
+        Ok(Phase::WaitingForRoom)
     }
 
     fn finish(&mut self) {

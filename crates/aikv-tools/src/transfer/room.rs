@@ -18,6 +18,9 @@ const TABLE_BYTES_PER_KEY: u64 = 16;
 const BUFFER_BYTES: u64 = 1 << 20;
 /// The margin for the error of the estimate is this fraction of the data.
 const MARGIN_DIVISOR: u64 = 20;
+/// A cache may evict this fraction of an import. A full one cannot take all of its own backup, because
+/// buffers and the backlog need room too.
+pub(super) const TOLERATED_DIVISOR: u64 = 5;
 
 /// The memory that a key needs.
 #[derive(Clone, Copy, Default)]
@@ -150,6 +153,33 @@ impl Room {
         let doubt =
             if self.has_cold_values { "unless compression or the disk tier saves enough, " } else { "" };
         crate::warn(&format!("{doubt}{shortage}"));
+        Ok(())
+    }
+
+    /// Checks a target in import mode, which ignores `maxmemory` until that mode ends. [`Eviction::Allow`]
+    /// applies the tolerance for caches.
+    pub(super) fn check_imported(&self, eviction: Eviction) -> ToolResult<()> {
+        let used_bytes = self.used_bytes();
+        let tolerated_bytes = match eviction {
+            // Values become cold only at the limit, so such a server is often a little above it.
+            _ if self.has_cold_values => used_bytes / TOLERATED_DIVISOR,
+            Eviction::Allow => self.evictable_bytes() / TOLERATED_DIVISOR,
+            Eviction::Refuse => 0,
+        };
+        match self.excess_bytes(used_bytes) {
+            0 => {}
+            excess_bytes if excess_bytes <= tolerated_bytes => {
+                crate::warn(&format!("{}, and may evict some keys", self.describe_use()));
+            }
+            _ => {
+                return Err(format!(
+                    "The data does not fit: {}, and would evict keys or reject writes. Raise its maxmemory \
+                     to at least {}mb",
+                    self.describe_use(),
+                    (used_bytes + used_bytes / MARGIN_DIVISOR).div_ceil(1 << 20)
+                ));
+            }
+        }
         Ok(())
     }
 

@@ -379,15 +379,24 @@ impl Target {
         check()
     }
 
+    /// Checks that [`Target::enter_import_mode`] would work, by setting the option to its current value.
+    pub(crate) fn check_import_mode(&mut self) -> ToolResult<()> {
+        for connection in self.connections()? {
+            let value = if connection.option("import-mode")? == "yes" { "yes" } else { "no" };
+            connection.call(&[b"CONFIG", b"SET", b"import-mode", value.as_bytes()]).map_err(|error| {
+                format!("{error}. --follow needs a target with the option import-mode (AiKv or Valkey)")
+            })?;
+        }
+        Ok(())
+    }
+
     /// Stops the target from expiring keys. Otherwise a key could be lost. Suppose that a client extends a
     /// TTL on the source just before the key expires. The client's command may reach the target after the old
     /// expire time, and by then the target would have deleted the key. Keys that really expire are still
     /// removed, because the source propagates their deletion.
     pub(crate) fn enter_import_mode(&mut self) -> ToolResult<()> {
         for node in &mut self.nodes {
-            node.connection.call(&[b"CONFIG", b"SET", b"import-mode", b"yes"]).map_err(|error| {
-                format!("{error}. --follow needs a target with the option import-mode (AiKv or Valkey)")
-            })?;
+            node.connection.call(&[b"CONFIG", b"SET", b"import-mode", b"yes"])?;
             node.must_leave_import_mode = true;
         }
         Ok(())
