@@ -55,6 +55,11 @@ pub fn has_node_file(port: u16) -> bool {
     dir_for_port(port).join("node").exists()
 }
 
+/// Returns true if it is certain that no process uses the node directory.
+pub fn is_unused(dir: &Path) -> bool {
+    matches!(file::LockProbe::of(&dir.join(LOCK_FILE)), file::LockProbe::Free(_))
+}
+
 /// A node directory in the data directory.
 pub struct FoundNodeDir {
     /// The location of the node directory.

@@ -50,6 +50,7 @@ impl Server {
             repl_stream: &mut self.repl_stream,
             stats: &mut self.stats,
             config: &self.config,
+            run_id: &self.env.process.run_id,
             clock: &self.time.clock,
             now: self.time.now,
             loading: self.lifecycle.is_loading(),

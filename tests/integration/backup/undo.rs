@@ -55,6 +55,34 @@ fn undo_takes_only_the_shard_of_the_named_node() {
     run_all(&mut cluster.nodes[1].connect(), "SET a 1,FLUSHALL");
     assert!(Shell::new().run(&undo_line(cluster.nodes[1].port, "--yes")).contains("only the shard"));
     assert_eq!([0, 1].map(|node| cluster.run(node, "DBSIZE")), [Reply::Int(0), Reply::Int(1)]);
+
+    let shell = Shell::new();
+    let plan = |node: usize, dir: &str| {
+        shell.run(&undo_line(cluster.nodes[node].port, &format!("--dry-run --data-dir {dir} 2>&1")))
+    };
+    let dir = cluster.dirs[0].path().to_str().unwrap();
+    assert!(!plan(0, dir).contains("Warning: the node") && !plan(0, dir).contains("does not belong"));
+    assert!(plan(1, dir).contains("does not belong"));
+    shell.run(&format!("cp -r {dir} copy"));
+    assert!(plan(0, "copy").contains("is not running"));
+    let _lock = aikv_sys::file::try_lock(Path::new(shell.run("realpath copy/cluster*/lock").trim()));
+    cluster.run(0, "SET b 2");
+    wait_until("the new commit index", || plan(0, "copy").contains("lags by"));
+}
+
+#[test]
+fn undo_takes_the_log_of_another_server_only_if_it_is_named() {
+    let (shell, server, other) = (Shell::new(), start(HISTORY), start(""));
+    run_all(&mut server.connect(), "SET a 1,FLUSHALL,WAITAOF 1 0 0");
+    let dir = server.dir().display();
+    shell.run(&format!("cp -r {dir}/appendonlydir {}; cp -r {dir} clone", other.dir().display()));
+    shell.fails(&undo_line(other.port, "--yes"), "does not belong");
+    let undo = |port| shell.run(&undo_line(port, "--yes --data-dir clone 2>&1"));
+    assert!(!undo(server.port).contains("Warning"));
+    let clone = ServerProcess::aikv(&shell.dir.path().join("clone"), &["--engine", "aidb"]);
+    assert!(undo(server.port).contains("does not belong") && !undo(clone.port).contains("does not belong"));
+    send(&server, "ACL SETUSER default -config");
+    shell.fails(&undo_line(server.port, "--yes"), "+config|get");
 }
 
 #[test]

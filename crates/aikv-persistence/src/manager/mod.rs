@@ -87,6 +87,8 @@ pub struct PersistCtx<'a> {
     pub stats: &'a mut Stats,
     /// The options currently in effect.
     pub config: &'a Config,
+    /// The `run_id` of INFO.
+    pub run_id: &'a str,
     /// Measures durations within an operation.
     pub clock: &'a Clock,
     /// The server's cached reading of `clock`.

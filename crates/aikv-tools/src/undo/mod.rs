@@ -1,6 +1,7 @@
 //! `aikv undo`: replays the log of a running server into a private directory, and imports the missing keys.
 
 mod counters;
+mod data_dir;
 mod survey;
 
 use crate::command_line::{self, Endpoint, flag, option};
@@ -23,6 +24,7 @@ use aikv_sys::util::text::io_error_text;
 use aikv_sys::{file, process};
 use clap::{ArgMatches, Command, value_parser};
 use counters::LowCounters;
+use data_dir::DataDir;
 use std::path::{Path, PathBuf};
 use survey::Survey;
 
@@ -30,8 +32,6 @@ use survey::Survey;
 const RDB_NAME: &str = "dump.rdb";
 const NEEDS_MATCH: &str = "Going back to a time needs --match PATTERN, because finished jobs and revoked \
     sessions are missing keys too";
-const DIRECTORY_ADVICE: &str =
-    "Run this on the server's machine with sudo, or name the directory with --data-dir";
 const COLLECTION_ADVICE: &str = "and the undo merges nothing. Leave out job queues with --exclude. For \
     others, keep the new contents with --skip-existing, or the old with --replace --match";
 const COUNTER_ADVICE: &str = "Run the commands above, and then repeat the undo. If the lower values are \
@@ -80,7 +80,7 @@ pub(crate) fn command() -> Command {
         )
         .arg(flag("allow-eviction").help("Continue although the server must evict keys, even newer ones"))
         .args([Consent::dry_run_arg(), Consent::yes_arg()])
-        .arg(path("data-dir", "DIR").help("The server's data directory [default: ask a local server]"))
+        .arg(path("data-dir", "DIR").help("The server's data directory [default: ask the server]"))
         .arg(path("config", "FILE").help("The server's configuration, for renamed commands or a disk tier"))
         .arg(path("work-dir", "DIR").default_value("/var/tmp").help("Where to put the recovered data"))
         .arg(flag("accept-loss").help("Skip what cannot be replayed. Deleted keys and old values can return"))
@@ -104,7 +104,7 @@ struct Undo {
     existing: Existing,
     eviction: Eviction,
     consent: Consent,
-    data_dir: PathBuf,
+    data_dir: DataDir,
     config: Config,
     /// Holds the recovered RDB file.
     recovered: Scratch,
@@ -134,36 +134,6 @@ pub(crate) fn run(matches: &ArgMatches) -> CommandResult {
     Ok(())
 }
 
-fn find_data_dir(server: &mut Connection, matches: &ArgMatches) -> ToolResult<PathBuf> {
-    let own_dir = PathBuf::from(server.option("dir")?);
-    let dir = match matches.get_one::<PathBuf>("data-dir") {
-        Some(dir) => {
-            if own_dir.is_absolute() && dir.canonicalize().is_ok_and(|dir| dir != own_dir) {
-                warn(&format!(
-                    "{} uses {}. Make sure that {} belongs to the same server or cluster",
-                    server.address(),
-                    own_dir.display(),
-                    dir.display()
-                ));
-            }
-            dir.clone()
-        }
-        None if server.address().is_local() => own_dir,
-        // On this machine, the path could belong to another server.
-        None => PathBuf::new(),
-    };
-    if dir.as_os_str().is_empty() {
-        return Err(format!(
-            "The undo reads the files of {}. Run it on that machine, and pass its --data-dir",
-            server.address()
-        ));
-    }
-    let readable = std::fs::read_dir(&dir).and_then(|_| dir.canonicalize());
-    readable.map_err(|error| {
-        format!("Cannot read {}: {}. {DIRECTORY_ADVICE}", dir.display(), io_error_text(&error))
-    })
-}
-
 fn create_private_dir(work_dir: &Path, data_dir: &Path) -> ToolResult<Scratch> {
     let work_dir = work_dir
         .canonicalize()
@@ -177,12 +147,12 @@ fn create_private_dir(work_dir: &Path, data_dir: &Path) -> ToolResult<Scratch> {
 
 impl Undo {
     fn new(endpoint: Endpoint, server: &mut Connection, matches: &ArgMatches) -> ToolResult<Undo> {
-        let data_dir = find_data_dir(server, matches)?;
-        let recovered = create_private_dir(command_line::path(matches, "work-dir"), &data_dir)?;
         let mut config = match matches.get_one("config").cloned() {
             None => Config::default(),
             config => server_options::load(&CommandLine { config, ..CommandLine::default() })?.0,
         };
+        let data_dir = DataDir::find(server, matches.get_one("data-dir"), &config)?;
+        let recovered = create_private_dir(command_line::path(matches, "work-dir"), data_dir.path())?;
         config.databases = config.databases.max(server.option("databases")?.parse().unwrap_or(0));
         // The disk tier of the replay must not be in a directory of the server.
         config.dir = recovered.path().to_owned();
@@ -213,15 +183,11 @@ impl Undo {
 
     /// Writes the RDB file, and prints the start of the plan.
     fn recover(&mut self, until: &Until) -> CommandResult<CutKind> {
-        let (dir, loss) = (self.data_dir.display(), self.selection.loss);
+        let (dir, loss) = (self.data_dir.path().display(), self.selection.loss);
         replay::start_quiet_log()?;
         progress(&format!("Reading the logs in {dir}"));
-        let cut = replay::find_cut(&self.config, &self.data_dir, until, loss).map_err(|error| {
-            // The errors of the logs are only texts by now.
-            let advice =
-                if error.contains("Permission denied") { DIRECTORY_ADVICE } else { "Nothing was changed." };
-            format!("Cannot undo from {dir}: {error}\n{advice}")
-        })?;
+        let cut = replay::find_cut(&self.config, self.data_dir.path(), until, loss)
+            .map_err(|error| self.data_dir.explain(&error))?;
         let (kind, description) = (cut.kind, cut.description.clone());
         match kind {
             CutKind::BeforeFlush { db } => self.selection.db = db,
@@ -235,6 +201,7 @@ impl Undo {
         })?;
         report(&format!("Plan: bring back the keys as they were {description}."));
         report(&format!("  Directory:  {dir}\n  Target:     {}", self.endpoint.address));
+        self.data_dir.warn_of_doubt();
         Ok(kind)
     }
 

@@ -4,6 +4,7 @@
 //! A wrong "in use" would make a start prefer old data. The mark is therefore stored after the manifest of a
 //! complete AOF, and cleared before the first save without that AOF. Each change is atomic and durable.
 
+use crate::aof::manifest::RDB_LIST_EXTENSION;
 use crate::manager::rdb::ownership::{Fingerprint, OwnRdbFiles};
 use crate::manager::{AofState, PersistCtx, Persistence};
 use aikv_config::Config;
@@ -16,6 +17,8 @@ const IN_USE: &str = "aof-in-use";
 const TURNED_OFF: &str = "aof-turned-off";
 const HELD_KEYS: &str = "aof-held-keys";
 const RDB_AT_CLOSE: &str = "rdb-at-close ";
+const RUN_ID: &str = "run-id ";
+const RUN_ID_BYTES: usize = 40;
 
 /// The state in which the last server left the AOF.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -37,6 +40,8 @@ pub struct AofRecord {
     has_held_keys: bool,
     /// The foreign RDB file that was present when the AOF was last closed or turned off.
     rdb_at_close: Option<Fingerprint>,
+    /// The `run_id` of the last server that opened the AOF. A lasting ID would also be on a cloned disk.
+    run_id: Option<[u8; RUN_ID_BYTES]>,
 }
 
 impl AofRecord {
@@ -51,8 +56,17 @@ impl AofRecord {
                 (_, Some(hex)) => record.rdb_at_close = Fingerprint::parse(hex),
                 (_, None) => {}
             }
+            if let Some(id) = line.strip_prefix(RUN_ID) {
+                record.run_id = id.as_bytes().try_into().ok();
+            }
         }
         record
+    }
+
+    /// Returns true if the server with this `run_id` was the last to open the AOF of `manifest`.
+    pub fn is_opened_by(manifest: &Path, run_id: &str) -> bool {
+        let record = AofRecord::load(&manifest.with_extension(RDB_LIST_EXTENSION));
+        record.run_id.is_some_and(|id| id == run_id.as_bytes())
     }
 
     /// Returns what the last server did with the AOF.
@@ -79,6 +93,9 @@ impl fmt::Display for AofRecord {
         if self.has_held_keys {
             writeln!(f, "{HELD_KEYS}")?;
         }
+        if let Some(id) = self.run_id {
+            writeln!(f, "{RUN_ID}{}", id.escape_ascii())?;
+        }
         if let Some(fingerprint) = self.rdb_at_close {
             writeln!(f, "{RDB_AT_CLOSE}{fingerprint}")?;
         }
@@ -98,6 +115,7 @@ impl Persistence {
     pub(super) fn record_aof_in_use(&mut self, ctx: &PersistCtx<'_>) {
         if ctx.config.appendonly && self.aof.state == AofState::On {
             self.aof.record.usage = AofUsage::InUse;
+            self.aof.record.run_id = ctx.run_id.as_bytes().try_into().ok();
             self.aof.record.has_held_keys |= ctx.keyspace.has_held_keys();
             self.store_aof_record(self.aof.record, self.aof.files.dir().rdb_list_path());
         }
@@ -112,6 +130,7 @@ impl Persistence {
             usage: AofUsage::Closed,
             has_held_keys: self.aof.record.has_held_keys || ctx.keyspace.has_held_keys(),
             rdb_at_close: self.rdb.own_files.foreign_fingerprint(&ctx.config.dbfilename),
+            run_id: self.aof.record.run_id,
         };
         self.store_aof_record(self.aof.record, self.aof.files.dir().rdb_list_path());
     }
