@@ -109,3 +109,11 @@ fn rollback_sees_the_real_policy_from_an_exempt_database() {
     shell.run(&backup_line(source.port, "backups"));
     shell.run(&rollback_line(&target, "backups --dry-run"));
 }
+
+#[test]
+fn named_backup_is_recognized_by_the_id_of_its_source() {
+    let (shell, server) = (Shell::new(), start(""));
+    shell.run(&backup_line(server.port, "backups --name shop"));
+    let plan = |target: &ServerProcess| shell.run(&rollback_line(target, "backups --dry-run 2>&1"));
+    assert!(!plan(&server).contains("another source") && plan(&start("")).contains("another source"));
+}

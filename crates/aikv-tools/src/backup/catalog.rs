@@ -201,8 +201,8 @@ pub(super) fn expire(store: &dyn Store, newest: &Created, keep: usize) -> ToolRe
 /// A complete backup in a store.
 pub(crate) struct Backup {
     pub location: String,
-    /// The name or ID of the server.
-    pub source: String,
+    /// The ID of the server, or else its address.
+    pub source_id: String,
     /// `None` if the manifest has no valid time.
     pub time: Option<UnixMs>,
     pub shards: Vec<StoredFile>,
@@ -238,7 +238,7 @@ impl Backup {
             |info: FileInfo| StoredFile { store: Arc::clone(&store), path: join(&name, &info.name), info };
         Ok(Some(Backup {
             location: store.describe(&name),
-            source: manifest.source,
+            source_id: manifest.source_id.unwrap_or(manifest.source),
             time: manifest.time.parse().ok().map(|time: Timestamp| UnixMs::from_ms(time.as_millisecond())),
             shards: manifest.shards.into_iter().map(|shard| file(shard.file)).collect(),
             users: manifest.users.map(file),

@@ -67,6 +67,7 @@ pub(super) struct Job {
     address: Address,
     access: Access,
     source: String,
+    source_id: String,
     progress: Arc<Progress>,
 }
 
@@ -81,17 +82,15 @@ impl Job {
     ) -> ToolResult<Job> {
         let info = Info::fetch(&mut Connection::open(&address, &access)?)?;
         let id = Some(info.field("backup_source_id")).filter(|id| !id.is_empty());
-        let source = match name.or(id.map(str::to_owned)) {
-            Some(source) => source,
-            None if needs_identity => {
-                return Err(format!(
-                    "{address} has no lasting ID by which --keep could recognize its backups. Add --name \
-                     with a name that no other server uses"
-                ));
-            }
-            None => describe_address(&address),
-        };
-        Ok(Job { address, access, source, progress })
+        if needs_identity && name.is_none() && id.is_none() {
+            return Err(format!(
+                "{address} has no lasting ID by which --keep could recognize its backups. Add --name with a \
+                 name that no other server uses"
+            ));
+        }
+        let source_id = id.map_or_else(|| describe_address(&address), str::to_owned);
+        let source = name.unwrap_or_else(|| source_id.clone());
+        Ok(Job { address, access, source, source_id, progress })
     }
 
     /// Returns the name by which the retention groups backups.
@@ -144,8 +143,16 @@ impl Job {
         }
         let (time, source, tool_version) =
             (format!("{started:.3}"), self.source.clone(), AIKV_VERSION.to_owned());
-        let manifest =
-            Manifest { format: manifest::FORMAT, time, source, tool_version, shards, users, options };
+        let manifest = Manifest {
+            format: manifest::FORMAT,
+            time,
+            source,
+            source_id: Some(self.source_id.clone()),
+            tool_version,
+            shards,
+            users,
+            options,
+        };
         sink.as_store().map(|store| catalog::check_files(store, name, &manifest)).transpose()?;
         let json = serde_json::to_vec_pretty(&manifest).expect("the manifest is serializable");
         write_file(sink, name, MANIFEST_FILE, &json)?;

@@ -65,6 +65,8 @@ pub(super) struct Manifest {
     pub time: String,
     /// The name by which the retention groups backups.
     pub source: String,
+    /// The ID of the server, or else its address, even with `--name`. `None` in older backups.
+    pub source_id: Option<String>,
     pub tool_version: String,
     pub shards: Vec<Shard>,
     pub users: Option<FileInfo>,

@@ -100,7 +100,7 @@ pub(crate) fn save(endpoint: &Endpoint, location: &str) -> ToolResult<String> {
     Ok(stored.location)
 }
 
-/// Returns the source that the backups of a server have, unless they are made with `--name`.
+/// Returns the `source_id` that the backups of a server have.
 pub(crate) fn source_of(endpoint: &Endpoint) -> ToolResult<String> {
     Ok(Job::new(endpoint.clone(), None, false, Arc::default())?.source().to_owned())
 }

@@ -204,7 +204,7 @@ fn print_plan(path: &Path, import: &Import, contents: &Contents, save: &Save<'_>
     report("Stop the applications now, because the flush deletes their latest writes without a backup.");
     report("Users and options stay as they are.");
     let own_source = backup::source_of(endpoint)?;
-    if let Some(other) = backup.map(|backup| &backup.source).filter(|source| **source != own_source) {
+    if let Some(other) = backup.map(|backup| &backup.source_id).filter(|source| **source != own_source) {
         warn(&format!("the backup has another source, '{other}', than the target, '{own_source}'"));
     }
     Ok(())
