@@ -117,3 +117,14 @@ fn named_backup_is_recognized_by_the_id_of_its_source() {
     let plan = |target: &ServerProcess| shell.run(&rollback_line(target, "backups --dry-run 2>&1"));
     assert!(!plan(&server).contains("another source") && plan(&start("")).contains("another source"));
 }
+
+#[test]
+fn plan_does_not_count_expired_keys() {
+    let (shell, server) = (Shell::new(), start(""));
+    run_all(
+        &mut server.connect(),
+        "CONFIG SET import-mode yes,CLIENT IMPORT-SOURCE ON,SET a 1,SET b 1 PXAT 1",
+    );
+    assert!(shell.run(&backup_line(server.port, "backups")).contains("2 keys"));
+    assert!(shell.run(&rollback_line(&server, "backups --dry-run")).contains("with 1 unexpired key,"));
+}

@@ -194,7 +194,7 @@ fn print_plan(path: &Path, import: &Import, contents: &Contents, save: &Save<'_>
     let made = made.unwrap_or_else(|| "at an unknown time".to_owned());
     report("\nPlan: delete all keys, search indexes and functions of the target, and import the backup.");
     report(&format!("  Target: {}, with {}", endpoint.address, count(contents.keys, "key")));
-    report(&format!("  Backup: {name}, with {}, made {made}", count(import.stored_keys, "key")));
+    report(&format!("  Backup: {name}, with {}, made {made}", count(import.stored_keys, "unexpired key")));
     match save {
         _ if contents.is_empty() => report("The target is empty, so there is nothing to save."),
         Save::To(location) => report(&format!("The current data is first saved to {location}.")),

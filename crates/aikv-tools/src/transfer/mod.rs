@@ -76,7 +76,7 @@ pub(crate) struct Import {
     pub sources: Vec<Source>,
     pub backups: Vec<Backup>,
     pub extracted: Vec<Scratch>,
-    /// Filled by [`Import::check`], like the number of selected keys in the files.
+    /// Filled by [`Import::check`], like the number of selected, unexpired keys in the files.
     pub definitions: Definitions,
     pub stored_keys: u64,
 }

@@ -15,6 +15,7 @@ use crate::connection::{Access, Address, Connection};
 use crate::full_resync::{self, FullResync, ResyncError, Stream};
 use crate::layout::{Info, Layout, Primary};
 use aikv_persistence::progress_bar::ProgressReader;
+use aikv_sys::clock::Clock;
 use aikv_sys::util::hash_slot::{SLOTS, key_slot};
 use aikv_sys::util::text::io_error_text;
 use std::collections::{BTreeMap, BTreeSet};
@@ -254,7 +255,7 @@ impl RdbFile {
     }
 
     /// Reads the whole file, because its checksum is at the end. A restore must not stop halfway, so the keys
-    /// and libraries of a backup are also checked for conflicts. Returns the number of selected keys.
+    /// and libraries of a backup are also checked for conflicts. Returns the number of keys to copy.
     fn check(
         &self,
         target: &mut Target,
@@ -263,10 +264,10 @@ impl RdbFile {
     ) -> ToolResult<u64> {
         let is_strict = matches!(self, RdbFile::OfBackup(_)) && options.mode == ImportMode::Copy;
         let may_conflict = is_strict && target.key_counts()?.keys > 0;
-        let mut keys = 0;
+        let (mut keys, now_ms) = (0, Clock::real().wall_ms());
         self.read(&options.selection, &mut |item| match item {
             Item::Key { db, entry } => {
-                keys += 1;
+                keys += u64::from(entry.expiry().is_none_or(|at| at > now_ms));
                 target.select(db)?;
                 if may_conflict {
                     target.push(key_slot(entry.key()), &[b"EXISTS", entry.key()])
@@ -392,7 +393,7 @@ impl Source {
     }
 
     /// Checks for problems that would make the import fail, before anything is written. Returns the number of
-    /// selected keys of a file, and 0 for a server.
+    /// selected, unexpired keys of a file, and 0 for a server.
     pub(crate) fn check(
         &self,
         target: &mut Target,
