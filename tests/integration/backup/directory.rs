@@ -202,3 +202,14 @@ fn last_backup_before_a_flush_is_guarded_although_keys_were_written_since() {
     let output = shell.run("aikv restore backups --dir data 2>&1");
     assert!(output.contains("Warning: The newest backup") && output.contains("Restored 2 keys"), "{output}");
 }
+
+#[test]
+fn restored_file_is_readable_only_for_those_who_can_write_its_directory() {
+    let (shell, server) = (Shell::new(), start(""));
+    shell.run(&backup_line(server.port, "backups"));
+    shell.run("mkdir -m 755 public; mkdir -m 775 shared");
+    for (dir, modes) in [("new", "700\n600\n"), ("public", "755\n600\n"), ("shared", "775\n640\n")] {
+        shell.run(&format!("umask 022; aikv restore backups --data-dir {dir}"));
+        assert_eq!(shell.run(&format!("stat -c %a {dir} {dir}/dump.rdb")), modes);
+    }
+}

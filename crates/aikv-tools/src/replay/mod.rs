@@ -72,10 +72,7 @@ pub(crate) fn replay(config: &Config, cut: Cut, scratch: &Path, loss: Loss) -> T
     } else {
         "To copy keys back to a running server, see aikv undo and aikv import.".to_owned()
     };
-    let saved = save(server)?;
-    // The destination is usually a public directory, such as `/var/tmp`.
-    file::set_mode(&file::open(&saved.rdb).map_err(|error| io_error_text(&error))?, file::PRIVATE_MODE);
-    Ok(Verified { keys, next_step, ..saved })
+    Ok(Verified { keys, next_step, ..save(server)? })
 }
 
 /// Names the latest flushes before the cut, because a time in the wrong zone can lie after the mistake.

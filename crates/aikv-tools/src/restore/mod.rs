@@ -17,10 +17,10 @@ use aikv_persistence::manager::aof_dir_in;
 use aikv_persistence::manager::data_dir::has_data_files;
 use aikv_persistence::manager::kept::{KeptDir, restore_command};
 use aikv_sys::clock::Clock;
-use aikv_sys::util::text::io_error_text;
+use aikv_sys::util::text::{error_with_hint, io_error_text};
 use aikv_sys::{file, fork, process};
 use clap::{ArgMatches, Command};
-use std::os::unix::fs::{MetadataExt, chown};
+use std::os::unix::fs::{MetadataExt, fchown};
 use std::path::Path;
 use std::{fs, io};
 
@@ -88,6 +88,8 @@ fn restore(
         check_rescue_dir(&config, line, &backup).map_err(failed)?;
     }
     check_destination(&config).map_err(failed)?;
+    // A rehearsal is usually in a public directory, such as `/var/tmp`.
+    file::create_private_dirs(&config.dir).map_err(|error| failed(error_with_hint(&error)))?;
     data_dir::enter(&config)?;
     let _locks = data_dir::lock_for_restore(&mut config)?;
     check_not_node(&config, line).map_err(failed)?;
@@ -185,15 +187,24 @@ fn rescue(config: &Config, source: &Path, scratch: &Path, until: &Until, loss: L
     replay(config, cut, scratch, loss)
 }
 
+/// Makes the restored file readable only for those who can run a server in its directory, even if root runs
+/// the restore. That includes a group that can write the directory, as with `fsGroup` in Kubernetes.
+fn set_access(rdb: &fs::File, dir: &fs::Metadata) -> io::Result<()> {
+    const GROUP_READ: u32 = 0o040;
+    const GROUP_WRITE: u32 = 0o020;
+    let _needs_membership = fchown(rdb, None, Some(dir.gid()));
+    let is_shared = dir.mode() & GROUP_WRITE != 0 && rdb.metadata()?.gid() == dir.gid();
+    file::set_mode(rdb, if is_shared { file::PRIVATE_MODE | GROUP_READ } else { file::PRIVATE_MODE });
+    let _needs_root = fchown(rdb, Some(dir.uid()), None);
+    Ok(())
+}
+
 /// Moves the existing data aside and puts the verified RDB file in its place. The old AOF is moved aside
 /// last. After an interrupted restore, the next start therefore loads the old AOF or the new RDB file, or
 /// reports that both exist.
 fn install(config: &Config, verified: &Verified) -> io::Result<()> {
     let (aof_dir, target) = (aof_dir_in(config.dir.clone(), config), config.dir.join(&config.dbfilename));
-    // Give the new RDB file the same owner as the data directory. If root runs the restore, the service user
-    // must still be able to read the file.
-    let dir = fs::metadata(&config.dir)?;
-    let _ = chown(&verified.rdb, Some(dir.uid()), Some(dir.gid()));
+    set_access(&file::open(&verified.rdb)?, &fs::metadata(&config.dir)?)?;
     let mut kept = KeptDir::new(&config.dir, Clock::real().wall_ms() / 1000);
     let installed = kept
         .keep_until_replaced(Path::new(&config.dbfilename))
