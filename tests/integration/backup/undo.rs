@@ -103,7 +103,20 @@ fn undo_needs_consent_takes_only_the_flushed_database_and_cleans_up() {
     shell.run(&undo("--dry-run"));
     assert_eq!(shell.subdirectories(".").len(), 1);
     run_all(&mut server.connect(), "FLUSHALL,WAITAOF 1 0 0");
-    shell.fails(&undo("--yes"), "several flushes");
+    shell.fails(&undo(""), "several flushes");
+}
+
+#[test]
+fn user_at_a_terminal_picks_one_of_several_flushes() {
+    let server = start(HISTORY);
+    run_all(&mut server.connect(), "SET a 1,FLUSHALL,SET b 1,FLUSHALL,SET c 1,FLUSHALL,WAITAOF 1 0 0");
+    Terminal::start(&undo_line(server.port, "--yes")).expect(false, "several flushes");
+    let mut undo = Terminal::start(&undo_line(server.port, ""));
+    for answer in ["0", "4", "2", "yes"] {
+        undo.enter(answer);
+    }
+    undo.expect(true, "Restored 1 key.");
+    assert_eq!(send(&server, "EXISTS b"), Reply::Int(1));
 }
 
 #[test]

@@ -27,7 +27,7 @@ use generation::{Generation, Loss, open_with_retries};
 use std::fs;
 use std::io::{self, BufWriter, IsTerminal, Write};
 use std::path::{Path, PathBuf};
-use timeline::{Cut, Timeline, Until};
+use timeline::{Cut, Timeline};
 
 pub(crate) const SCRATCH_PREFIX: &str = "temp-restore-";
 pub(crate) const UNKNOWN_INDEXES: &str =
@@ -47,13 +47,13 @@ pub(crate) fn start_quiet_log() -> ToolResult<()> {
     logging::init(quiet.log_options()).map_err(|error| format!("log: {}", io_error_text(&error)))
 }
 
-/// Finds the place of `until` in the logs below `dir`.
-pub(crate) fn find_cut(config: &Config, dir: &Path, until: &Until, loss: Loss) -> ToolResult<Cut> {
+/// Reads the logs below `dir`.
+pub(crate) fn read_timeline(config: &Config, dir: &Path, loss: Loss) -> ToolResult<Timeline> {
     let logs = datasets::find_logs(dir, config).map_err(|error| io_error_text(&error))?;
     if logs.is_empty() {
         return Err("this needs a directory with an AOF, a Raft log or a history".to_owned());
     }
-    Timeline::read(&logs, config, loss).cut(until)
+    Ok(Timeline::read(&logs, config, loss))
 }
 
 /// Saves the data at `cut` in `scratch`. Changes the working directory.

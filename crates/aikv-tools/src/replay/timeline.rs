@@ -358,6 +358,20 @@ impl Timeline {
         surveys.flat_map(|(index, survey)| survey.scan.flushes.iter().map(move |flush| (index, flush)))
     }
 
+    /// Like [`Timeline::cut`] at [`Until::Flush`], but among several flushes, `choose` picks the index of one
+    /// from their descriptions.
+    pub(crate) fn cut_at_chosen_flush(self, choose: fn(&[&str]) -> ToolResult<usize>) -> ToolResult<Cut> {
+        let mut places: Vec<_> =
+            self.flushes().map(|(index, flush)| self.place_before(index, flush)).collect();
+        if places.len() < 2 || !self.is_complete() {
+            return self.cut(&Until::Flush);
+        }
+        let chosen = choose(&Vec::from_iter(places.iter().map(|place| place.description.as_str())))?;
+        let Place { index, position, description, kind } = places.swap_remove(chosen);
+        // The operator has just seen the earlier flushes, and needs no warning about them.
+        Ok(Cut { generation: self.open(index)?, position, description, kind, earlier_flushes: Vec::new() })
+    }
+
     /// Finds the cut. An error lists what is available.
     pub(crate) fn cut(self, until: &Until) -> ToolResult<Cut> {
         let Place { index, position, description, kind } = match until {

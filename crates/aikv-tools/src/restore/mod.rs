@@ -7,7 +7,7 @@ mod rollback;
 use crate::command_line::{flag, option, path, path_arg};
 use crate::replay::generation::Loss;
 use crate::replay::timeline::Until;
-use crate::replay::{SCRATCH_PREFIX, Verified, datasets, find_cut, replay, start_quiet_log, verify};
+use crate::replay::{SCRATCH_PREFIX, Verified, datasets, read_timeline, replay, start_quiet_log, verify};
 use crate::scratch::Scratch;
 use crate::{CommandResult, Failure, ToolResult, count, report, server_options};
 use aikv::{data_dir, print};
@@ -182,7 +182,7 @@ fn rescue(config: &Config, source: &Path, scratch: &Path, until: &Until, loss: L
     let is_archive = file::create_dirs_durably(&extracted)
         .and_then(|()| datasets::extract_if_archive(source, &extracted))
         .map_err(|error| io_error_text(&error))?;
-    let cut = find_cut(config, if is_archive { &extracted } else { source }, until, loss)?;
+    let cut = read_timeline(config, if is_archive { &extracted } else { source }, loss)?.cut(until)?;
     report(&format!("Stopping {}", cut.description));
     replay(config, cut, scratch, loss)
 }

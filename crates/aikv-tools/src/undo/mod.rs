@@ -6,9 +6,9 @@ mod survey;
 
 use crate::command_line::{self, Endpoint, flag, option};
 use crate::connection::Connection;
-use crate::consent::{Consent, DRY_RUN_RESULT};
+use crate::consent::{Consent, DRY_RUN_RESULT, prompt};
 use crate::interrupt::Interrupts;
-use crate::replay::timeline::{CutKind, Until};
+use crate::replay::timeline::{Cut, CutKind, Until};
 use crate::scratch::Scratch;
 use crate::transfer::options::{ImportMode, ImportOptions, Purpose};
 use crate::transfer::outcomes::Outcomes;
@@ -25,6 +25,7 @@ use aikv_sys::{file, process};
 use clap::{ArgMatches, Command, value_parser};
 use counters::LowCounters;
 use data_dir::DataDir;
+use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
 use survey::Survey;
 
@@ -65,7 +66,7 @@ pub(crate) fn command() -> Command {
         .arg(
             option("until", "MOMENT")
                 .default_value("flush")
-                .help("The only flush, a time with a zone, or a position from aikv history"),
+                .help("`flush`, a time with a zone, or a position from aikv history"),
         )
         .args(Selection::args())
         .arg(
@@ -104,6 +105,8 @@ struct Undo {
     existing: Existing,
     eviction: Eviction,
     consent: Consent,
+    /// True at a terminal without `--yes`, also in a dry run.
+    can_ask: bool,
     data_dir: DataDir,
     config: Config,
     /// Holds the recovered RDB file.
@@ -145,6 +148,17 @@ fn create_private_dir(work_dir: &Path, data_dir: &Path) -> ToolResult<Scratch> {
         .map_err(|error| format!("{error}. Choose another --work-dir"))
 }
 
+/// Returns the index of the flush that the operator picks.
+fn choose_flush(moments: &[&str]) -> ToolResult<usize> {
+    progress("The log has several flushes, the latest last. The undo can bring back the keys from:");
+    for (number, moment) in (1..).zip(moments) {
+        progress(&format!("  {number}. {moment}"));
+    }
+    prompt(&format!("Which one? [1-{}]", moments.len()), |answer| {
+        answer.parse::<usize>().ok()?.checked_sub(1).filter(|index| *index < moments.len())
+    })
+}
+
 impl Undo {
     fn new(endpoint: Endpoint, server: &mut Connection, matches: &ArgMatches) -> ToolResult<Undo> {
         let mut config = match matches.get_one("config").cloned() {
@@ -165,7 +179,8 @@ impl Undo {
         };
         let (selection, consent) = (Selection::parse(matches), Consent::parse(matches));
         let eviction = if matches.get_flag("allow-eviction") { Eviction::Allow } else { Eviction::Refuse };
-        Ok(Undo { endpoint, selection, existing, eviction, consent, data_dir, config, recovered })
+        let can_ask = io::stdin().is_terminal() && !matches.get_flag("yes");
+        Ok(Undo { endpoint, selection, existing, eviction, consent, can_ask, data_dir, config, recovered })
     }
 
     /// Each step opens a new connection, because a server can close idle connections or fail over in between.
@@ -181,13 +196,20 @@ impl Undo {
         Survey::take(&RdbFile::local(&self.rdb())?, &self.selection, &mut self.target()?)
     }
 
+    fn find_cut(&self, until: &Until) -> ToolResult<Cut> {
+        let timeline = replay::read_timeline(&self.config, self.data_dir.path(), self.selection.loss)?;
+        match until {
+            Until::Flush if self.can_ask => timeline.cut_at_chosen_flush(choose_flush),
+            _ => timeline.cut(until),
+        }
+    }
+
     /// Writes the RDB file, and prints the start of the plan.
     fn recover(&mut self, until: &Until) -> CommandResult<CutKind> {
         let (dir, loss) = (self.data_dir.path().display(), self.selection.loss);
         replay::start_quiet_log()?;
         progress(&format!("Reading the logs in {dir}"));
-        let cut = replay::find_cut(&self.config, self.data_dir.path(), until, loss)
-            .map_err(|error| self.data_dir.explain(&error))?;
+        let cut = self.find_cut(until).map_err(|error| self.data_dir.explain(&error))?;
         let (kind, description) = (cut.kind, cut.description.clone());
         match kind {
             CutKind::BeforeFlush { db } => self.selection.db = db,
