@@ -2338,7 +2338,7 @@ _aikv() {
             return 0
             ;;
         aikv__subcmd__undo)
-            opts="-a -h --until --match --exclude --skip-existing --replace --dry-run --yes --data-dir --config --work-dir --accept-loss --user --pass --cacert --cert --key --client-addresses --tls --insecure --help"
+            opts="-a -h --until --match --exclude --skip-existing --replace --allow-eviction --dry-run --yes --data-dir --config --work-dir --accept-loss --user --pass --cacert --cert --key --client-addresses --tls --insecure --help"
             if [[ ${cur} == -* || ${COMP_CWORD} -eq 2 ]] ; then
                 COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
                 return 0
