@@ -43,7 +43,7 @@ fn getting_started_runs_a_program_a_backup_and_an_undo() {
     assert_shown(output_after(GETTING_STARTED, "make && ./aikv"), &server.log());
     reader.write("visits.py", block(GETTING_STARTED, "import redis"));
     reader.follow("visits.py");
-    reader.wait_for("aikv status", "Undo: back to");
+    reader.wait_for("aikv status", "Undo: any time since");
     reader.follow("aikv status");
     reader.follow("aikv backup");
     reader.run("FLUSHALL");

@@ -93,7 +93,7 @@ fn data_line(data: &Data) -> String {
     };
     let undo = match data.oldest_recoverable_time.and_then(|time| Timestamp::from_second(time as i64).ok()) {
         // A log from before the last start can reach further.
-        Some(time) => format!("back to {time} or earlier"),
+        Some(time) => format!("any time since {time}"),
         None => "no times recorded".to_owned(),
     };
     format!("Data: {}. Last backup: {backup}. Undo: {undo}.", count(data.keys, "key"))
