@@ -56,7 +56,11 @@ fn undo_takes_only_the_shard_of_the_named_node() {
     assert!(Shell::new().run(&undo_line(cluster.nodes[1].port, "--yes")).contains("only the shard"));
     assert_eq!([0, 1].map(|node| cluster.run(node, "DBSIZE")), [Reply::Int(0), Reply::Int(1)]);
 
+    // The key exists again, and its name could come from a counter on the other shard.
     let shell = Shell::new();
+    shell.fails(&undo_line(cluster.nodes[1].port, "--yes"), "--dry-run on EACH shard");
+    assert!(shell.run(&undo_line(cluster.nodes[1].port, "--yes --skip-existing")).contains("on EACH shard"));
+
     let plan = |node: usize, dir: &str| {
         shell.run(&undo_line(cluster.nodes[node].port, &format!("--dry-run --data-dir {dir} 2>&1")))
     };
@@ -178,6 +182,16 @@ fn counter_that_restarts_during_the_question_or_the_copy_fails_the_undo() {
     run_all(client, "CLIENT UNPAUSE,INCR id");
     undo.process.signal(libc::SIGCONT);
     undo.expect(false, "Kept 1 existing key. 1 counter went backward");
+}
+
+#[test]
+fn reused_name_stops_an_undo_whose_pattern_leaves_out_a_counter() {
+    let (shell, server) = (Shell::new(), start(HISTORY));
+    run_all(&mut server.connect(), "MSET id 2 o:1 old o:2 old,FLUSHALL,INCR id,SET o:1 new,WAITAOF 1 0 0");
+    let undo = |rest| undo_line(server.port, rest);
+    shell.fails(&undo("--yes --match 'o:*'"), "--dry-run without --match");
+    assert_eq!(send(&server, "EXISTS o:2"), Reply::Int(0));
+    assert!(shell.run(&undo("--yes --match 'o:*' --skip-existing")).contains("cannot check all counters"));
 }
 
 #[test]

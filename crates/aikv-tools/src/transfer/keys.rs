@@ -64,10 +64,7 @@ impl Key {
             field_ttls: Vec::new(),
             collection: Collection::of(entry),
             footprint: Footprint::default(),
-            integer: match value::entry_type(entry) {
-                ValueType::String => string::as_int(entry),
-                _ => None,
-            },
+            integer: integer_of(entry),
         }
     }
 
@@ -131,6 +128,14 @@ impl Key {
             self.encode(entry, target);
         }
         target.run_alone(&self.name, &Batch::of(&Vec::from_iter(self.restore_command())))
+    }
+}
+
+/// Returns `None` unless the value is a string that holds an integer.
+pub(crate) fn integer_of(entry: &Entry) -> Option<i64> {
+    match value::entry_type(entry) {
+        ValueType::String => string::as_int(entry),
+        _ => None,
     }
 }
 

@@ -159,6 +159,15 @@ fn choose_flush(moments: &[&str]) -> ToolResult<usize> {
     })
 }
 
+/// Returns `None` unless a flush may have restarted a counter on another shard, or outside `--match`.
+fn advise_on_unseen_counters(kind: CutKind, survey: &Survey) -> Option<String> {
+    let scope = survey.wider_scope().filter(|_| kind != CutKind::AtTime)?;
+    Some(format!(
+        "This run cannot check all counters, and one that has restarted lets new records OVERWRITE restored \
+         ones. If you have not yet, run aikv undo --dry-run {scope}, and raise the ID counters that it lists"
+    ))
+}
+
 impl Undo {
     fn new(endpoint: Endpoint, server: &mut Connection, matches: &ArgMatches) -> ToolResult<Undo> {
         let mut config = match matches.get_one("config").cloned() {
@@ -297,6 +306,13 @@ impl Undo {
             if let Some(summary) = counters.summary() {
                 obstacles.push(format!("{summary}. {COUNTER_ADVICE}"));
             }
+            // A reused name is the only sign of a restarted counter that this run cannot see.
+            if let number @ 1.. = survey.total(|keys| keys.existing)
+                && let Some(advice) = advise_on_unseen_counters(kind, survey)
+            {
+                let keys = count(number, "old key name");
+                obstacles.push(format!("The server uses {keys} again. {advice}. Then add --skip-existing"));
+            }
         }
         for room in survey.rooms() {
             obstacles.extend(room.check_beside_existing(self.eviction).err());
@@ -345,6 +361,9 @@ impl Undo {
         }
         if excluded > 0 {
             report(DRAIN_STEPS);
+        }
+        if let Some(advice) = advise_on_unseen_counters(kind, survey) {
+            report(&format!("{advice}."));
         }
         self.conclude(kind, &copied, &counters)
     }

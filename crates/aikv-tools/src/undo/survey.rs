@@ -1,7 +1,7 @@
 //! Compares the recovered keys with the target, for the plan of an undo. Writes nothing.
 
 use crate::connection::Value;
-use crate::transfer::keys::Key;
+use crate::transfer::keys::{Key, integer_of};
 use crate::transfer::outcomes::Outcomes;
 use crate::transfer::room::Room;
 use crate::transfer::selection::Selection;
@@ -35,11 +35,15 @@ pub(super) struct Survey {
     owners: BTreeSet<usize>,
     /// Whether a selected key has a type from which workers take jobs.
     may_have_queues: bool,
+    is_sharded: bool,
+    /// Whether `--match` leaves out an integer without a TTL.
+    has_unmatched_counter: bool,
 }
 
 impl Survey {
     pub(super) fn take(file: &RdbFile, selection: &Selection, target: &mut Target) -> ToolResult<Survey> {
-        let mut survey = Survey { rooms: Room::fetch_all(target)?, ..Survey::default() };
+        let is_sharded = target.owners().len() > 1;
+        let mut survey = Survey { rooms: Room::fetch_all(target)?, is_sharded, ..Survey::default() };
         let now_ms = Clock::real().wall_ms();
         file.read(&selection.without_patterns(), &mut |item| match item {
             Item::Key { db, entry } if entry.expiry().is_none_or(|at| at > now_ms) => {
@@ -62,6 +66,7 @@ impl Survey {
         let counts = self.databases.entry(db).or_default();
         if !selection.is_matched(entry.key()) {
             counts.unmatched += 1;
+            self.has_unmatched_counter |= entry.expiry().is_none() && integer_of(entry).is_some();
         } else if selection.is_excluded(entry.key()) {
             counts.excluded += 1;
         } else {
@@ -118,6 +123,15 @@ impl Survey {
 
     pub(super) fn may_have_queues(&self) -> bool {
         self.may_have_queues
+    }
+
+    /// Describes the dry runs that check the counters outside this survey. `None` if there are none.
+    pub(super) fn wider_scope(&self) -> Option<&'static str> {
+        match (self.is_sharded, self.has_unmatched_counter) {
+            (true, _) => Some("on EACH shard, without --match"),
+            (false, true) => Some("without --match"),
+            (false, false) => None,
+        }
     }
 
     pub(super) fn report(&self) {
