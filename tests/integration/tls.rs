@@ -448,6 +448,7 @@ fn replication_and_migrate_use_tls() {
     first.call(&[b"SET", b"later", &big]);
     wait_until("the value to replicate", || second.line("STRLEN later") == Reply::Int(3_000_000));
     assert_eq!(second.line("GET key"), Reply::Text("value".into()));
+    assert!(!first.info("slave0").contains('_'), "Lettuce would ignore the replica");
     assert!(first.info("slave0").contains(&format!("port={},state=online", two.tls_port)));
 }
 

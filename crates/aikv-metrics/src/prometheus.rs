@@ -313,12 +313,12 @@ fn add_replica(text: &mut MetricsWriter, _name: &str, value: &InfoValue) {
         "Time since the replica's last acknowledgment, in seconds.",
     );
     add(
-        "lag_bytes",
+        "lagbytes",
         "aikv_replica_lag_bytes",
         "Replication data that the replica has not acknowledged, in bytes.",
     );
     add(
-        "lag_ms",
+        "lagms",
         "aikv_replica_lag_milliseconds",
         "Age of the oldest unacknowledged write (in a cluster: idle time), in milliseconds.",
     );

@@ -283,9 +283,9 @@ fn role(ctx: &mut ServerCtx<'_>) -> CmdResult {
     reply.int(server.repl_stream.end_offset().0 as i64);
     let online = server.replication.replicas.iter().filter(|(_, replica)| replica.is_online());
     let online: Vec<_> = online.collect();
-    let followers =
-        server.cluster.shard_replicas(&server.config).into_iter().filter(|replica| replica.is_online);
-    let followers: Vec<_> = followers.collect();
+    // As in INFO, the service port lists no followers, because its clients cannot read from them.
+    let mut followers = server.cluster.shard_replicas(&server.config);
+    followers.retain(|follower| follower.is_online && !ctx.client.conn.is_service);
     reply.array(online.len() + followers.len());
     for ShardReplica { host, port, offset: has, .. } in followers {
         reply.array(3);

@@ -777,3 +777,20 @@ fn costly_writes_cause_a_snapshot_while_running_but_delay_no_shutdown() {
         })
     });
 }
+
+#[test]
+fn followers_are_listed_only_on_the_node_port_but_count_for_wait() {
+    run_seeds(1, 10, |seed| {
+        run_service(seed, || {
+            let mut client = Connection::with(1, "SET key 1, WAIT 2 0, INFO replication, ROLE");
+            client.expect(&["OK", "Int(2)"]);
+            let [info, role] = [(); 2].map(|()| client.receive(1_000).expect("a reply").text());
+            assert!(info.contains("connected_slaves:0") && !info.contains("slave0"), "{info}");
+            assert!(role.contains("master") && !role.contains(&host(1)), "{role}");
+            assert!(call(0, &["ROLE"])?.text().contains(&host(1)));
+            let info = call(0, &["INFO", "replication"])?.text();
+            assert!(info.lines().any(|line| line.starts_with("slave1:") && !line.contains('_')), "{info}");
+            Ok(())
+        })
+    });
+}

@@ -176,7 +176,7 @@ const TABLES = [
   { id: "replicas", title: "Replicas", note: "replication lag",
     columns: [["Address", "key"], ["State", "word"], ["Lag", "number"], ["Delay", "number"]],
     rows: data => data.cluster ? [] : numbered("slave").map(r =>
-      [r.ip + ":" + r.port, r.state, bytes(+r.lag_bytes || 0), duration(1000 * (r.lag_ms || 0))]) },
+      [r.ip + ":" + r.port, r.state, bytes(+r.lagbytes || 0), duration(1000 * (r.lagms || 0))]) },
   { id: "primary", title: "Primary", columns: FACTS,
     rows: data => data.cluster || info.role !== "slave" ? [] : [
       ["Address", info.master_host + ":" + info.master_port],

@@ -676,11 +676,13 @@ fn replication(s: &Server, f: &mut Fields) {
     if s.lifecycle.is_replica() {
         f.add("replica_skipped_writes", stream.skipped_writes());
     }
-    f.add("connected_slaves", s.replication.replicas.len() + s.cluster.shard_replicas(&s.config).len());
+    // A standalone client would read from a listed follower, whose node port replies with MOVED.
+    let followers = if f.is_service { Vec::new() } else { s.cluster.shard_replicas(&s.config) };
+    f.add("connected_slaves", s.replication.replicas.len() + followers.len());
     if s.config.requires_replicas() {
         f.add("min_slaves_good_slaves", s.acks().good_replicas());
     }
-    replicas(s, f);
+    replicas(s, followers, f);
     let leader_change = s.cluster.node().and_then(|node| node.leader_change_state());
     f.add(
         "master_failover_state",
@@ -764,10 +766,10 @@ fn primary_link(s: &Server, f: &mut Fields) {
     f.add("replica_announced", u8::from(s.config.replica_announced));
 }
 
-/// Adds one line per replica. `lag_bytes` and `lag_ms` are AiKv extensions. For a PSYNC replica, `lag_ms` is
-/// the age of the oldest unacknowledged write. For a Raft follower, `lag_ms` is the time since its last
-/// response, whether or not the follower is behind.
-fn replicas(s: &Server, f: &mut Fields) {
+/// Adds one line per replica. `lagbytes` and `lagms` are AiKv extensions. For a PSYNC replica, `lagms` is
+/// the age of the oldest unacknowledged write. For a Raft follower, `lagms` is the time since its last
+/// response, whether or not the follower is behind. Lettuce ignores a line that contains an underscore.
+fn replicas(s: &Server, followers: Vec<ShardReplica>, f: &mut Fields) {
     let now = s.time.now.mono();
     for (i, (_, replica)) in s.replication.replicas.iter().enumerate() {
         let acked = replica.acked_offset(&s.repl_stream);
@@ -786,13 +788,13 @@ fn replicas(s: &Server, f: &mut Fields) {
             field("state", replica.state_name()),
             field("offset", acked.0),
             field("lag", lag_secs),
-            field("lag_bytes", lag_bytes),
-            field("lag_ms", lag_ms),
+            field("lagbytes", lag_bytes),
+            field("lagms", lag_ms),
         ];
         f.add(format!("slave{i}"), parts);
     }
     let first_index = s.replication.replicas.len();
-    for (i, replica) in s.cluster.shard_replicas(&s.config).into_iter().enumerate() {
+    for (i, replica) in followers.into_iter().enumerate() {
         let ShardReplica { host, port, offset, idle_ms, is_online } = replica;
         let parts = [
             field("ip", subfield(&host)),
@@ -800,8 +802,8 @@ fn replicas(s: &Server, f: &mut Fields) {
             field("state", if is_online { "online" } else { "send_bulk" }),
             field("offset", offset.0),
             field("lag", idle_ms / 1000),
-            field("lag_bytes", s.repl_stream.end_offset().0.saturating_sub(offset.0)),
-            field("lag_ms", idle_ms),
+            field("lagbytes", s.repl_stream.end_offset().0.saturating_sub(offset.0)),
+            field("lagms", idle_ms),
         ];
         f.add(format!("slave{}", first_index + i), parts);
     }
