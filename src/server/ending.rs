@@ -137,7 +137,7 @@ impl Remaining {
     fn of_blocked(client: &Client, reason: &BlockReason) -> Remaining {
         use BlockReason::*;
         match reason {
-            Keys(_) | Acks(_) | Script | Promotion | Shutdown => Remaining::Canceled,
+            Keys(_) | Acks(..) | Script | Promotion | Shutdown => Remaining::Canceled,
             Waiting(ticket) => Remaining::of_waiting(client, ticket.cause()),
             LazyFree | Loading | AofRewrite | Cluster | Task(_) | LargeRead(_) => {
                 let has_requests = client.has_pending_input() || client.has_delayed_requests();

@@ -495,6 +495,6 @@ fn wait(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let written = ctx.client.write_offset;
     let wait =
         AckWait { local_offset: None, replica_offset: written, replicas, deadline, kind: AckWaitKind::Wait };
-    ctx.server.wait_for_acks(ctx.client, wait);
+    ctx.server.wait_for_acks(ctx.client, wait, ctx.args);
     Ok(Outcome::Done)
 }

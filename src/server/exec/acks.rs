@@ -101,12 +101,12 @@ impl Acks<'_> {
     }
 
     /// Writes the reply of WAIT or WAITAOF: how many servers have acknowledged the client's writes.
-    pub(super) fn write_acks(&self, client: &mut Client, kind: AckWaitKind) {
+    pub(super) fn write_acks(&self, client: &mut Client, kind: AckWaitKind, replicas: usize) {
         if kind == AckWaitKind::WaitAof {
             client.reply.array(2);
             client.reply.int(i64::from(self.is_fsynced(client.write_offset)));
         }
-        client.reply.len_int(self.count_replicas_at(client.write_offset, kind.durability()));
+        client.reply.len_int(replicas);
     }
 }
 

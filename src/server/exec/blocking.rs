@@ -15,7 +15,7 @@ use aikv_db::command::table::Command;
 use aikv_db::command::{BlockOn, Garbage, KeyHashHint, Outcome};
 use aikv_db::keyspace::HashedKey;
 use aikv_db::propagation::ReplOffset;
-use aikv_db::resp::OwnedArgs;
+use aikv_db::resp::{Args, OwnedArgs};
 use aikv_persistence::replication::AckRequest;
 use aikv_sys::clock::MonoMs;
 
@@ -91,10 +91,10 @@ impl Server {
     /// Unblocks a client that is blocked on keys or in WAIT or WAITAOF. The client receives `error`, or its
     /// timeout reply if `error` is `None`. Returns false for any other client.
     pub(crate) fn unblock(&mut self, id: ClientId, error: Option<&CmdError>) -> bool {
-        let predicate = |reason: &BlockReason| matches!(reason, BlockReason::Keys(_) | BlockReason::Acks(_));
+        let predicate = |reason: &BlockReason| matches!(reason, BlockReason::Keys(_) | BlockReason::Acks(..));
         self.unblock_with_reply(id, predicate, |server, client, reason| match reason {
             BlockReason::Keys(blocked) => server.reply_to_unserved(client, blocked, error),
-            BlockReason::Acks(wait) => server.reply_to_ack_wait(client, wait.kind, error),
+            BlockReason::Acks(wait, _) => server.reply_to_ack_wait(client, *wait, error),
             _ => unreachable!("excluded by the predicate"),
         })
     }
@@ -264,14 +264,16 @@ impl Server {
 
     /// Replies to WAIT or WAITAOF immediately if enough acknowledgments have arrived, or if blocking is not
     /// allowed. Otherwise blocks the client.
-    pub(crate) fn wait_for_acks(&mut self, client: &mut Client, wait: AckWait) {
+    pub(crate) fn wait_for_acks(&mut self, client: &mut Client, mut wait: AckWait, args: Args<'_>) {
+        wait.deadline = client.take_resumed_deadline().or(wait.deadline);
         // On a cluster node, ask the Raft thread to report the followers' progress. Do this before the check
         // below, so that no acknowledgment is missed.
         if wait.replicas > 0 && !self.unit.deny_blocking {
             self.cluster.watch_followers(true);
         }
-        if self.is_satisfied(wait) || self.unit.deny_blocking {
-            self.acks().write_acks(client, wait.kind);
+        let replicas = self.count_acks(wait);
+        if self.is_satisfied(wait, replicas) || self.unit.deny_blocking {
+            self.acks().write_acks(client, wait.kind, replicas);
         } else {
             if wait.replicas > 0 {
                 self.replication.request_acks(match wait.kind {
@@ -285,7 +287,7 @@ impl Server {
             if let Some(cluster) = self.cluster.node_mut().filter(|_| wait.replicas > 0) {
                 cluster.shard.record_replica_wait();
             }
-            self.blocked.block(client, BlockReason::Acks(wait));
+            self.blocked.block(client, BlockReason::Acks(wait, args.to_owned()));
         }
     }
 
@@ -297,14 +299,33 @@ impl Server {
         }
     }
 
-    fn is_satisfied(&mut self, wait: AckWait) -> bool {
+    fn count_acks(&self, wait: AckWait) -> usize {
+        self.acks().count_replicas_at(wait.replica_offset, wait.kind.durability())
+    }
+
+    /// The reply must contain the same count of `replicas`. A second count could be lower, because the Raft
+    /// thread resets the progress of the followers at a leader change.
+    fn is_satisfied(&mut self, wait: AckWait, replicas: usize) -> bool {
         let fsynced = wait.local_offset.is_none_or(|offset| self.acks().is_fsynced(offset));
         if !fsynced {
             self.request_aof_fsync();
         }
-        fsynced
-            && self.acks().count_replicas_at(wait.replica_offset, wait.kind.durability()) as u64
-                >= wait.replicas
+        fsynced && replicas as u64 >= wait.replicas
+    }
+
+    fn unblock_if_acked(&mut self, id: ClientId) {
+        let client = self.clients.index_of(id).and_then(|index| self.clients.get(index));
+        let Some(&BlockReason::Acks(wait, _)) = client.and_then(|client| client.blocked.as_deref()) else {
+            return;
+        };
+        let replicas = self.count_acks(wait);
+        if self.is_satisfied(wait, replicas) {
+            self.unblock_with_reply(
+                id,
+                |_| true,
+                |server, client, _| server.acks().write_acks(client, wait.kind, replicas),
+            );
+        }
     }
 
     /// Unblocks the clients whose writes have reached enough replicas.
@@ -312,22 +333,15 @@ impl Server {
         let candidates = self.blocked.replica_waiters_up_to(self.repl_stream.end_offset());
         self.cluster.watch_followers(!candidates.is_empty());
         for id in candidates {
-            let wait = self.clients.index_of(id).and_then(|index| self.clients.get(index));
-            let Some(BlockReason::Acks(wait)) = wait.and_then(|client| client.blocked.as_deref()) else {
-                continue;
-            };
-            let wait = *wait;
-            if self.is_satisfied(wait) {
-                self.unblock(id, None);
-            }
+            self.unblock_if_acked(id);
         }
     }
 
     /// Replies to WAIT or WAITAOF with an error or with the current counts.
-    fn reply_to_ack_wait(&mut self, client: &mut Client, kind: AckWaitKind, error: Option<&CmdError>) {
+    fn reply_to_ack_wait(&mut self, client: &mut Client, wait: AckWait, error: Option<&CmdError>) {
         match error {
             Some(error) => self.reply_error(client, error),
-            None => self.acks().write_acks(client, kind),
+            None => self.acks().write_acks(client, wait.kind, self.count_acks(wait)),
         }
     }
 
@@ -337,13 +351,10 @@ impl Server {
         let aof_off = !self.acks().has_append_only_log();
         let reached = if aof_off { ReplOffset::MAX } else { self.acks().fsynced_offset() };
         for id in self.blocked.aof_waiters_up_to(reached) {
-            let wait = self.clients.index_of(id).and_then(|index| self.clients.get(index));
-            let Some(BlockReason::Acks(wait)) = wait.and_then(|client| client.blocked.as_deref()) else {
-                continue;
-            };
-            let wait = *wait;
-            if aof_off || self.is_satisfied(wait) {
-                self.unblock(id, aof_off.then_some(&WAITAOF_WITHOUT_AOF));
+            if aof_off {
+                self.unblock(id, Some(&WAITAOF_WITHOUT_AOF));
+            } else {
+                self.unblock_if_acked(id);
             }
         }
     }

@@ -2,13 +2,14 @@
 
 use super::disasters::{layout, pause, random, wait_for_placement};
 use super::halts::raft_field;
-use super::liveness::{expect_within, run_for_minutes, sleep_ms};
+use super::liveness::{begin_outage, expect_within, run_for_minutes, sleep_ms};
 use super::operator::{call, make_cluster, send_command, shard_primary_of, wait_for_reply};
 use super::promises::expect_error;
 use super::run_in_world;
 use crate::client::{RespReply, numbers};
 use crate::node::{PORT, host};
 use crate::run_seeds;
+use crate::world::outages::Outage;
 use crate::world::tcp::TcpLink;
 use crate::world::{SimStats, World, step_until, world};
 use aikv::testing::relay::Link;
@@ -562,6 +563,44 @@ fn blocked_command_keeps_its_deadline_across_handovers() {
             client.expect(&["Nil"]);
             let (waited_ms, moves) = world(|world| ((world.now - start) / 1000, world.stats.moved_sessions));
             assert!(moves == 3 && (2_950..3_300).contains(&waited_ms), "{moves} moves in {waited_ms} ms");
+            Ok(())
+        })
+    });
+}
+
+#[test]
+fn waits_for_copies_keep_their_deadline_across_handovers() {
+    run_seeds(2, 10_000, |seed| {
+        run_service(seed, || {
+            let mut wait = Connection::with(0, "SET a 1, WAIT 3 3000, PING");
+            let mut wait_aof = Connection::with(1, "SET b 1, WAITAOF 0 3 3000");
+            let start = world(|world| world.now);
+            wait.expect(&["OK"]);
+            wait_aof.expect(&["OK"]);
+            for _ in 0..3 {
+                hand_over()?;
+                assert_eq!([wait.receive(250), wait_aof.receive(250)], [None, None]);
+            }
+            wait.expect(&["Int(2)", "PONG"]);
+            wait_aof.expect(&["Array([Int(0), Int(2)])"]);
+            let waited_ms = world(|world| (world.now - start) / 1000);
+            assert!((3_000..3_500).contains(&waited_ms), "{waited_ms} ms");
+            Ok(())
+        })
+    });
+}
+
+#[test]
+fn moved_wait_counts_a_follower_only_when_it_has_applied_the_write() {
+    run_seeds(2, 10_000, |seed| {
+        run_service(seed, || {
+            begin_outage(2, Outage::StuckMainThread);
+            let mut client = Connection::with(0, "SET key 1, WAIT 2 0");
+            client.expect(&["OK"]);
+            hand_over()?;
+            assert_eq!(client.receive(500), None);
+            world(World::heal);
+            client.expect(&["Int(2)"]);
             Ok(())
         })
     });

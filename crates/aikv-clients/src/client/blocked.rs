@@ -178,7 +178,7 @@ impl BlockedClients {
             self.add_waiter(client.id, blocked);
             self.retries.extend(blocked.retry_at.map(|at| (at, client.id)));
         }
-        if let BlockReason::Acks(wait) = &reason {
+        if let BlockReason::Acks(wait, _) = &reason {
             self.aof_waiters.extend(wait.local_offset.map(|offset| (offset, client.id)));
             self.replica_waiters.extend((wait.replicas > 0).then_some((wait.replica_offset, client.id)));
         }
@@ -244,7 +244,7 @@ impl BlockedClients {
                     self.retries.remove(&(*at, client.id));
                 }
             }
-            BlockReason::Acks(wait) => {
+            BlockReason::Acks(wait, _) => {
                 if let Some(offset) = wait.local_offset {
                     self.aof_waiters.remove(&(offset, client.id));
                 }

@@ -210,7 +210,8 @@ pub enum BlockReason {
     /// SHUTDOWN is waiting for the process to exit or for the shutdown to be aborted.
     Shutdown,
     /// WAIT or WAITAOF is waiting for acknowledgments.
-    Acks(AckWait),
+    /// The request is kept, so that it can run again after a planned leader change.
+    Acks(AckWait, OwnedArgs),
     /// The command runs in time slices, and continues in the next event-loop iteration.
     Task(Box<BlockedTask>),
     /// The command has taken effect, and its large reply is being written.
@@ -222,7 +223,7 @@ impl BlockReason {
     pub(crate) fn deadline(&self) -> Option<MonoMs> {
         match self {
             BlockReason::Keys(blocked) => blocked.deadline,
-            BlockReason::Acks(wait) => wait.deadline,
+            BlockReason::Acks(wait, _) => wait.deadline,
             _ => None,
         }
     }
@@ -250,7 +251,7 @@ impl BlockReason {
     pub fn counts_as_blocked(&self) -> bool {
         matches!(
             self,
-            BlockReason::Keys(_) | BlockReason::LazyFree | BlockReason::Shutdown | BlockReason::Acks(_)
+            BlockReason::Keys(_) | BlockReason::LazyFree | BlockReason::Shutdown | BlockReason::Acks(..)
         )
     }
 }

@@ -68,7 +68,8 @@ pub struct SessionRecord {
 pub enum FirstRequest {
     /// A request that runs even if its client has disconnected, or none.
     New,
-    /// A request that was waiting for keys, or a blocking pop that was postponed. A disconnect cancels it.
+    /// A request that was waiting for keys or acknowledgments, or a blocking pop that was postponed. A
+    /// disconnect cancels it.
     Blocked,
 }
 
@@ -241,7 +242,7 @@ impl Client {
 
     fn first_request(&self) -> FirstRequest {
         match (self.blocked.as_deref(), self.last_command) {
-            (Some(BlockReason::Keys(_)), _) => FirstRequest::Blocked,
+            (Some(BlockReason::Keys(_) | BlockReason::Acks(..)), _) => FirstRequest::Blocked,
             (Some(BlockReason::Waiting(_)), Some(next)) if self.is_blocking_pop(next) => {
                 FirstRequest::Blocked
             }
@@ -269,6 +270,7 @@ impl Client {
                 Some(Restart { request: None, deadline: wait.map(|wait| wait.deadline) })
             }
             Some(Keys(keys)) => Some(Restart { request: Some(&keys.args), deadline: keys.deadline }),
+            Some(Acks(wait, args)) => Some(Restart { request: Some(args), deadline: wait.deadline }),
             Some(Task(task)) if task.command.has_flag(Flags::READONLY) => {
                 Some(Restart { request: Some(&task.args), deadline: None })
             }
@@ -276,7 +278,7 @@ impl Client {
                 Some(Restart { request: Some(&read.args), deadline: None })
             }
             Some(Task(_) | LazyFree | Script | Loading | AofRewrite | Promotion | Cluster | Shutdown) => None,
-            Some(Acks(_) | LargeRead(_)) => None,
+            Some(LargeRead(_)) => None,
         }
     }
 

@@ -51,8 +51,8 @@ pub(crate) struct DesiredMembership {
 pub struct Follower {
     /// The member's ID within its group.
     pub id: MemberId,
-    /// The replication offset up to which the member has stored and applied the log, or `None` if this
-    /// primary has not written anything.
+    /// The replication offset up to which the member has stored and applied the log, or `None` if the
+    /// member has applied all earlier terms and this primary has not written anything.
     pub acked_offset: Option<u64>,
     /// The member is a voter and nearly up to date, so it could take over.
     pub is_online: bool,
@@ -292,7 +292,10 @@ impl RaftGroup {
                 self.membership.is_voter(id) && is_up_to_date(matched) && !self.is_member_halted(id);
             let idle_us = (self.ticks - last_seen) * self.config.tick_us;
             let applied = self.membership.statuses.get(&id)?.applied_index;
-            let acked_offset = self.apply_state.offset_at(matched.min(applied));
+            // A WAIT that has moved here concerns a write of an earlier term.
+            let has_earlier_terms = matched.min(applied) >= self.leader_state.as_ref()?.first_index;
+            let acked_offset =
+                if has_earlier_terms { self.apply_state.offset_at(matched.min(applied)) } else { Some(0) };
             Some(Follower { id, acked_offset, is_online, idle_us })
         };
         let others = self.membership.all_ids().into_iter().filter(|id| *id != self.id);

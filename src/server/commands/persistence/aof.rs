@@ -83,6 +83,6 @@ fn waitaof(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let written = ctx.client.write_offset;
     let wait =
         AckWait { local_offset, replica_offset: written, replicas, deadline, kind: AckWaitKind::WaitAof };
-    ctx.server.wait_for_acks(ctx.client, wait);
+    ctx.server.wait_for_acks(ctx.client, wait, ctx.args);
     Ok(Outcome::Done)
 }

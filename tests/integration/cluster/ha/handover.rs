@@ -151,18 +151,15 @@ fn sessions_that_cannot_move_are_closed_and_counted() {
     service.cluster.run_ok(old, "ACL SETUSER differs on nopass +ping");
     service.cluster.run_ok(new, "ACL SETUSER differs on nopass +@all");
     let mut operator = service.cluster.nodes[old].connect();
-    let mut waiter = service.connect(old);
-    waiter.send_raw(b"WAIT 5 0\r\n");
-    wait_until("the blocked client", || operator.info("blocked_clients") == "1");
     // The leader would not count a relayed monitor whose EOF arrives before the step-down.
     let lines = [(relay, "AUTH missing x"), (relay, "AUTH differs x"), (old, "MONITOR")];
     let mut clients = lines.map(|(node, line)| session(&service, node, &[line]));
     service.hand_over();
-    for client in clients.iter_mut().chain([&mut waiter]) {
+    for client in &mut clients {
         client.read_until_closed();
         assert_eq!(client.try_call(&[b"PING"]), None);
     }
-    assert!(operator.info("service_connections_closed").contains(",state=2,"));
+    assert!(operator.info("service_connections_closed").contains(",state=1,"));
     assert!(service.info(new, "service_connections_closed").contains(",user=2,"));
 }
 
