@@ -214,6 +214,8 @@ impl Cluster {
             node.set_provisional_topology(topology);
         }
         let raft_status = Arc::clone(&node.raft_status);
+        // The first election can precede the first cron run.
+        raft_status.set_priority(ctx.config.replica_priority);
         multi_raft.publish_shard_id(&raft_status);
         let history = node.history.handle();
         let fsync_always = Arc::clone(&node.fsync_always);

@@ -1,5 +1,6 @@
 //! Nodes that should not lead, and settings that differ between nodes.
 
+use super::disasters::random;
 use super::liveness::{begin_outage, expect_within, run_in_trio, sleep_ms};
 use super::operator::{call, send_command, shard_primary_of};
 use super::promises::expect_error;
@@ -156,6 +157,85 @@ fn unfit_node_takes_over_only_by_force_and_then_stays() {
             assert_eq!(shard_primary_of(0), Some(1));
             world(|world| world.nodes[1].jump_clock(-7_200_000));
             expect_within(2_000, "correction", || (0..3).all(|idx| !has_risk(idx, "unfit")))
+        })
+    });
+}
+
+pub fn set_priorities(priorities: [u32; 3]) -> Result<(), String> {
+    for (idx, priority) in priorities.into_iter().enumerate() {
+        call(idx, &["CONFIG", "SET", "replica-priority", &priority.to_string()])?;
+    }
+    sleep_ms(500);
+    Ok(())
+}
+
+/// Waits until node 1 or 2 is the primary, and checks which one was first.
+fn expect_successor(idx: usize) -> Result<(), String> {
+    expect_within(5_000, "successor", || matches!(shard_primary_of(idx), Some(1 | 2)))?;
+    assert_eq!(shard_primary_of(idx), Some(idx));
+    Ok(())
+}
+
+#[test]
+fn stopping_leader_chooses_the_lowest_priority_above_zero() {
+    run_seeds(6, 1_000, |seed| {
+        run_in_trio(seed, || {
+            set_priorities([1, if random(2) == 0 { 0 } else { 30 }, 20])?;
+            // Node 1 would otherwise accept the invitation first.
+            world(|world| world.nodes[2].paused_until = world.now + 150_000);
+            send_command(0, &["SHUTDOWN", "NOSAVE", "FAILOVER"]);
+            expect_successor(2)
+        })
+    });
+}
+
+#[test]
+fn stopping_leader_invites_the_next_priority_if_the_best_declines() {
+    run_seeds(2, 1_000, |seed| {
+        run_in_trio(seed, || {
+            call(2, &["CONFIG", "SET", "cluster-stuck-timeout", "0"])?;
+            set_priorities([1, 0, 1])?;
+            begin_outage(2, Outage::StuckMainThread);
+            sleep_ms(2_500);
+            send_command(0, &["SHUTDOWN", "NOSAVE", "FAILOVER"]);
+            expect_within(1_500, "successor", || shard_primary_of(1) == Some(1))
+        })
+    });
+}
+
+#[test]
+fn node_with_priority_zero_and_the_newest_log_hands_over_before_it_serves() {
+    run_seeds(4, 1_000, |seed| {
+        run_in_trio(seed, || {
+            set_priorities([100, 0, 100])?;
+            world(|world| world.isolate(2, Direction::Both));
+            call(0, &["SET", "last", "value"])?;
+            world(|world| {
+                world.kill(0);
+                world.network.cut_links.clear();
+            });
+            expect_successor(2)
+        })
+    });
+}
+
+#[test]
+fn node_with_priority_zero_leads_instead_of_an_unfit_or_stuck_one() {
+    run_seeds(8, 1_000, |seed| {
+        run_in_trio(seed, || {
+            set_priorities([100, 1, 0])?;
+            if random(2) == 0 {
+                skew_node_1()?;
+            } else {
+                begin_outage(1, Outage::StuckMainThread);
+                sleep_ms(3_500);
+            }
+            if random(2) == 0 {
+                world(|world| world.kill(0));
+            } else {
+                send_command(0, &["SHUTDOWN", "NOSAVE", "FAILOVER"]);
+            }
+            expect_successor(2)
         })
     });
 }

@@ -1,6 +1,7 @@
 //! The sessions of the service port across handovers, drains and crashes.
 
 use super::disasters::{layout, pause, random, wait_for_placement};
+use super::fitness::set_priorities;
 use super::halts::raft_field;
 use super::liveness::{begin_outage, expect_within, run_for_minutes, sleep_ms};
 use super::operator::{call, make_cluster, send_command, shard_primary_of, wait_for_reply};
@@ -384,6 +385,28 @@ fn each_failover_command_changes_the_leader_once_and_closes_no_connection() {
             clients
                 .run_until("replies", |all| all.libraries.iter().all(|library| library.awaited.is_empty()))?;
             clients.check()
+        })
+    });
+}
+
+#[test]
+fn failover_follows_the_priorities_unless_it_names_a_node() {
+    run_seeds(2, 1_000, |seed| {
+        run_service(seed, || {
+            set_priorities([10, 0, 20])?;
+            let named = format!("FAILOVER TO {} {PORT}", host(1));
+            let plain = "FAILOVER";
+            for (line, next) in [(plain, 2), (plain, 0), (plain, 2), (&named, 1), (plain, 0)] {
+                // The other follower would accept first if it were invited.
+                world(|world| world.nodes[next].paused_until = world.now + 50_000);
+                Connection::with(leader(), line).expect(&["OK"]);
+                sleep_ms(800);
+                assert_eq!(leader(), next, "{line}");
+            }
+            hand_over()?;
+            sleep_ms(6_000);
+            assert_eq!(leader(), 1);
+            Ok(())
         })
     });
 }

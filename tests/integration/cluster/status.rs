@@ -62,6 +62,9 @@ fn stopped_node_closes_the_gate_until_it_is_back() {
     assert_status(port, "--wait 100 --user watch -a w", 0, "3 nodes: OK");
     let process_id = format!("\"process_id\": {}", service.cluster.nodes[2].child.id());
     assert_status(port, "--wait 100 --json", 0, &process_id);
+    assert!(!status(port, "").contains("PRIORITY"));
+    service.cluster.run_ok(1, "CONFIG SET replica-priority 12345");
+    wait_until("the priority", || status(port, "").contains("  12345  "));
 
     service.cluster.nodes[2].kill();
     let stopped = format!("127.0.0.1:{}", service.cluster.nodes[2].port);

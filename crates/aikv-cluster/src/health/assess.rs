@@ -29,6 +29,7 @@ struct Member<'a> {
     received_us: Option<u64>,
     is_loading: bool,
     fsync_ms: u64,
+    priority: Option<u32>,
 }
 
 impl<'a> Member<'a> {
@@ -69,6 +70,7 @@ impl<'a> GroupView<'a> {
                 received_us,
                 is_loading,
                 fsync_ms: received_us.and(received).map_or(0, |received| received.report.fsync_ms),
+                priority: received.filter(|_| has_data).and_then(|received| received.report.priority),
             }
         };
         let mut members: Vec<Member<'a>> = match shard {
@@ -120,6 +122,7 @@ impl<'a> GroupView<'a> {
             is_witness: member.is_witness,
             state: member_state(member, leader_report),
             lag_entries: leader_report.and_then(|leader| leader.lag_entries.get(&member.id).copied()),
+            priority: member.priority,
             report: member.report.cloned(),
         };
         let leader = self.members.iter().find(|member| Some(member.id) == leader_id);
@@ -133,6 +136,7 @@ impl<'a> GroupView<'a> {
             is_witness: !self.group_id.is_meta(),
             state: MemberState::Unreachable,
             lag_entries: None,
+            priority: None,
             report: None,
         };
         let mut health = GroupHealth {

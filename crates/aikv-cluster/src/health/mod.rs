@@ -132,6 +132,9 @@ pub struct NodeReport {
     /// `None` in a sharded cluster, whose clients choose their node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub default_user: Option<DefaultUser>,
+    /// The node's `replica-priority`. `None` until its main thread has supplied it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub priority: Option<u32>,
     /// `None` at the start of the node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub versions: Option<NodeVersions>,
@@ -150,6 +153,8 @@ pub struct MemberHealth {
     pub state: MemberState,
     /// The number of committed entries that the member has not stored, if the leader has reported it.
     pub lag_entries: Option<u64>,
+    /// The last reported `replica-priority`. `None` unless the member holds a dataset.
+    pub priority: Option<u32>,
     /// The member's last report, which may be old.
     pub report: Option<MemberReport>,
 }

@@ -320,6 +320,7 @@ pub struct SharedRaftStatus {
     pub vitals: super::Vitals,
     pub(super) election_timeout_ms: AtomicU64,
     pub(super) default_user: Mutex<Option<DefaultUser>>,
+    pub(super) priority: Mutex<Option<u32>>,
     pub(super) health: Mutex<Arc<ClusterHealth>>,
 }
 
@@ -332,6 +333,11 @@ impl SharedRaftStatus {
     /// Passes on the state of the default user for the node's report. Only for HA mode.
     pub fn set_default_user(&self, user: DefaultUser) {
         *self.default_user.lock().unwrap_or_else(std::sync::PoisonError::into_inner) = Some(user);
+    }
+
+    /// Passes on `replica-priority` for the node's report.
+    pub fn set_priority(&self, priority: u32) {
+        *self.priority.lock().unwrap_or_else(std::sync::PoisonError::into_inner) = Some(priority);
     }
 
     /// See [`MultiRaft::timing`](super::MultiRaft::timing).

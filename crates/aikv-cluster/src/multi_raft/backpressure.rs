@@ -60,9 +60,11 @@ impl MultiRaft {
     }
 
     /// Invites replicas to take over if this primary's disk is stalled or much slower than theirs. All
-    /// suitable replicas are invited, because some may still be loading their data.
+    /// suitable replicas are invited in turn, because some may still be loading their data.
     pub(super) fn invite_faster_successors(&mut self, ready: &mut MultiRaftReady) {
-        self.invite(self.groups.data().faster_successors(), ready);
+        let group = self.groups.data_mut();
+        let successors = group.apply_priorities(group.faster_successors());
+        self.invite(successors, ready);
     }
 
     /// Invites members of this shard to take over. The first one that accepts becomes the primary.

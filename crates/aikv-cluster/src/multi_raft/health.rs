@@ -60,6 +60,7 @@ fn has_role_changed(old: &NodeReport, new: &NodeReport) -> bool {
         || old.election_timeout_ms != new.election_timeout_ms
         || old.is_unobserved != new.is_unobserved
         || old.default_user != new.default_user
+        || old.priority != new.priority
         || old.wall_ms.is_none() != new.wall_ms.is_none()
 }
 
@@ -108,6 +109,7 @@ impl MultiRaft {
             election_timeout_ms: self.own_timing.as_ms(),
             is_unobserved,
             default_user: *status.default_user.lock().unwrap_or_else(PoisonError::into_inner),
+            priority: *status.priority.lock().unwrap_or_else(PoisonError::into_inner),
             fsync_ms: status.vitals.fsync_us() / 1000,
             members: self.groups.current().map(|(id, group)| group.report(id)).collect(),
             repl_offset: status.repl_offset.load(Ordering::Relaxed),
@@ -154,15 +156,16 @@ impl MultiRaft {
             |member: &MemberHealth| member.state != MemberState::Online && member.node_id != self.node_id;
         for local in self.groups.shards_mut() {
             let health = state.latest.groups.get(&local.shard_id.group_id());
+            let members = || health.iter().flat_map(|health| &health.members);
+            let id_of = |member: &MemberHealth| Some(member.report.as_ref()?.member_id);
             let ids_where = |accepts: &dyn Fn(&MemberHealth) -> bool| {
-                let members =
-                    health.iter().flat_map(|health| &health.members).filter(|member| accepts(member));
-                members.filter_map(|member| Some(member.report.as_ref()?.member_id)).collect()
+                members().filter(|member| accepts(member)).filter_map(id_of).collect()
             };
             local.group.set_member_ranks(MemberRanks {
                 unfit: ids_where(&is_unfit),
                 unavailable: ids_where(&is_unavailable),
                 halted: ids_where(&|member| is_unavailable(member) && member.state == MemberState::Halted),
+                priorities: members().filter_map(|member| id_of(member).zip(member.priority)).collect(),
             });
         }
     }

@@ -50,7 +50,11 @@ impl MultiRaft {
         } else if self.now_us >= change.invite_at_us && self.groups.meta().group.has_leader() {
             // Without a metadata leader, the successor could not serve.
             change.invite_at_us = self.now_us + INVITATION_INTERVAL_US;
-            let mut successors = change.to.map_or_else(|| group.caught_up_successors(), |to| vec![to]);
+            let group = self.groups.data_mut();
+            let mut successors = match change.to {
+                Some(to) => vec![to],
+                None => group.apply_priorities(group.caught_up_successors()),
+            };
             successors.retain(|id| !group.is_last_choice(*id));
             self.invite(successors, ready);
         }

@@ -712,7 +712,7 @@ impl RaftGroup {
             && !self.is_caretaker
             // `raft` drops writes during a transfer.
             && !self.is_transferring()
-            && !self.should_yield_to_fit_member()
+            && !self.should_yield_to_better_member()
             && self.apply_state.phase == ApplyPhase::Following
             && (up_to_date || !self.rules.is_enabled(SafetyRule::ApplyBeforeServing))
         {

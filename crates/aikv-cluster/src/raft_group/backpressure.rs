@@ -11,7 +11,7 @@
 //! - A replica whose data lags by several seconds stops serving reads.
 
 use super::compaction::LogSize;
-use super::leader::Successor;
+use super::leader::{Rank, Successor};
 use super::{Follower, GroupReady, MemberKind, RaftGroup};
 use crate::ids::{LogIndex, MemberId, Term};
 use aikv_sys::alloc::ledger::Container;
@@ -176,20 +176,27 @@ impl RaftGroup {
     /// date, because writes are paused while it catches up. A last choice qualifies only without
     /// alternatives.
     pub(crate) fn caught_up_successors(&self) -> Vec<MemberId> {
-        let is_close = |successor: &Successor| {
-            self.log().bytes_after(successor.match_index) <= self.config.max_pending_bytes / 32
-        };
-        let is_current = |successor: &Successor| successor.match_index >= self.commit_index();
-        let mut successors: Vec<_> =
-            self.successors().into_iter().filter(is_close).filter(is_current).collect();
-        if successors.iter().any(|successor| !successor.is_preferred) {
-            // Under load, a paced follower is rarely current.
-            let preferred: Vec<_> = self.preferred_successors().into_iter().filter(is_close).collect();
-            if !preferred.is_empty() {
-                successors = preferred;
+        let mut successors = self.successors();
+        successors
+            .retain(|successor| successor.match_index >= self.commit_index() && self.is_close(successor));
+        if successors.iter().any(|successor| successor.rank == Rank::LastChoice) {
+            let fit = self.close_fit_successors();
+            if !fit.is_empty() {
+                return fit;
             }
         }
         successors.into_iter().map(|successor| successor.id).collect()
+    }
+
+    /// Returns the reachable successors that are nearly up to date and no last choice. They may miss
+    /// committed entries, because under load a paced follower is rarely current.
+    pub(super) fn close_fit_successors(&self) -> Vec<MemberId> {
+        let fit = self.successors_above(Rank::LastChoice).into_iter();
+        fit.filter(|successor| self.is_close(successor)).map(|successor| successor.id).collect()
+    }
+
+    fn is_close(&self, successor: &Successor) -> bool {
+        self.log().bytes_after(successor.match_index) <= self.config.max_pending_bytes / 32
     }
 
     // ---- backpressure ----

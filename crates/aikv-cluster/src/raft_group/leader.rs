@@ -4,8 +4,8 @@ mod pacing;
 mod preference;
 mod transfer;
 
-pub(super) use preference::LeaderPreference;
 pub(crate) use preference::MemberRanks;
+pub(super) use preference::{LeaderPreference, Rank};
 
 use super::apply::RequestedSnapshot;
 use super::backpressure::FailoverCandidate;
@@ -86,7 +86,7 @@ pub(crate) enum MainThread {
 pub(crate) struct Successor {
     pub(crate) match_index: LogIndex,
     /// See [`RaftGroup::set_member_ranks`].
-    pub(crate) is_preferred: bool,
+    pub(crate) rank: Rank,
     pub(crate) id: MemberId,
 }
 
@@ -180,8 +180,8 @@ impl RaftGroup {
         if self.cannot_serve() && self.rules.is_enabled(SafetyRule::WitnessTransfers) {
             return self.transfer_to_data_member();
         }
-        if self.should_yield_to_fit_member() {
-            return self.transfer_to_next_of(&self.preferred_successors());
+        if self.should_yield_to_better_member() {
+            return self.transfer_to_next_of(&self.successors_above(self.leader_rank(self.id)));
         }
         if self.ticks.is_multiple_of(MEMBERSHIP_CHECK_TICKS) {
             self.reconcile_membership(out);
@@ -295,7 +295,7 @@ impl RaftGroup {
             |id: MemberId| id != self.id && self.membership.is_voter(id) && self.may_be_primary(id);
         let members = self.raft.raft.prs().iter().map(|(id, progress)| Successor {
             match_index: LogIndex(progress.matched),
-            is_preferred: !self.is_last_choice(MemberId(*id)),
+            rank: self.leader_rank(MemberId(*id)),
             id: MemberId(*id),
         });
         let mut candidates: Vec<Successor> = members.filter(|member| is_eligible(member.id)).collect();

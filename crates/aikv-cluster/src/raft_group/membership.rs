@@ -9,6 +9,7 @@ use super::safety_rules::SafetyRule;
 use super::{GroupReady, MemberKind, MessageBody, RaftGroup, SenderStatus};
 use crate::ids::{LogIndex, MemberId};
 use raft::eraftpb::{ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2, ConfState};
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// Maximum number of entries by which a learner may lag when it is promoted to voter.
@@ -371,7 +372,7 @@ impl RaftGroup {
             let successors = self.membership.desired.data_voters.iter().filter(responds);
             let successors =
                 successors.filter(|id| self.membership.is_voter(**id) && !self.is_member_halted(**id));
-            if let Some(&to) = successors.min_by_key(|id| self.is_last_choice(**id)) {
+            if let Some(&to) = successors.min_by_key(|id| Reverse(self.leader_rank(**id))) {
                 self.transfer_leadership(to, out);
             }
             return;

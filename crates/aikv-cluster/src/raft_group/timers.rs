@@ -4,6 +4,7 @@
 //! A group is *idle* if it has exchanged nothing but heartbeats, and served no request, for an election
 //! timeout. An idle group sends half as many heartbeats, and lets the Raft thread sleep between them.
 
+use super::leader::Rank;
 use super::{RaftGroup, SenderStatus};
 use crate::ids::{MemberId, Term};
 use crate::timing::Timing;
@@ -114,14 +115,14 @@ impl RaftGroup {
         (self.config.max_election_ticks - self.config.election_ticks) as u64
     }
 
-    /// Members that cannot serve, such as witnesses, and unfit members time out after all others.
+    /// Members that cannot serve, such as witnesses, and members of a lower rank time out after all others.
     ///
     /// A member that has voted waits for the votes of the others. It allows for the slowest disk, and doubles
     /// the timeout with each term that fails. PreVote rounds do not back off: they abort nothing, and a long
     /// partition must not delay the election that follows it.
     fn election_timeout_ticks(&self) -> u64 {
         let timer = &self.timer;
-        let is_last = self.cannot_serve() || self.is_last_choice(self.id);
+        let is_last = self.cannot_serve() || self.leader_rank(self.id) < Rank::Preferred;
         let handicap = if is_last { self.election_spread_ticks() } else { 0 };
         let ticks = self.timing.scale(self.config.election_ticks as u64 + timer.offset_ticks + handicap);
         if !self.is_election_running() {

@@ -43,6 +43,8 @@ pub(super) struct Node {
     pub role: Option<String>,
     pub state: String,
     pub lag_entries: Option<u64>,
+    /// The `replica-priority` of a cluster node.
+    pub priority: Option<u64>,
     /// `None` if the node has not replied, so that the other fields are only the cluster's view.
     pub stats: Option<NodeStats>,
     /// Why the node has not replied.
@@ -173,6 +175,7 @@ impl Status {
             role: member.role.clone(),
             state: member.state.clone(),
             lag_entries: member.lag_entries,
+            priority: member.priority,
             stats: info.map(NodeStats::new),
             error: survey.replies[&member.node_id].as_ref().err().cloned(),
         });

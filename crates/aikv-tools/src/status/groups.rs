@@ -23,6 +23,7 @@ pub(super) struct Member {
     pub role: Option<String>,
     pub commit_index: u64,
     pub lag_entries: Option<u64>,
+    pub priority: Option<u64>,
 }
 
 impl Group {
@@ -77,6 +78,7 @@ fn parse_member(line: &str, address_kind: AddressKind) -> Option<Member> {
         role: field(line, "role").filter(|role| *role != "-").map(str::to_owned),
         commit_index: number(line, "commit_index").unwrap_or(0),
         lag_entries: number(line, "lag"),
+        priority: number(line, "priority"),
     })
 }
 

@@ -5,7 +5,8 @@ use crate::{count, describe_duration};
 use aikv_sys::util::memsize::human_bytes;
 use jiff::Timestamp;
 
-const HEADINGS: [&str; 8] = ["SHARD", "NODE", "ID", "ROLE", "STATE", "LAG", "MEMORY", "DISK FREE"];
+const HEADINGS: [&str; 9] =
+    ["SHARD", "NODE", "ID", "ROLE", "PRIORITY", "STATE", "LAG", "MEMORY", "DISK FREE"];
 
 pub(super) fn render(status: &Status) -> String {
     let mut paragraphs = vec![headline(status), table(&status.nodes)];
@@ -46,8 +47,12 @@ fn headline(status: &Status) -> String {
 /// Leaves out the empty columns.
 fn table(nodes: &[Node]) -> String {
     let is_sharded = nodes.iter().any(|node| node.shard != nodes[0].shard);
+    let priorities = || nodes.iter().filter_map(|node| node.priority);
+    let has_priorities = priorities().min() != priorities().max();
     let mut rows = vec![HEADINGS.map(str::to_owned)];
-    rows.extend(nodes.iter().map(|node| row(node, node.shard.as_deref().filter(|_| is_sharded))));
+    rows.extend(nodes.iter().map(|node| {
+        row(node, node.shard.as_deref().filter(|_| is_sharded), node.priority.filter(|_| has_priorities))
+    }));
     let mut lines = vec![String::new(); rows.len()];
     for column in (0..HEADINGS.len()).filter(|column| rows[1..].iter().any(|row| !row[*column].is_empty())) {
         let width = rows.iter().map(|row| row[column].len()).max().unwrap_or(0);
@@ -58,7 +63,7 @@ fn table(nodes: &[Node]) -> String {
     lines.iter().map(|line| line.trim_end()).collect::<Vec<_>>().join("\n")
 }
 
-fn row(node: &Node, shard: Option<&str>) -> [String; HEADINGS.len()] {
+fn row(node: &Node, shard: Option<&str>, priority: Option<u64>) -> [String; HEADINGS.len()] {
     let shorten = |id: Option<&str>| format!("{:.8}", id.unwrap_or_default());
     let stats = node.stats.as_ref();
     let state = match stats {
@@ -72,6 +77,7 @@ fn row(node: &Node, shard: Option<&str>) -> [String; HEADINGS.len()] {
         node.address.clone(),
         shorten(node.id.as_deref()),
         node.role.clone().unwrap_or_default(),
+        priority.map(|priority| priority.to_string()).unwrap_or_default(),
         state,
         node.lag_entries.map(|entries| entries.to_string()).unwrap_or_default(),
         stats.map(memory).unwrap_or_default(),

@@ -72,8 +72,9 @@ fn member_line(topology: &Topology, member: &MemberHealth, conn: &ConnInfo) -> S
         format!(" role={role} last_index={} commit_index={}", report.last_index, report.commit_index)
     });
     let lag = member.lag_entries.map_or_else(String::new, |entries| format!(" lag={entries}"));
+    let priority = member.priority.map_or_else(String::new, |priority| format!(" priority={priority}"));
     let addresses = other_addresses(topology, member, conn);
-    format!("  {} {address} {kind} {state}{progress}{lag}{addresses}\n", member.node_id)
+    format!("  {} {address} {kind} {state}{progress}{lag}{priority}{addresses}\n", member.node_id)
 }
 
 /// Returns the cluster version, and during an upgrade the last reported versions of each node.

@@ -86,6 +86,7 @@ impl RaftGroup {
     }
 
     pub(crate) fn withdraw_invitations(&mut self) {
+        self.preference.invitations = None;
         if let Some(state) = &mut self.leader_state {
             state.invited.clear();
         }
@@ -273,7 +274,7 @@ impl RaftGroup {
         if is_stuck && let Some(source) = self.witness_with_older_entries().or_else(halted_voter) {
             return self.set_transfer(source, TransferStage::WithoutPause);
         }
-        candidates.dyn_sort_by_key(|candidate| Reverse((candidate.is_preferred, *candidate)));
+        candidates.dyn_sort_by_key(|candidate| Reverse((candidate.rank, *candidate)));
         self.transfer_to_next_of(&candidates);
     }
 
