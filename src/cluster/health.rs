@@ -85,6 +85,10 @@ impl ClusterState {
         self.raft_status.vitals.report_progress(limit_ms.map(|ms| (ms + sleep_ms) * 1000));
     }
 
+    pub(crate) fn set_stopping(&self, is_stopping: bool) {
+        self.raft_status.is_stopping.store(is_stopping, Ordering::Relaxed);
+    }
+
     /// Returns true if this node's own disk has no room for new data.
     pub(crate) fn is_disk_full(&self) -> bool {
         let health = self.raft_status.health();

@@ -133,12 +133,14 @@ impl Server {
     }
 
     /// Sets the time after which the Raft thread considers this thread stuck. Work in time slices, such as
-    /// loading, is progress. A busy script is not, because no other client is served meanwhile.
+    /// loading, is progress. A busy script is not, because no other client is served meanwhile. Also reports
+    /// whether this node is stopping.
     pub(super) fn report_progress(&self) {
         if let Some(node) = self.cluster.node() {
             let now = self.time.now.mono();
             let shutdown_ms = self.lifecycle.shutdown_wait_ms(&self.config, now);
             let shutdown_ms = shutdown_ms.filter(|_| self.lifecycle.is_shutting_down());
+            node.set_stopping(self.lifecycle.is_shutting_down() || self.lifecycle.is_exiting());
             node.report_progress(&self.config, now.ms_since(self.cron.progress_at), shutdown_ms);
         }
     }

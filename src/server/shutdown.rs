@@ -72,6 +72,7 @@ impl Server {
         }
         log::warn!("User requested shutdown...");
         if self.begin_repair(flags) || self.begin_failover(flags) || self.begin_catch_up(flags) {
+            self.report_progress();
             ShutdownResult::Waiting
         } else {
             self.finish_shutdown(flags)
@@ -184,6 +185,10 @@ impl Server {
                 self.end_handover();
                 self.begin_drain(flags)
             }
+            // This node may have accepted the leadership just before the shutdown, or won an election since.
+            ShutdownWait::Drain if self.cluster.node().is_some_and(|node| node.is_primary()) => {
+                self.begin_handover(flags)
+            }
             ShutdownWait::Drain | ShutdownWait::CatchUp | ShutdownWait::AofRewrite => false,
         };
         if !has_next_wait && self.finish_shutdown(flags) == ShutdownResult::Failed {
@@ -270,6 +275,7 @@ impl Server {
         // persisted.
         self.begin_pause(PauseReason::Shutdown, Pause { all: true, until: MonoMs::MAX });
         self.lifecycle.begin_exit();
+        self.report_progress();
         self.env.request(NetOp::Exit(0));
         ShutdownResult::Exiting
     }

@@ -69,6 +69,7 @@ impl ClusterState {
             Some(voter) if voter.state != MemberState::Online => {
                 Some(format!("its state is {}", voter.state.name()))
             }
+            Some(voter) if voter.is_stopping => Some("it is shutting down".to_owned()),
             Some(_) => health.unfit_nodes.get(node_id).map(ToString::to_string),
         }
     }

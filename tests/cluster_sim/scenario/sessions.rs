@@ -411,6 +411,54 @@ fn failover_follows_the_priorities_unless_it_names_a_node() {
     });
 }
 
+/// Starts the shutdown of node 1. The returned connection has an open transaction, which prolongs the drain.
+fn stop_follower_slowly() -> Connection {
+    let mut client = Connection::with(1, "MULTI");
+    client.expect(&["OK"]);
+    send_command(1, &["SHUTDOWN", "NOSAVE", "FAILOVER"]);
+    sleep_ms(20);
+    client
+}
+
+#[test]
+fn stopping_follower_declines_the_leadership() {
+    run_seeds(4, 1_000, |seed| {
+        run_service(seed, || {
+            set_priorities([100, 1, 100])?;
+            let term = raft_field(0, "raft_term").expect("a term");
+            let _client = stop_follower_slowly();
+            Connection::with(0, "FAILOVER").expect(&["OK"]);
+            sleep_ms(1_000);
+            assert_eq!((leader(), raft_field(0, "raft_term")), (2, Some(term + 1)));
+            let mut operator = Connection::with(0, &format!("FAILOVER TO {} {PORT}", host(1)));
+            assert!(operator.receive(1_000).expect("a reply").text().contains("shutting down"));
+            expect_error(call(1, &["CLUSTER", "FAILOVER"]), "shutting down")
+        })
+    });
+}
+
+#[test]
+fn follower_that_has_accepted_before_its_shutdown_hands_over_again() {
+    run_seeds(2, 1_000, |seed| {
+        run_service(seed, || {
+            let mut clients = [1, 2].map(|idx| Connection::with(idx, "MULTI"));
+            sleep_ms(500);
+            let term = raft_field(0, "raft_term").expect("a term");
+            // The transfer waits for the leader's running command.
+            world(|world| world.nodes[0].busy_until = world.now + 300_000);
+            send_command(1, &["CLUSTER", "FAILOVER"]);
+            sleep_ms(100);
+            send_command(1, &["SHUTDOWN", "NOSAVE", "FAILOVER"]);
+            expect_within(2_000, "two transfers", || raft_field(0, "raft_term") == Some(term + 2))?;
+            expect_within(10_000, "exit", || !world(|world| world.nodes[1].up))?;
+            assert_ne!(leader(), 1);
+            clients[1].send(&["PING"]);
+            clients[1].expect(&["OK", "QUEUED"]);
+            Ok(())
+        })
+    });
+}
+
 #[test]
 fn failover_command_that_has_ended_is_not_completed_by_a_slow_follower() {
     run_seeds(2, 1_000, |seed| {

@@ -28,6 +28,7 @@ struct Member<'a> {
     /// When the report was received. `None` if there is none or it has timed out.
     received_us: Option<u64>,
     is_loading: bool,
+    is_stopping: bool,
     fsync_ms: u64,
     priority: Option<u32>,
 }
@@ -69,6 +70,7 @@ impl<'a> GroupView<'a> {
                 report,
                 received_us,
                 is_loading,
+                is_stopping: received_us.and(received).is_some_and(|received| received.report.is_stopping),
                 fsync_ms: received_us.and(received).map_or(0, |received| received.report.fsync_ms),
                 priority: received.filter(|_| has_data).and_then(|received| received.report.priority),
             }
@@ -120,6 +122,7 @@ impl<'a> GroupView<'a> {
             node_id: member.node_id.clone(),
             is_voter: voters.is_none_or(|voters| voters.contains(&member.id)),
             is_witness: member.is_witness,
+            is_stopping: member.is_stopping,
             state: member_state(member, leader_report),
             lag_entries: leader_report.and_then(|leader| leader.lag_entries.get(&member.id).copied()),
             priority: member.priority,
@@ -134,6 +137,7 @@ impl<'a> GroupView<'a> {
             node_id: format!("member-{id:x}").into(),
             is_voter: true,
             is_witness: !self.group_id.is_meta(),
+            is_stopping: false,
             state: MemberState::Unreachable,
             lag_entries: None,
             priority: None,

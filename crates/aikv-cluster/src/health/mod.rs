@@ -120,6 +120,9 @@ pub struct NodeReport {
     pub wall_ms: Option<i64>,
     /// The node is loading its dataset.
     pub is_loading: bool,
+    /// The node is shutting down.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_stopping: bool,
     /// The address on which the node serves its dashboard. `None` if its metrics port is not open.
     pub metrics_address: Option<SocketAddr>,
     /// The node's own `cluster-election-timeout`.
@@ -149,6 +152,8 @@ pub struct MemberHealth {
     pub is_voter: bool,
     /// The member stores the log, but holds no dataset.
     pub is_witness: bool,
+    /// The member still works, but its node is shutting down.
+    pub is_stopping: bool,
     /// Whether the member is working, or why it is not.
     pub state: MemberState,
     /// The number of committed entries that the member has not stored, if the leader has reported it.

@@ -302,6 +302,8 @@ pub struct SharedRaftStatus {
     /// True while the node is loading its data. The node's health report includes this flag. Written by the
     /// main thread.
     pub is_loading: AtomicBool,
+    /// A shutdown is in progress, so the node declines the leadership. Written by the main thread.
+    pub is_stopping: AtomicBool,
     /// No client of this node has read from a replica lately, so the node may apply the log up to two ticks
     /// late. Written by the main thread.
     pub is_unobserved: AtomicBool,

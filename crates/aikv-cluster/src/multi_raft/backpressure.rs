@@ -81,7 +81,7 @@ impl MultiRaft {
     /// Accepts the primary's invitation to take over, if this replica is ready to serve.
     pub(super) fn on_failover_invitation(&mut self, primary: &NodeId, ready: &mut MultiRaftReady) {
         let (shard_id, group) = (self.groups.shard_id(), self.groups.data_mut());
-        if group.is_ready_to_lead() {
+        if group.is_ready_to_lead() && !self.health.is_stopping {
             group.accept_leadership();
             ready.log_lines.push("Requesting a failover at the primary's invitation".to_owned());
             ready.messages.push((

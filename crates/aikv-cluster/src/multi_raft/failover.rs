@@ -85,7 +85,7 @@ impl MultiRaft {
         }
         let is_refused = match obstacle {
             Some(TopologyError::Unfit(_)) => self.health.latest.unfit_nodes.contains_key(&self.node_id),
-            Some(TopologyError::Halted(_)) => true,
+            Some(TopologyError::Halted(_) | TopologyError::Stopping) => true,
             _ => false,
         };
         if leader.is_none() && self.now_us < failover.deadline_us {
@@ -142,6 +142,9 @@ impl MultiRaft {
         let group = self.groups.data();
         if let Some(index) = group.halted_index() {
             return Some(TopologyError::Halted(index));
+        }
+        if self.health.is_stopping && !group.is_leader() {
+            return Some(TopologyError::Stopping);
         }
         if !failover.is_takeover && !self.groups.meta().group.has_leader() {
             return Some(self.explain_outage(self.groups.meta().id, TopologyError::NoMetaQuorum));

@@ -36,6 +36,8 @@ pub(super) struct HealthState {
     pub(crate) fitness: Fitness,
     /// See [`SharedRaftStatus::boot_wall_ms`].
     boot_wall_ms: Option<i64>,
+    /// See [`SharedRaftStatus::is_stopping`].
+    pub(super) is_stopping: bool,
 }
 
 impl HealthState {
@@ -61,6 +63,7 @@ fn has_role_changed(old: &NodeReport, new: &NodeReport) -> bool {
         || old.is_unobserved != new.is_unobserved
         || old.default_user != new.default_user
         || old.priority != new.priority
+        || old.is_stopping != new.is_stopping
         || old.wall_ms.is_none() != new.wall_ms.is_none()
 }
 
@@ -90,6 +93,7 @@ impl MultiRaft {
         self.publish_shard_id(status);
         let (topology, now_us) = (self.groups.meta().topology(), self.now_us);
         let state = &mut self.health;
+        state.is_stopping = status.is_stopping.load(Ordering::Relaxed);
         let is_small = topology.nodes.len() <= SMALL_CLUSTER_NODES;
         let interval_us = if is_small { ASSESS_INTERVAL_US } else { REPORT_INTERVAL_US };
         if now_us < state.assessed_us + interval_us
@@ -114,6 +118,7 @@ impl MultiRaft {
             members: self.groups.current().map(|(id, group)| group.report(id)).collect(),
             repl_offset: status.repl_offset.load(Ordering::Relaxed),
             is_loading: status.is_loading.load(Ordering::Relaxed),
+            is_stopping: state.is_stopping,
             metrics_address: status.metrics_address.get().copied(),
         };
         let is_due = now_us >= state.sent_us + REPORT_INTERVAL_US || has_role_changed(&state.sent, &report);
@@ -151,7 +156,8 @@ impl MultiRaft {
     /// too, so that no leader waits for it while an unfit member could serve.
     fn rank_members(&mut self) {
         let state = &self.health;
-        let is_unfit = |member: &MemberHealth| state.fitness.suspicion(&member.node_id).is_some();
+        let is_unfit =
+            |member: &MemberHealth| member.is_stopping || state.fitness.suspicion(&member.node_id).is_some();
         let is_unavailable =
             |member: &MemberHealth| member.state != MemberState::Online && member.node_id != self.node_id;
         for local in self.groups.shards_mut() {

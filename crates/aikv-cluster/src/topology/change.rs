@@ -371,6 +371,9 @@ pub enum TopologyError {
     /// A failover was requested on a node that has halted at this entry.
     #[error("ERR Failover rejected: this node cannot apply the Raft entry {0}; see its server log")]
     Halted(LogIndex),
+    /// A failover was requested on a node that is shutting down.
+    #[error("ERR Failover rejected: this node is shutting down")]
+    Stopping,
     /// A failover cannot reach a majority of the shard.
     #[error(
         "ERR Failover failed: a majority of the shard is unreachable; restart its nodes, or run CLUSTER \

@@ -22,6 +22,7 @@ pub(crate) enum Rank {
 /// The members that should not or cannot lead, according to the health reports.
 #[derive(Default)]
 pub(crate) struct MemberRanks {
+    /// The members whose node is unfit or stopping.
     pub(crate) unfit: BTreeSet<MemberId>,
     /// The other members that could not serve at their last report.
     pub(crate) unavailable: BTreeSet<MemberId>,
