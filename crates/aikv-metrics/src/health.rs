@@ -73,6 +73,8 @@ pub enum WarningKind {
     NodeImpaired,
     /// The loss of one zone or host would stop a Raft group.
     CriticalFailureDomain,
+    /// Two working voters of a Raft group cannot reach each other.
+    BrokenLink,
     /// A node should not lead.
     UnfitNode,
     /// Two nodes differ in a setting.
@@ -94,6 +96,7 @@ impl WarningKind {
             WarningKind::RelayFailing => "relay_failing",
             WarningKind::NodeImpaired => "node_impaired",
             WarningKind::CriticalFailureDomain => "critical_failure_domain",
+            WarningKind::BrokenLink => "broken_link",
             WarningKind::UnfitNode => "unfit_node",
             WarningKind::SettingDiffers => "setting_differs",
         }

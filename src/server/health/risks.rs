@@ -2,11 +2,11 @@
 
 use crate::cluster::state::ClusterState;
 use crate::server::commands::cluster::raft::group_label;
-use aikv_cluster::health::{MemberState, node_name};
+use aikv_cluster::health::{GroupHealth, MemberState, node_name};
 use aikv_cluster::ids::GroupId;
 use aikv_cluster::topology::{FailureRisk, Topology};
 use aikv_metrics::health::{Warning, WarningKind};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Returns a warning for each zone or host whose loss would stop a group. Visits all hash slots.
 pub(crate) fn placement_risks(topology: &Topology) -> Vec<Warning> {
@@ -22,10 +22,19 @@ pub(crate) fn placement_risks(topology: &Topology) -> Vec<Warning> {
     topology.failure_risks().into_iter().map(warn).collect()
 }
 
-/// Returns a warning for each unfit node, and for each setting in which a node differs from this one.
+/// Returns a warning for each broken link, each unfit node, and each setting in which a node differs from
+/// this one.
 pub(crate) fn node_risks(node: &ClusterState) -> Vec<Warning> {
     let mut risks = Vec::new();
-    for (node_id, reason) in &node.raft_status.health().unfit_nodes {
+    let health = node.raft_status.health();
+    let links: BTreeSet<_> = health.groups.values().flat_map(GroupHealth::broken_links).collect();
+    for (receiver, sender) in links {
+        let [receiver, sender] = [receiver, sender].map(|node_id| node_name(node.topology(), node_id));
+        risks.push(WarningKind::BrokenLink.warn(format!(
+            "node {receiver} gets no messages from node {sender}; check the path to its cluster-port"
+        )));
+    }
+    for (node_id, reason) in &health.unfit_nodes {
         let name = node_name(node.topology(), node_id);
         let text = format!("node {name} is unfit to lead, because {reason}; correct that on the node");
         risks.push(WarningKind::UnfitNode.warn(text));

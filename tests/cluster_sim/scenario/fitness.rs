@@ -16,7 +16,7 @@ fn has_risk(idx: usize, text: &str) -> bool {
 
 /// Waits until node 0 has exactly these warnings about the cluster.
 fn expect_warnings(expected: &[&str]) -> Result<(), String> {
-    let names = ["node_impaired", "critical_failure_domain", "unfit_node", "setting_differs"];
+    let names = ["node_impaired", "broken_link", "critical_failure_domain", "unfit_node", "setting_differs"];
     let is_expected = |info: String| names.iter().all(|name| info.contains(name) == expected.contains(name));
     expect_within(10_000, "warnings", || {
         call(0, &["INFO", "health"]).is_ok_and(|info| is_expected(info.text()))
@@ -40,6 +40,39 @@ fn warnings_about_other_nodes_begin_and_end() {
                     call(idx, &["CONFIG", "SET", "cluster-zone", zone])?;
                 }
                 expect_warnings(expected)?;
+            }
+            Ok(())
+        })
+    });
+}
+
+/// Waits until all nodes report that the shard tolerates this many failures.
+fn expect_tolerance(failures: usize) -> Result<(), String> {
+    let is_expected =
+        |line: &str| line.contains("slots=16384") && line.ends_with(&format!("tolerated={failures}"));
+    expect_within(5_000, "tolerance", || {
+        (0..3)
+            .all(|idx| call(idx, &["CLUSTER", "RAFT"]).is_ok_and(|raft| raft.text().lines().any(is_expected)))
+    })
+}
+
+#[test]
+fn shard_tolerates_no_failure_while_its_followers_could_not_elect_a_leader() {
+    run_seeds(2, 100, |seed| {
+        run_in_trio(seed, || {
+            expect_tolerance(1)?;
+            for links in [&[(1, 2), (2, 1)][..], &[(1, 2)]] {
+                world(|world| world.network.cut_links.extend(links));
+                expect_tolerance(0)?;
+                expect_within(1_000, "risk", || has_risk(0, "3:7000 gets no messages from node 10.0.0.2"))?;
+                world(|world| world.network.cut_links.clear());
+                expect_tolerance(1)?;
+                expect_warnings(&[])?;
+            }
+            for (idx, failures) in [(0, 1), (1, 1), (2, 0)] {
+                call(idx, &["CONFIG", "SET", "cluster-replica-no-failover", "yes"])?;
+                sleep_ms(500);
+                expect_tolerance(failures)?;
             }
             Ok(())
         })

@@ -430,6 +430,7 @@ fn stopping_follower_declines_the_leadership() {
             Connection::with(0, "FAILOVER").expect(&["OK"]);
             sleep_ms(1_000);
             assert_eq!((leader(), raft_field(0, "raft_term")), (2, Some(term + 1)));
+            assert!(!call(0, &["CLUSTER", "RAFT"])?.text().contains("failures_tolerated=1"));
             let mut operator = Connection::with(0, &format!("FAILOVER TO {} {PORT}", host(1)));
             assert!(operator.receive(1_000).expect("a reply").text().contains("shutting down"));
             expect_error(call(1, &["CLUSTER", "FAILOVER"]), "shutting down")

@@ -5,7 +5,7 @@ use super::{
 };
 use crate::ids::{GroupId, MemberId, NodeId};
 use crate::topology::Topology;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// A report that is older than this no longer shows that its sender is alive. A group counts as down once
 /// this much time has passed since the last report that showed the group serving. The timeout is several
@@ -28,8 +28,8 @@ struct Member<'a> {
     /// When the report was received. `None` if there is none or it has timed out.
     received_us: Option<u64>,
     is_loading: bool,
-    is_stopping: bool,
-    fsync_ms: u64,
+    /// The report of the member's node, unless it has timed out.
+    node: Option<&'a NodeReport>,
     priority: Option<u32>,
 }
 
@@ -70,8 +70,7 @@ impl<'a> GroupView<'a> {
                 report,
                 received_us,
                 is_loading,
-                is_stopping: received_us.and(received).is_some_and(|received| received.report.is_stopping),
-                fsync_ms: received_us.and(received).map_or(0, |received| received.report.fsync_ms),
+                node: received_us.and(received).map(|received| &received.report),
                 priority: received.filter(|_| has_data).and_then(|received| received.report.priority),
             }
         };
@@ -122,7 +121,9 @@ impl<'a> GroupView<'a> {
             node_id: member.node_id.clone(),
             is_voter: voters.is_none_or(|voters| voters.contains(&member.id)),
             is_witness: member.is_witness,
-            is_stopping: member.is_stopping,
+            can_take_over: !member.is_witness && !self.is_no_failover(member),
+            silent_nodes: member.node.map(|node| node.silent_nodes.clone()).unwrap_or_default(),
+            is_stopping: member.node.is_some_and(|node| node.is_stopping),
             state: member_state(member, leader_report),
             lag_entries: leader_report.and_then(|leader| leader.lag_entries.get(&member.id).copied()),
             priority: member.priority,
@@ -137,6 +138,8 @@ impl<'a> GroupView<'a> {
             node_id: format!("member-{id:x}").into(),
             is_voter: true,
             is_witness: !self.group_id.is_meta(),
+            can_take_over: false,
+            silent_nodes: BTreeSet::new(),
             is_stopping: false,
             state: MemberState::Unreachable,
             lag_entries: None,
@@ -157,6 +160,13 @@ impl<'a> GroupView<'a> {
         };
         health.waiting_for = (!is_up).then(|| self.waiting_for(&health, is_meta_up));
         health
+    }
+
+    /// The option affects neither the metadata group nor the reelection of the recorded primary.
+    fn is_no_failover(&self, member: &Member<'_>) -> bool {
+        !self.group_id.is_meta()
+            && self.topology.nodes.get(member.node_id).is_some_and(|node| node.no_failover)
+            && !self.topology.is_primary(member.node_id)
     }
 
     fn waiting_for(&self, health: &GroupHealth, is_meta_up: bool) -> String {
@@ -193,7 +203,8 @@ impl<'a> GroupView<'a> {
             None => "an election".to_owned(),
         };
         // The text omits the duration, because each change of the text is logged.
-        let is_slow = self.members.iter().any(|member| member.fsync_ms >= SLOW_FSYNC_MS);
+        let is_slow =
+            self.members.iter().filter_map(|member| member.node).any(|node| node.fsync_ms >= SLOW_FSYNC_MS);
         let cause =
             if is_slow && available >= health.quorum() { cause + ", with slow fsyncs" } else { cause };
         if impaired.is_empty() { cause } else { format!("{cause} ({impaired})") }

@@ -29,7 +29,7 @@ use crate::ids::{GroupId, LogIndex, MemberId, NodeId, Term};
 use crate::topology::Topology;
 use crate::version::NodeVersions;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 /// An fsync that takes this long delays elections noticeably, and is reported.
@@ -113,6 +113,10 @@ pub struct MemberReport {
 pub struct NodeReport {
     /// The metadata member, the data member, and then the witnesses.
     pub members: Vec<MemberReport>,
+    /// The nodes that vote in a group together with this one, and whose reports do not arrive here. Followers
+    /// exchange no Raft messages, so nothing else shows a broken link between them before an election.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub silent_nodes: BTreeSet<NodeId>,
     /// The node's replication offset, in bytes.
     pub repl_offset: u64,
     /// The node's Unix time when it sent the report. `None` until its main thread has supplied the clock.
@@ -152,6 +156,10 @@ pub struct MemberHealth {
     pub is_voter: bool,
     /// The member stores the log, but holds no dataset.
     pub is_witness: bool,
+    /// The member is no witness, and `cluster-replica-no-failover` does not keep it from leading.
+    can_take_over: bool,
+    /// See [`NodeReport::silent_nodes`]. Empty without a recent report.
+    silent_nodes: BTreeSet<NodeId>,
     /// The member still works, but its node is shutting down.
     pub is_stopping: bool,
     /// Whether the member is working, or why it is not.
@@ -165,6 +173,10 @@ pub struct MemberHealth {
 }
 
 impl MemberHealth {
+    fn is_cut_from(&self, other: &MemberHealth) -> bool {
+        self.silent_nodes.contains(&other.node_id) || other.silent_nodes.contains(&self.node_id)
+    }
+
     /// Returns true if the member works, and has a dataset that follows the log.
     fn is_applying(&self) -> bool {
         !self.is_witness && self.state.is_available() && self.state != MemberState::Halted
@@ -260,14 +272,39 @@ impl GroupHealth {
             && !followers().any(MemberHealth::is_applying)
     }
 
+    /// Iterates over the pairs of available voters in which the first gets no messages from the second.
+    pub fn broken_links(&self) -> impl Iterator<Item = (&NodeId, &NodeId)> {
+        self.available_voters().flat_map(|receiver| {
+            let silent =
+                self.available_voters().filter(|sender| receiver.silent_nodes.contains(&sender.node_id));
+            silent.map(|sender| (&receiver.node_id, &sender.node_id))
+        })
+    }
+
+    /// Returns intact voters that all reach each other. One voter that reaches a quorum is not enough for an
+    /// election, because another one may have a newer log.
+    fn dependable_voters(&self) -> Vec<&MemberHealth> {
+        let is_intact = |member: &&MemberHealth| {
+            !member.is_stopping && !matches!(member.state, MemberState::Recovering | MemberState::Halted)
+        };
+        let mut voters: Vec<_> = self.available_voters().filter(is_intact).collect();
+        loop {
+            let cuts = |index: usize| voters.iter().filter(|other| voters[index].is_cut_from(other)).count();
+            let cut_off = (0..voters.len()).filter(|index| cuts(*index) > 0);
+            let Some(worst) = cut_off.max_by_key(|index| (cuts(*index), !voters[*index].can_take_over))
+            else {
+                return voters;
+            };
+            voters.remove(worst);
+        }
+    }
+
     /// Returns how many more nodes may fail, in the worst case, without stopping the group. The group needs a
-    /// quorum and one voter that is not a witness.
+    /// connected quorum with one voter that can take over.
     pub fn failures_tolerated(&self) -> usize {
-        let is_intact =
-            |member: &&MemberHealth| !matches!(member.state, MemberState::Recovering | MemberState::Halted);
-        let intact = || self.available_voters().filter(is_intact);
-        let spare_data_voters = intact().filter(|member| !member.is_witness).count().saturating_sub(1);
-        if self.is_up() { intact().count().saturating_sub(self.quorum()).min(spare_data_voters) } else { 0 }
+        let voters = self.dependable_voters();
+        let spare_leaders = voters.iter().filter(|voter| voter.can_take_over).count().saturating_sub(1);
+        if self.is_up() { voters.len().saturating_sub(self.quorum()).min(spare_leaders) } else { 0 }
     }
 }
 

@@ -198,9 +198,10 @@ impl GroupHistory {
         let now = health.failures_tolerated();
         let before = std::mem::replace(&mut self.failures_tolerated, now);
         if before > 0 && now == 0 && health.is_up() {
-            let (available, voters) = (health.available_voters().count(), health.voters().count());
+            let (available, voters) = (health.dependable_voters().len(), health.voters().count());
             log.warnings.push(format!(
-                "One more failure would stop {}: {available} of {voters} voters are available",
+                "One more failure would stop {}: {available} of {voters} voters are available. See \
+                 aikv status",
                 group_name(id)
             ));
         }

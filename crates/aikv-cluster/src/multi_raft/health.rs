@@ -9,6 +9,7 @@ use crate::ids::NodeId;
 use crate::message::ClusterMessage;
 use crate::raft_group::MemberRanks;
 use crate::timing::Timing;
+use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError};
 
@@ -41,6 +42,17 @@ pub(super) struct HealthState {
 }
 
 impl HealthState {
+    /// See [`NodeReport::silent_nodes`].
+    fn silent_nodes(&self, my_id: &NodeId, now_us: u64) -> BTreeSet<NodeId> {
+        let own_groups =
+            self.latest.groups.values().filter(|group| group.voters().any(|voter| voter.node_id == *my_id));
+        let voters = own_groups.flat_map(|group| group.voters()).map(|voter| &voter.node_id);
+        voters
+            .filter(|id| *id != my_id && self.monitor.recent_report(id, 0, now_us).is_none())
+            .cloned()
+            .collect()
+    }
+
     fn wall_ms(&self, now_us: u64) -> Option<i64> {
         self.boot_wall_ms.map(|ms| ms.saturating_add_unsigned(now_us / 1000))
     }
@@ -64,6 +76,7 @@ fn has_role_changed(old: &NodeReport, new: &NodeReport) -> bool {
         || old.default_user != new.default_user
         || old.priority != new.priority
         || old.is_stopping != new.is_stopping
+        || !old.silent_nodes.is_subset(&new.silent_nodes)
         || old.wall_ms.is_none() != new.wall_ms.is_none()
 }
 
@@ -116,6 +129,7 @@ impl MultiRaft {
             priority: *status.priority.lock().unwrap_or_else(PoisonError::into_inner),
             fsync_ms: status.vitals.fsync_us() / 1000,
             members: self.groups.current().map(|(id, group)| group.report(id)).collect(),
+            silent_nodes: state.silent_nodes(&self.node_id, now_us),
             repl_offset: status.repl_offset.load(Ordering::Relaxed),
             is_loading: status.is_loading.load(Ordering::Relaxed),
             is_stopping: state.is_stopping,

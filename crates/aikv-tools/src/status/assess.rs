@@ -9,6 +9,9 @@ use serde::Serialize;
 use std::collections::BTreeMap;
 use std::fmt;
 
+const NO_SPARE_NODE: &str = "tolerates no failure; it needs three running voters that reach each other, and \
+                             a follower without cluster-replica-no-failover";
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Verdict {
@@ -248,6 +251,12 @@ impl Judge {
             self.check_progress(status, survey, group);
         }
         status.is_only_behind = !has_other_problems && !status.problems.is_empty();
+        // Any other problem names the cause more precisely.
+        if self.evidence == Evidence::DirectReply && status.problems.is_empty() {
+            for group in survey.groups.iter().filter(|group| group.lacks_spare_node()) {
+                status.add_problem(&format!("group {}", group.name), NO_SPARE_NODE);
+            }
+        }
         let best_info = |group: &Group| {
             let infos = group.data_members().filter_map(|member| survey.info_of(member));
             infos.max_by_key(|info| info.field("raft_role") == "leader")
@@ -301,7 +310,8 @@ mod tests {
     fn survey(commit_index: u64, applied_index: Option<u64>) -> Survey {
         let info = |index| Info::from(format!("health_status:ok\nraft_shard:1\nraft_applied_index:{index}"));
         let view = format!(
-            "group=1 slots=16384 leader=a:1\n  a a:1 voter online commit_index={commit_index}\n  \
+            "group=1 slots=16384 leader=a:1 failures_tolerated=1\n  \
+             a a:1 voter online commit_index={commit_index}\n  \
              b b:1 voter online commit_index={commit_index}\ncluster_version=1\n  a:1 node_version=1"
         );
         let follower = applied_index.map(info).ok_or_else(String::new);
@@ -320,6 +330,19 @@ mod tests {
             [Evidence::ClusterView, Evidence::DirectReply].map(verdict),
             [Verdict::Ok, Verdict::Degraded]
         );
+    }
+
+    #[test]
+    fn gate_needs_a_spare_node_in_a_group_with_slots_and_several_data_members() {
+        let passes = |evidence, slots, members| {
+            let mut survey = survey(10, Some(10));
+            let group = &mut survey.groups[0];
+            (group.failures_tolerated, group.slots) = (0, slots);
+            group.members.truncate(members);
+            Judge::new(evidence).assess(&survey).problems.is_empty()
+        };
+        assert!(!passes(Evidence::DirectReply, 1, 2) && passes(Evidence::ClusterView, 1, 2));
+        assert!(passes(Evidence::DirectReply, 0, 2) && passes(Evidence::DirectReply, 1, 1));
     }
 
     #[test]

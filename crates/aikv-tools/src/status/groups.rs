@@ -36,6 +36,11 @@ impl Group {
         self.members.iter().filter(|member| self.is_shard() && !member.is_witness)
     }
 
+    /// Returns true if the group is meant to survive a restart, but would not.
+    pub(super) fn lacks_spare_node(&self) -> bool {
+        self.slots > 0 && self.data_members().count() > 1 && self.failures_tolerated == 0
+    }
+
     /// Returns `None` while the group does not serve, because its members may then know only an old index.
     pub(super) fn commit_index(&self) -> Option<u64> {
         self.members.iter().map(|member| member.commit_index).max().filter(|_| self.waiting_for.is_none())

@@ -26,7 +26,8 @@ const LONG_TIMEOUT: Duration = Duration::from_secs(10);
 
 const AFTER_HELP: &str = "\
 Exits with 0 if the server is healthy, and every member is online and has caught up. Warnings do not count.
-An ACL user needs +info +cluster|raft. In a rolling restart, use --wait after each node, the leader last.
+With --wait, each shard that has slots and replicas must also tolerate a failure. In a rolling restart, use
+--wait before and after each node, the leader last. An ACL user needs +info +cluster|raft.
 
 Examples:
   aikv status
