@@ -48,6 +48,7 @@ fn leader_crashes_and_hands_over_as_written() {
     let machines = &set_up_cluster("");
     let mut application = Application::new(machines, &SERVICE);
     application.write_during(|| {
+        machines.run(1, step("Keep an off-site replica"));
         let [crash, read] = steps("Try a crash");
         machines.run(leader_last(machines)[2], crash);
         assert_output("Try a crash", &machines.run(1, read));
