@@ -47,10 +47,10 @@ impl Server {
         if cluster.is_primary() {
             cluster.send(ClusterRequest::HandOver);
         }
-        // Stop waiting if no other node is reachable. When all nodes are shut down together, no node is left
-        // to take over.
+        // Stop waiting if no other node is reachable, or if all replicas are stopping too. When all nodes are
+        // shut down together, no node is left to take over.
         let is_isolated = cluster.is_stale() && cluster.raft_status.is_partitioned.load(Ordering::Relaxed);
-        !is_isolated && self.is_recorded_as_primary()
+        !is_isolated && self.is_recorded_as_primary() && self.has_successor()
     }
 
     /// Logs the result of the handover.
@@ -104,11 +104,13 @@ impl Server {
         let Some(cluster) = self.cluster.node() else {
             return self.replication.replicas.iter().any(|(_, replica)| replica.is_online());
         };
+        let health = cluster.raft_status.health();
         cluster.topology().nodes.iter().any(|(id, node)| {
             id != cluster.my_id()
                 && Some(node.shard_id) == cluster.shard_id()
                 && !node.failed
                 && !node.no_failover
+                && !health.nodes.get(id).is_some_and(|report| report.is_stopping)
         })
     }
 }

@@ -411,11 +411,11 @@ fn failover_follows_the_priorities_unless_it_names_a_node() {
     });
 }
 
-/// Starts the shutdown of node 1. The returned connection has an open transaction, which prolongs the drain.
-fn stop_follower_slowly() -> Connection {
-    let mut client = Connection::with(1, "MULTI");
+/// Starts a node's shutdown. The returned connection has an open transaction, which prolongs the drain.
+fn stop_follower_slowly(idx: usize) -> Connection {
+    let mut client = Connection::with(idx, "MULTI");
     client.expect(&["OK"]);
-    send_command(1, &["SHUTDOWN", "NOSAVE", "FAILOVER"]);
+    send_command(idx, &["SHUTDOWN", "NOSAVE", "FAILOVER"]);
     sleep_ms(20);
     client
 }
@@ -426,7 +426,7 @@ fn stopping_follower_declines_the_leadership() {
         run_service(seed, || {
             set_priorities([100, 1, 100])?;
             let term = raft_field(0, "raft_term").expect("a term");
-            let _client = stop_follower_slowly();
+            let _client = stop_follower_slowly(1);
             Connection::with(0, "FAILOVER").expect(&["OK"]);
             sleep_ms(1_000);
             assert_eq!((leader(), raft_field(0, "raft_term")), (2, Some(term + 1)));
@@ -434,6 +434,17 @@ fn stopping_follower_declines_the_leadership() {
             let mut operator = Connection::with(0, &format!("FAILOVER TO {} {PORT}", host(1)));
             assert!(operator.receive(1_000).expect("a reply").text().contains("shutting down"));
             expect_error(call(1, &["CLUSTER", "FAILOVER"]), "shutting down")
+        })
+    });
+}
+
+#[test]
+fn stopping_leader_does_not_wait_for_followers_that_stop_too() {
+    run_seeds(2, 1_000, |seed| {
+        run_service(seed, || {
+            let _clients = [1, 2].map(stop_follower_slowly);
+            send_command(0, &["SHUTDOWN", "NOSAVE", "FAILOVER"]);
+            expect_within(2_000, "exit", || !world(|world| world.nodes[0].up))
         })
     });
 }

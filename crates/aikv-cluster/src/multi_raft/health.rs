@@ -106,7 +106,10 @@ impl MultiRaft {
         self.publish_shard_id(status);
         let (topology, now_us) = (self.groups.meta().topology(), self.now_us);
         let state = &mut self.health;
-        state.is_stopping = status.is_stopping.load(Ordering::Relaxed);
+        if state.is_stopping != status.is_stopping.load(Ordering::Relaxed) {
+            // The process may exit before the next regular report.
+            (state.is_stopping, state.assessed_us) = (!state.is_stopping, 0);
+        }
         let is_small = topology.nodes.len() <= SMALL_CLUSTER_NODES;
         let interval_us = if is_small { ASSESS_INTERVAL_US } else { REPORT_INTERVAL_US };
         if now_us < state.assessed_us + interval_us
