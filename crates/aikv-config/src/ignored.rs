@@ -226,7 +226,7 @@ macro_rules! options_with_ignored { ($($table:tt)*) => { super::spec::options! {
     Cluster(Scope::Node) {
         /// Rank of this replica in an automatic failover.
         "cluster-replica-priority" cluster_replica_priority: u32 = 0, int(0, UINT_MAX), MODIFIABLE,
-            note: Some("any replica that has every committed write can be elected");
+            note: Some("a cluster uses replica-priority, in which 0 is the last choice");
         /// File in which a node stores its cluster configuration.
         "cluster-config-file" cluster_config_file: String = "nodes.conf".to_owned(), TEXT, IMMUTABLE,
             note: Some("the topology is stored in the `cluster` directory inside the data directory");

@@ -679,7 +679,9 @@ options_with_ignored! {
         /// Port that a replica reports to its primary. 0 uses the listening port.
         "replica-announce-port" replica_announce_port: u16 = 0, int(0, 65535), MODIFIABLE,
             aliases: &["slave-announce-port"];
-        /// Priority for promotion by Sentinel. Lower values are preferred, and 0 prevents promotion.
+        /// Priority for promotion, by Sentinel or at a planned leader change of a cluster.
+        /// Lower values are preferred. Sentinel never promotes a replica with 0, and a cluster chooses such a
+        /// node only if no other fit node can lead.
         "replica-priority" replica_priority: u32 = 100, int(0, INT_MAX), MODIFIABLE,
             aliases: &["slave-priority"];
         /// Close a replication connection after this many seconds without data from the other side.
