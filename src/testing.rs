@@ -62,6 +62,11 @@ impl TestServer {
         self.accept(ConnInfo { is_local: true, ..ConnInfo::default() }).expect("the client is accepted")
     }
 
+    /// Completes a replica's `NetOp::Connect`, which starts the handshake with the primary.
+    pub fn on_primary_connected(&mut self, link: ClientIndex) {
+        self.with_primary_conn(|conn| conn.on_primary_connected(link, ConnInfo::default()));
+    }
+
     /// Appends to a client's input without executing anything.
     pub fn feed(&mut self, client: ClientIndex, bytes: &[u8]) {
         self.clients.get_mut(client).expect("the client exists").query_buf.feed(bytes);

@@ -21,6 +21,8 @@ pub(crate) const USER_FIELD: &str = "aikv-acl-user";
 pub(crate) const OPTIONS_FIELD: &str = "aikv-options";
 /// The aux field of a Raft snapshot that holds a script from SCRIPT LOAD.
 pub(crate) const SCRIPT_FIELD: &str = "aikv-script";
+/// The aux field that a Raft snapshot has while the followers keep a replication backlog.
+pub(crate) const BACKLOG_FIELD: &str = "aikv-backlog";
 
 /// An aux field of an RDB file.
 pub struct AuxField {

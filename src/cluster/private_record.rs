@@ -7,6 +7,7 @@
 use super::options::OptionValues;
 use super::session_move::{Announcement, HandoverId, MovedScripts};
 use aikv_cluster::ids::NodeId;
+use aikv_db::propagation::ReplOffset;
 use aikv_db::resp::Args;
 use aikv_persistence::manager::last_backup::LastBackup;
 use aikv_sys::clock::UnixMs;
@@ -23,6 +24,9 @@ const HANDOVER: &[u8] = b"aikv-handover";
 const SCRIPTS: &[u8] = b"aikv-scripts";
 const BACKUP: &[u8] = b"aikv-backup";
 const TIME: &[u8] = b"aikv-time";
+const REPL_ID: &[u8] = b"aikv-repl-id";
+const BACKLOG: &[u8] = b"aikv-backlog";
+const KEEP: &[u8] = b"keep";
 const UNIX_MS: &[u8] = b"unix-ms";
 
 pub(crate) enum PrivateRecord<'a> {
@@ -38,6 +42,11 @@ pub(crate) enum PrivateRecord<'a> {
     Backup(UnixMs),
     /// `aikv-time unix-ms <time>`: all earlier writes were made by this time. Only `aikv restore` uses it.
     Time(UnixMs),
+    /// `aikv-repl-id <replication ID> <offset>`: the first record of a term, with the offset at which that
+    /// record starts in the leader's stream.
+    ReplId { replid: &'a str, offset: ReplOffset },
+    /// `aikv-backlog keep <0 | 1>`: whether the followers keep a backlog for the leader's replicas.
+    Backlog { is_kept: bool },
 }
 
 /// A private record that this release cannot apply. Holds only the kind, because the other arguments can be
@@ -89,6 +98,12 @@ impl<'a> PrivateRecord<'a> {
             PrivateRecord::Time(time) => {
                 write(&[REPLCONF, option, TIME, UNIX_MS, time.as_ms().to_string().as_bytes()])
             }
+            PrivateRecord::ReplId { replid, offset } => {
+                write(&[REPLCONF, option, REPL_ID, replid.as_bytes(), offset.0.to_string().as_bytes()])
+            }
+            PrivateRecord::Backlog { is_kept } => {
+                write(&[REPLCONF, option, BACKLOG, KEEP, if *is_kept { b"1" } else { b"0" }])
+            }
             PrivateRecord::Backup(time) => {
                 write(&[REPLCONF, option, BACKUP, UNIX_MS, time.as_ms().to_string().as_bytes()])
             }
@@ -133,6 +148,13 @@ impl<'a> PrivateRecord<'a> {
             }
             TIME if has_one_pair && args.get(3) == UNIX_MS => {
                 PrivateRecord::Time(UnixMs::from_ms(aikv_sys::util::num::parse_i64(args.get(4))?))
+            }
+            REPL_ID if has_one_pair => PrivateRecord::ReplId {
+                replid: std::str::from_utf8(args.get(3)).ok()?,
+                offset: ReplOffset(number(4)?),
+            },
+            BACKLOG if has_one_pair && args.get(3) == KEEP => {
+                PrivateRecord::Backlog { is_kept: number(4)? != 0 }
             }
             _ => return None,
         })
@@ -192,6 +214,8 @@ mod tests {
         assert_encoding(scripts(1), "aikv-scripts|7|x");
         assert_encoding(PrivateRecord::Backup(UnixMs::from_ms(7000)), "aikv-backup|unix-ms|7000");
         assert_encoding(PrivateRecord::Time(UnixMs::from_ms(7000)), "aikv-time|unix-ms|7000");
+        assert_encoding(PrivateRecord::ReplId { replid: "ab", offset: ReplOffset(7) }, "aikv-repl-id|ab|7");
+        assert_encoding(PrivateRecord::Backlog { is_kept: true }, "aikv-backlog|keep|1");
     }
 
     #[test]

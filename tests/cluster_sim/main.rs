@@ -38,7 +38,7 @@ fn prepare_hashes() {
 }
 
 /// Runs a scenario with one seed (`default` in a full run), or with `AIKV_SEEDS` seeds up to `max_seeds`.
-fn run_seeds(default: u64, max_seeds: u64, scenario: fn(u64) -> Result<world::SimStats, String>) {
+fn run_seeds(default: u64, max_seeds: u64, scenario: impl Fn(u64) -> Result<world::SimStats, String>) {
     prepare_hashes();
     let (first, count) = (env_or("AIKV_SEED", 1), env_or("AIKV_SEEDS", test_size(1, default)).min(max_seeds));
     for seed in first..first + count {

@@ -5,6 +5,7 @@ use crate::service_port::ServicePort;
 use crate::world::relay::RelayInput;
 use crate::world::tcp::TcpLink;
 use crate::world::{self, ConnOwner, SimNode, world};
+use aikv::testing::config_with;
 use aikv::testing::relay::Arrival;
 use aikv::testing::server::Server;
 use aikv::testing::server::cluster::{MeetId, NodeBootstrap};
@@ -14,7 +15,7 @@ use aikv::testing::server::migrate_conn::MigrateTransport;
 use aikv_clients::client::{CloseMode, ConnInfo};
 use aikv_cluster::meet::{MeetError, MeetResponse};
 use aikv_cluster::multi_raft::{ClusterEvent, ClusterRequest};
-use aikv_config::{ClusterMode, Config};
+use aikv_config::ClusterMode;
 use aikv_db::client_id::ClientIndex;
 use aikv_sys::background::Background;
 use aikv_sys::clock::Clock;
@@ -97,10 +98,11 @@ impl SimServer {
         idx: usize,
         node: &SimNode,
         mode: ClusterMode,
+        options: &[(&str, &str)],
         clock: Clock,
         bootstrap: NodeBootstrap,
     ) -> SimServer {
-        let mut config = Config::default();
+        let mut config = config_with(options);
         let options = [("save", ""), ("cluster-enabled", "yes"), ("cluster-node-timeout", "1500")];
         let options = options.map(|(name, value)| (name.as_bytes(), value.as_bytes()));
         config.set(&options).expect("known options");
@@ -114,6 +116,7 @@ impl SimServer {
         config.debug_cold_values = std::env::var("AIKV_DEBUG_COLD_VALUES").is_ok_and(|value| value == "yes");
         config.tier_dir = std::env::temp_dir().display().to_string();
         config.port = PORT;
+        config.repl_diskless_sync_delay = 0;
         config.cluster_stuck_timeout = STUCK_TIMEOUT_MS;
         config.cluster_election_timeout = node.election_timeout_ms;
         config.cluster_mode = mode;
@@ -196,6 +199,7 @@ impl SimServer {
                 self.ready_again.push(index);
             }
         }
+        self.server.replication.on_rdb_pipe_readable();
         self.server.run_cron();
         self.server.before_sleep();
         self.ready_again.extend(self.server.clients.take_woken());

@@ -17,7 +17,7 @@ use aikv_cluster::raft_group::{ApplyResult, ApplyTask, FsyncedOffsets, GroupSnap
 use aikv_cluster::wal;
 use aikv_config::WriteAcks;
 use aikv_db::propagation::ReplStream;
-use aikv_db::propagation::{ReplIds, ReplOffset, SinkAck, SinkKind};
+use aikv_db::propagation::{ReplOffset, SinkAck, SinkKind};
 use aikv_db::resp::QueryBuffer;
 use aikv_persistence::manager::rdb::load::RdbLoad;
 use aikv_sys::clock::MonoMs;
@@ -62,15 +62,11 @@ impl Server {
         let is_new = self.cluster.expect_node().shard.term() != Some(term);
         if is_new {
             self.lifecycle.set_replica(false);
-            self.repl_stream.set_skipped_writes(0);
-            let old_id = self.repl_stream.repl_ids().replid.clone();
-            let end = self.repl_stream.end_offset();
-            self.with_primary(|primary| primary.close_replicas());
-            self.repl_stream
-                .set_repl_ids(ReplIds { replid: new_repl_id(), previous: Some((old_id, end)) }, end);
+            self.with_primary(|primary| primary.begin_term());
             let sink = self.add_sink(SinkKind::RaftGroup);
-            self.cluster.expect_node().shard.begin_term(sink, end);
+            self.cluster.expect_node().shard.begin_term(sink, self.repl_stream.end_offset());
             self.with_node(ClusterState::update_quorum_durability);
+            self.with_primary(|primary| primary.log_repl_id());
         }
         self.cluster.expect_node().shard.become_primary(term);
         if is_new {
@@ -262,6 +258,9 @@ impl Server {
         self.search.begin_catch_up();
         self.cluster.expect_node().shard.record_snapshot_load(snapshot.last_included.index);
         let Some(mut file) = file else {
+            // The whole log follows, so the offsets must start where they did on the other members.
+            self.reset_repl_stream(new_repl_id(), ReplOffset(0));
+            self.with_primary(|primary| primary.apply_backlog_change(false));
             self.with_users(|users| users.restore_replicated_users(ReplicatedUsers::default()));
             settings::adopt_options(self, OptionValues::default());
             self.with_node(ClusterState::impose_definitions);

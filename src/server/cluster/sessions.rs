@@ -22,6 +22,7 @@ use aikv_db::propagation::ReplStream;
 use aikv_db::resp::Args;
 use aikv_db::resp::reply::OutputPart;
 use aikv_db::stats::Stats;
+use aikv_persistence::replication::replicas::Replicas;
 use aikv_sys::clock::MonoMs;
 use serde::{Deserialize, Serialize};
 use std::collections::HashSet;
@@ -84,6 +85,7 @@ pub(crate) struct Sessions<'a> {
     repl_stream: &'a mut ReplStream,
     lifecycle: &'a mut Lifecycle,
     stats: &'a mut Stats,
+    replicas: &'a Replicas,
     acl: &'a Acl,
     table: &'a CommandTable,
     config: &'a Config,
@@ -106,6 +108,7 @@ impl Server {
             repl_stream: &mut self.repl_stream,
             lifecycle: &mut self.lifecycle,
             stats: &mut self.stats,
+            replicas: &self.replication.replicas,
             acl: &self.acl,
             table: &self.table,
             config: &self.config,
@@ -235,7 +238,9 @@ impl Sessions<'_> {
         receivers: &HashSet<ClientId>,
     ) -> Option<OutgoingSession> {
         let scripts_of = client.flags.has_sent_eval.then_some(id);
-        if client.has_held_output() || !self.has_scripts(scripts_of) {
+        // The record lacks the options of REPLCONF, without which a replica would not learn the next ID.
+        let is_replica = self.replicas.get(client.id).is_some();
+        if is_replica || client.has_held_output() || !self.has_scripts(scripts_of) {
             return None;
         }
         let awaited_in = receivers.contains(&client.id).then_some(id);

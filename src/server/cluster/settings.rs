@@ -1,7 +1,7 @@
 //! A server's settings at a failover: cluster-wide options and loaded scripts carry over, and
 //! temporary modes end.
 
-use crate::cluster::data_files::{OPTIONS_FIELD, SCRIPT_FIELD, USER_FIELD, read_aux_fields};
+use crate::cluster::data_files::{BACKLOG_FIELD, OPTIONS_FIELD, SCRIPT_FIELD, USER_FIELD, read_aux_fields};
 use crate::cluster::options::OptionValues;
 use crate::cluster::private_record::PrivateRecord;
 use crate::cluster::service::require_node_port;
@@ -83,6 +83,9 @@ pub(super) fn snapshot_fields(server: &Server) -> Vec<(&'static str, String)> {
             PrivateRecord::Options(options.clone()).encode_as_ack(|args| join_args(args.iter().copied()));
         fields.push((OPTIONS_FIELD, text(line)));
     }
+    if server.replication.is_backlog_on_followers {
+        fields.push((BACKLOG_FIELD, "1".to_owned()));
+    }
     fields
 }
 
@@ -96,7 +99,9 @@ pub(super) fn restore_from_snapshot(server: &mut Server, file: &File, path: &Pat
         drop(cache.flush());
     }
     let mut options = OptionValues::default();
+    let mut is_backlog_kept = false;
     for field in read_aux_fields(&server.config, file) {
+        is_backlog_kept |= field.name == BACKLOG_FIELD;
         let words = split_args(&field.value).unwrap_or_default();
         let words: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
         if field.name == OPTIONS_FIELD
@@ -111,6 +116,7 @@ pub(super) fn restore_from_snapshot(server: &mut Server, file: &File, path: &Pat
         }
     }
     adopt_options(server, options);
+    server.with_primary(|primary| primary.apply_backlog_change(is_backlog_kept));
 }
 
 /// Ends the temporary modes of a primary that steps down. The request that would end such a mode goes to the

@@ -312,7 +312,9 @@ fn check_can_sync(ctx: &mut ServerCtx<'_>) -> Result<(), CmdError> {
     if ctx.server.replication.failover.is_some() {
         return Err(FAILING_OVER);
     }
-    let is_outdated = ctx.server.cluster.node().is_some_and(|node| !node.can_serve_sync());
+    // A follower that has skipped a write has other data than its shard's replication ID stands for.
+    let has_skipped = ctx.server.repl_stream.skipped_writes() > 0;
+    let is_outdated = ctx.server.cluster.node().is_some_and(|node| has_skipped || !node.can_serve_sync());
     if is_outdated || !ctx.server.replication.is_primary_or_connected() {
         return Err(NO_LINK);
     }
@@ -365,21 +367,7 @@ fn replconf(ctx: &mut ServerCtx<'_>) -> CmdResult {
     if let Ok(Some(record)) = record
         && (ctx.client.role == ClientRole::Primary || matches!(record, PrivateRecord::Backup(_)))
     {
-        match record {
-            PrivateRecord::AclUser { name, rules } => {
-                ctx.server.with_users(|users| users.apply_replicated_user(name, rules));
-                ctx.client.reply.ok();
-            }
-            PrivateRecord::Options(values) => adopt_options(ctx.server, values),
-            PrivateRecord::Handover(announcement) => {
-                ctx.server.cluster.service_mut().moves.announced = Some(announcement);
-            }
-            PrivateRecord::Scripts(scripts) => {
-                ctx.server.with_sessions(|sessions| sessions.cache_moved_scripts(&scripts))
-            }
-            PrivateRecord::Backup(time) => last_backup::handle_notice(ctx, time),
-            PrivateRecord::Time(_) => {}
-        }
+        apply_private_record(ctx, record);
         return Ok(Outcome::Done);
     }
     if ctx.args.len().is_multiple_of(2) {
@@ -408,6 +396,31 @@ fn replconf(ctx: &mut ServerCtx<'_>) -> CmdResult {
     }
     ctx.client.reply.ok();
     Ok(Outcome::Done)
+}
+
+fn apply_private_record(ctx: &mut ServerCtx<'_>, record: PrivateRecord<'_>) {
+    let is_follower = ctx.server.cluster.is_enabled() && ctx.server.lifecycle.is_replica();
+    match record {
+        PrivateRecord::AclUser { name, rules } => {
+            ctx.server.with_users(|users| users.apply_replicated_user(name, rules));
+            ctx.client.reply.ok();
+        }
+        PrivateRecord::Options(values) => adopt_options(ctx.server, values),
+        PrivateRecord::Handover(announcement) => {
+            ctx.server.cluster.service_mut().moves.announced = Some(announcement);
+        }
+        PrivateRecord::Scripts(scripts) => {
+            ctx.server.with_sessions(|sessions| sessions.cache_moved_scripts(&scripts))
+        }
+        PrivateRecord::Backup(time) => last_backup::handle_notice(ctx, time),
+        PrivateRecord::ReplId { replid, offset } if is_follower => {
+            ctx.server.with_primary(|primary| primary.switch_repl_id(replid.to_owned(), offset));
+        }
+        PrivateRecord::Backlog { is_kept } if is_follower => {
+            ctx.server.with_primary(|primary| primary.apply_backlog_change(is_kept));
+        }
+        PrivateRecord::Time(_) | PrivateRecord::ReplId { .. } | PrivateRecord::Backlog { .. } => {}
+    }
 }
 
 /// Handles `REPLCONF ACK <offset> [FACK <offset>]`, which has no reply.

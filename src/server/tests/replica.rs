@@ -4,7 +4,6 @@
 use super::aof::{TestEnv, query, start_at};
 use crate::environment::NetOp;
 use crate::testing::{START_MS, TestServer};
-use aikv_clients::client::ConnInfo;
 use aikv_db::client_id::ClientIndex;
 use aikv_db::keyspace::HashedKey;
 use aikv_db::propagation::{Durability, DurabilityPolicy, ReplOffset};
@@ -23,7 +22,7 @@ fn connect(server: &mut TestServer) -> ClientIndex {
         _ => None,
     });
     let index = connects.expect("the replica must connect to its primary");
-    server.with_primary_conn(|conn| conn.on_primary_connected(index, ConnInfo::default()));
+    server.on_primary_connected(index);
     feed_from_primary(server, index, b"+PONG\r\n+OK\r\n+OK\r\n+OK\r\n");
     index
 }

@@ -97,7 +97,17 @@ pub fn final_check(size: usize) -> Result<(), String> {
     check_convergence(size, &lists)
 }
 
-/// Checks that all nodes converge on one topology, and all members of a shard on the expected lists.
+/// Like [`final_check`], for a scenario that may lose acknowledged writes.
+pub fn check_agreement(size: usize) -> Result<(), String> {
+    step_until(REPLY_TIMEOUT, || world(|world| world.workers.iter().all(Worker::is_idle)));
+    append_to_all(0)?;
+    let list = |key| numbers(&call_key(key, None)?).ok_or_else(|| "no list".to_owned());
+    let lists = (0..KEYS.len() as u8).map(list).collect::<Result<Vec<_>, _>>()?;
+    check_convergence(size, &lists)
+}
+
+/// Checks that all nodes converge on one topology, and all members of a shard and any attached replica on
+/// the expected lists.
 pub fn check_convergence(size: usize, lists: &[Vec<u32>]) -> Result<(), String> {
     let differs = || {
         world(|world| {
@@ -110,6 +120,10 @@ pub fn check_convergence(size: usize, lists: &[Vec<u32>]) -> Result<(), String> 
         return Err(format!("nodes 0 and {:?} have different topologies\n{groups}", differs()));
     }
     for (key, list) in lists.iter().enumerate() {
+        let copy = || world(|world| world.list_on_replica(KEYS[key]));
+        if !step_until(RECOVERY_TIMEOUT, || copy().is_none_or(|copy| copy == *list)) {
+            return Err(format!("the attached replica has {:?} in {}, not {list:?}", copy(), KEYS[key]));
+        }
         let slot = key_slot(KEYS[key].as_bytes());
         let owner = owner_of(slot).ok_or("a slot without an owner")?;
         for idx in (0..size).filter(|idx| shard_primary_of(*idx) == Some(owner)) {

@@ -2,7 +2,7 @@
 //! migrates slots and triggers failovers while clients run and faults are injected. Finally all faults
 //! are healed and the result is checked.
 
-use super::checks::{append_to_all, call_key, call_key_at, check_convergence, final_check};
+use super::checks::{append_to_all, call_key, call_key_at, check_agreement, final_check};
 use super::operator::{
     Operator, call, make_cluster, make_clusters, node_id_of, send_command, shard_primary_of, wait_for_reply,
 };
@@ -20,13 +20,14 @@ pub fn run(seed: u64) -> Result<SimStats, String> {
     run_in_world(seed, &ScenarioConfig::from_seed(seed), &main_scenario)
 }
 
-/// Runs clients in several databases against three nodes with `cluster-mode ha`, under faults and
-/// failovers.
+/// Runs clients in several databases and a replica against three nodes with `cluster-mode ha`, under faults
+/// and failovers.
 pub fn run_ha_mode(seed: u64) -> Result<SimStats, String> {
     let config = ScenarioConfig { merges: false, shards: 1, members: 3, ..ScenarioConfig::from_seed(seed) };
     run_in_world(seed, &config, &|config, size| {
         world(|world| world.is_ha_mode = true);
         make_cluster(config, size)?;
+        world(|world| world.attach_replica(None));
         start_workers_and_faults();
         let until = world(|world| world.now) + config.fault_duration.as_micros() as u64;
         while world(|world| world.now < until && world.failure.is_none()) {
@@ -125,10 +126,7 @@ pub fn run_power_loss(seed: u64) -> Result<SimStats, String> {
             world(|world| world.boot_after(idx, 500_000));
         }
         step_until(Duration::from_secs(1), || false);
-        append_to_all(0)?;
-        let list = |key| numbers(&call_key(key, None)?).ok_or_else(|| "no list".to_owned());
-        let lists = (0..KEYS.len() as u8).map(list).collect::<Result<Vec<_>, _>>()?;
-        check_convergence(size, &lists)
+        check_agreement(size)
     })
 }
 

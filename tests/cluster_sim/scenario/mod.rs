@@ -10,6 +10,7 @@ mod liveness;
 mod operator;
 mod promises;
 mod repair;
+mod replicas;
 mod sessions;
 mod slowness;
 mod upgrades;
@@ -62,4 +63,21 @@ fn run_in_world(
         Some(failure) => Err(failure),
         None => outcome.map(|()| stats),
     }
+}
+
+/// Runs a scenario in a settled HA cluster whose leader is node 0. `prepare` runs before the nodes start.
+fn run_in_ha_cluster(
+    seed: u64,
+    members: usize,
+    prepare: impl Fn(&mut World),
+    scenario: impl Fn() -> Result<(), String>,
+) -> Result<SimStats, String> {
+    let config = ScenarioConfig { merges: false, shards: 1, members, ..ScenarioConfig::from_seed(seed) };
+    run_in_world(seed, &config, &|config, size| {
+        world(|world| world.is_ha_mode = true);
+        world(&prepare);
+        operator::make_cluster(config, size)?;
+        liveness::sleep_ms(2_000);
+        scenario()
+    })
 }

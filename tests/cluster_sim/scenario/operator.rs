@@ -13,6 +13,12 @@ pub fn call(idx: usize, args: &[&str]) -> Result<RespReply, String> {
     wait_for_reply(send_command(idx, args), idx, args)
 }
 
+/// Returns a field of a node's INFO.
+pub fn info_field(idx: usize, field: &str) -> String {
+    let info = call(idx, &["INFO"]).expect("the node responds").text();
+    info.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':')).expect(field).to_owned()
+}
+
 /// Part of the error text for a missing reply.
 pub const NO_REPLY: &str = "did not reply to";
 

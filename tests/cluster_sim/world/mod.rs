@@ -11,10 +11,12 @@ mod network;
 pub mod outages;
 mod process;
 pub mod relay;
+mod replica;
 pub mod tcp;
 
 use crate::client::{WORKERS, Worker};
 use crate::node::{LoopInput, SimServer};
+use aikv::testing::server::Server;
 use aikv::testing::server::cluster::MeetId;
 use aikv_cluster::ids::{ClusterVersion, GroupId, LogIndex, MemberId, NodeId};
 use aikv_cluster::linearizability::Op;
@@ -29,6 +31,7 @@ use aikv_sys::clock::Clock;
 use aikv_sys::util::rng::{Rng, random_hex};
 use links::Links;
 use relay::{ServiceNetwork, SimRelay};
+use replica::SimReplica;
 use std::cell::RefCell;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
@@ -81,6 +84,8 @@ pub enum SimEvent {
     },
     /// Delivers the packets of the service ports, and runs all relays.
     RelayTick,
+    /// Runs one iteration of the attached replica.
+    ReplicaTick,
     Fault,
     Boot(usize),
     /// Completes `CLUSTER RESET`.
@@ -230,6 +235,8 @@ pub struct SimStats {
     pub moved_sessions: u64,
     /// Sessions that moved while they waited for a large read.
     pub moved_reads: u64,
+    pub full_resyncs: u64,
+    pub partial_resyncs: u64,
 }
 
 impl SimStats {
@@ -245,6 +252,8 @@ impl SimStats {
         self.kept_members += other.kept_members;
         self.moved_sessions += other.moved_sessions;
         self.moved_reads += other.moved_reads;
+        self.full_resyncs += other.full_resyncs;
+        self.partial_resyncs += other.partial_resyncs;
     }
 }
 
@@ -260,6 +269,9 @@ pub struct World {
     pub is_ha_mode: bool,
     /// `None` unless the nodes have relays.
     pub service: Option<ServiceNetwork>,
+    pub replica: Option<Box<SimReplica>>,
+    /// Further options with which all nodes start.
+    pub options: Vec<(&'static str, &'static str)>,
     dir: PathBuf,
     file_count: u64,
     pub nodes: Vec<SimNode>,
@@ -342,6 +354,20 @@ fn run_main_thread(idx: usize, incarnation: u64) {
     world(|world| world.finish_iteration(idx, incarnation, server, output));
 }
 
+fn read_list(server: &Server, db: usize, key: &str) -> Vec<u32> {
+    let entry = server.keyspace.peek(db, HashedKey::new(key.as_bytes()));
+    let mut all = Vec::new();
+    let mut add = |value: ListpackValue<'_>| match value {
+        ListpackValue::Int(number) => all.push(number as u32),
+        ListpackValue::Str(other) => panic!("{other:?} is not a number"),
+    };
+    if let Some(entry) = &entry {
+        let list = list::view(entry);
+        list.range(0, list.len(), Direction::Forward, &mut add);
+    }
+    all
+}
+
 impl World {
     pub fn new(seed: u64, size: usize, everysec: bool, dir: PathBuf) -> World {
         let mut world = World {
@@ -353,6 +379,8 @@ impl World {
             everysec,
             is_ha_mode: false,
             service: None,
+            replica: None,
+            options: Vec::new(),
             dir,
             file_count: 0,
             nodes: Vec::new(),
@@ -420,17 +448,7 @@ impl World {
     /// Reads a list directly from a node's keyspace, regardless of its role and slots.
     pub fn list(&mut self, idx: usize, key: &str) -> Vec<u32> {
         let server = self.nodes[idx].server.as_ref().expect("the server is between iterations");
-        let entry = server.server.keyspace.peek(self.db_of(key), HashedKey::new(key.as_bytes()));
-        let mut all = Vec::new();
-        let mut add = |value: ListpackValue<'_>| match value {
-            ListpackValue::Int(number) => all.push(number as u32),
-            ListpackValue::Str(other) => panic!("{other:?} is not a number"),
-        };
-        if let Some(entry) = &entry {
-            let list = list::view(entry);
-            list.range(0, list.len(), Direction::Forward, &mut add);
-        }
-        all
+        read_list(&server.server, self.db_of(key), key)
     }
 
     /// Returns the entry at which a running node has halted.
@@ -508,6 +526,7 @@ impl World {
             SimEvent::RetryOp { worker, op, asking } => self.retry_op(worker, op, asking),
             SimEvent::OpTimeout { worker, op } => self.on_op_timeout(worker, op),
             SimEvent::RelayTick => self.run_relays(),
+            SimEvent::ReplicaTick => self.run_replica(),
             SimEvent::Fault => self.inject_fault(),
             SimEvent::Boot(idx) => self.boot(idx),
             SimEvent::Reset(idx, mode) => self.reset(idx, mode),

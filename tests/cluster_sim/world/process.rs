@@ -105,7 +105,7 @@ impl World {
         };
         let clock = node.clock.clone();
         let mode = if self.is_ha_mode { ClusterMode::Ha } else { ClusterMode::Sharded };
-        let mut server = Box::new(SimServer::start(idx, node, mode, clock, bootstrap));
+        let mut server = Box::new(SimServer::start(idx, node, mode, &self.options, clock, bootstrap));
         if let Some(network) = &self.service {
             server.open_service_port(seed);
             node.relay = Some(Box::new(SimRelay::new(network, &server.server)));

@@ -88,6 +88,8 @@ pub struct Replication {
     pub fed_offset: ReplOffset,
     /// True if the RDB file was created only for replication, so that `rdb-del-sync-files` applies to it.
     pub rdb_is_for_sync: bool,
+    /// True if the Raft log of this node's shard has told the followers to keep a backlog.
+    pub is_backlog_on_followers: bool,
     /// Time at which the server last had a replica.
     pub no_replicas_since: MonoMs,
     /// Time of the last `PING` to the replicas.

@@ -26,6 +26,11 @@ impl Primary<'_> {
             self.replication.rdb_is_for_sync = false;
             self.persistence.remove_sync_file(self.config);
         }
+        // The successor of a FAILOVER or a leadership transfer needs a stream that has ended.
+        let can_append = !self.lifecycle.is_replica() && !self.lifecycle.is_paused_for(PauseReason::Failover);
+        if can_append && self.is_node {
+            self.log_backlog_change();
+        }
         if self.replication.replicas.is_empty() {
             self.replication.last_ping_at = now;
             return self.maybe_free_backlog(now);
@@ -33,11 +38,7 @@ impl Primary<'_> {
         self.replication.no_replicas_since = now;
         self.replication.replicas.sample_offset(now, self.repl_stream.end_offset());
         let ping_ms = u64::from(self.config.repl_ping_replica_period) * 1000;
-        // The successor of a FAILOVER or a leadership transfer needs a stream that has ended.
-        if !self.lifecycle.is_replica()
-            && !self.lifecycle.is_paused_for(PauseReason::Failover)
-            && now.ms_since(self.replication.last_ping_at) >= ping_ms
-        {
+        if can_append && now.ms_since(self.replication.last_ping_at) >= ping_ms {
             self.replication.last_ping_at = now;
             self.repl_stream.append_control_command(&[b"PING"]);
         }

@@ -6,11 +6,13 @@
 //! - `full_resync`: sends the RDB.
 //! - `feed`: fills the output buffers of the replicas, and handles `REPLCONF ACK`.
 //! - `cron`: the periodic tasks.
+//! - `shard`: shares the replication ID and the backlog between the nodes of a shard.
 
 mod cron;
 mod feed;
 mod full_resync;
 pub(crate) mod psync;
+mod shard;
 
 use self::feed::ReplicaOutput;
 use self::full_resync::PipeOutcome;

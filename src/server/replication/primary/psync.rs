@@ -58,12 +58,12 @@ impl Primary<'_> {
 
     /// Creates the backlog if there is none. A stream with neither a backlog nor a consumer (sink) does not
     /// record writes, so a partial resync could miss them. In that case this function also changes the
-    /// replication ID, which forces a full resync.
+    /// replication ID, which forces a full resync. A cluster node counts every write, and shares its ID.
     fn ensure_backlog(&mut self) {
         if self.repl_stream.backlog_size() > 0 {
             return;
         }
-        if !self.repl_stream.has_sinks() {
+        if !self.repl_stream.has_sinks() && !self.is_node {
             change_repl_id(self.repl_stream);
             let id = &self.repl_stream.repl_ids().replid;
             log::info!("Replication backlog created, my new replication ID is '{id}'");

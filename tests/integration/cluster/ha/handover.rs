@@ -164,6 +164,14 @@ fn sessions_that_cannot_move_are_closed_and_counted() {
 }
 
 #[test]
+fn replica_in_its_handshake_is_closed_and_not_moved() {
+    let service = start_service("");
+    let mut replica = session(&service, 0, &["REPLCONF capa psync2"]);
+    service.hand_over();
+    assert_eq!(replica.try_call(&[b"PING"]), None);
+}
+
+#[test]
 fn sessions_that_are_too_large_to_move_get_their_replies_however_late_they_read() {
     const READS: usize = 48;
     let service = start_service("--maxmemory 64mb");

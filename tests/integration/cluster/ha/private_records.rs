@@ -6,7 +6,7 @@ use aikv_testkit::{Reply, ServerProcess, reference, wait_until};
 use std::path::Path;
 use tempfile::TempDir;
 
-const KINDS: [&str; 5] = ["acl-user", "options", "backup", "scripts", "handover"];
+const KINDS: [&str; 6] = ["repl-id", "acl-user", "options", "backup", "scripts", "handover"];
 const ARGS: &[&str] = &["--appendonly", "yes", "--propagation-error-behavior", "panic"];
 
 fn start_replica(program: &str, dir: &Path, primary_port: u16) -> ServerProcess {
@@ -42,7 +42,7 @@ fn check_reader(program: &str) {
     let service =
         ServiceCluster::start(&["--cluster-election-timeout", "1200", "--repl-diskless-sync-delay", "0"]);
     let leader = service.leader(&[0, 1, 2]);
-    // This node keeps its role, and so its replicas.
+    // This node keeps its role, so it has all counts of resyncs.
     let port = service.cluster.nodes[(leader + 2) % 3].port;
     let dirs = [(); 2].map(|()| TempDir::new().unwrap());
     let replica = start_replica(program, dirs[0].path(), port);
@@ -51,7 +51,7 @@ fn check_reader(program: &str) {
     assert_has_all_writes(&replica);
     assert_has_all_writes(&recorder);
     let resyncs = ["sync_full", "sync_partial_ok"].map(|field| service.info((leader + 2) % 3, field));
-    assert_eq!(resyncs, ["2", "0"], "no link has broken");
+    assert_eq!(resyncs, ["2", "2"], "only the new replication ID has broken the links");
     recorder.shut_down(b"NOSAVE");
 
     let files = std::fs::read_dir(dirs[1].path().join("appendonlydir")).unwrap();

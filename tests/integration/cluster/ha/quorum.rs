@@ -65,6 +65,8 @@ impl Leader {
             }
         }
         leader.set_lease_expiry(u64::MAX);
+        leader.wait_ms(0);
+        leader.commit();
         leader
     }
 
@@ -338,7 +340,8 @@ fn ping_and_getack_for_replicas_wait_until_a_handover_has_ended() {
         leader.apply(ApplyTask::BecomePrimary(TERM));
         let delayed = [encode_request(&["REPLCONF", "GETACK", "*"]), encode_request(&["PING"])];
         let time = encode_request(&["REPLCONF", "GETACK", "aikv-time", "unix-ms", "1767225600000"]);
-        assert_eq!(appended_bytes(&mut leader), delayed.concat().len() + time.len());
+        let backlog = encode_request(&["REPLCONF", "GETACK", "aikv-backlog", "keep", "1"]);
+        assert_eq!(appended_bytes(&mut leader), delayed.concat().len() + time.len() + backlog.len());
     }
 }
 
@@ -434,4 +437,23 @@ fn query_that_saw_uncommitted_writes_does_not_finish_after_a_step_down() {
         leader.wait_ms(1);
     }
     assert_eq!(leader.received(client), "");
+}
+
+#[test]
+fn follower_with_another_offset_adopts_the_logged_one_and_forgets_its_history() {
+    let mut node = Leader::new("ha");
+    node.replay(&["REPLCONF GETACK aikv-repl-id first 0", "REPLCONF GETACK aikv-backlog keep 1", "SET a 1"]);
+    let end = node.server.repl_stream.end_offset();
+    node.apply_entries(&[&format!("REPLCONF GETACK aikv-repl-id second {}", end.0)]);
+    let stream = &node.server.repl_stream;
+    assert_eq!((&stream.repl_ids().previous, stream.start_offset().0), (&Some(("first".to_owned(), end)), 0));
+
+    let replica = node.server.connect();
+    node.server.send(replica, "PSYNC first 1");
+    node.wait_ms(0);
+    assert!(node.received(replica).starts_with("+CONTINUE"));
+    node.apply_entries(&["REPLCONF GETACK aikv-repl-id third 7"]);
+    let (stream, ids) = (&node.server.repl_stream, node.server.repl_stream.repl_ids());
+    assert_eq!((&*ids.replid, &ids.previous, stream.start_offset().0), ("third", &None, 7));
+    assert!(node.server.replication.replicas.is_empty());
 }
