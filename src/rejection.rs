@@ -12,6 +12,8 @@ use aikv_db::command::table::Command;
 pub(crate) enum Rejection {
     /// Reply with this error.
     Error(CmdError),
+    /// Reply with this error, and then close the connection.
+    Disconnect(CmdError),
     /// Leave the request in the query buffer and block the client until the request can be retried.
     Wait(WaitCause),
 }

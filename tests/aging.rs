@@ -6,7 +6,7 @@ use aikv::testing::server::cluster::NodeBootstrap;
 use aikv::testing::server::environment::NetOp;
 use aikv::testing::{SEED, START_MS, TestServer, config_with};
 use aikv_clients::acl::{ReplicatedUsers, StoredUsers};
-use aikv_clients::client::{CloseMode, ConnInfo};
+use aikv_clients::client::{CloseMode, ConnInfo, PortKind};
 use aikv_cluster::multi_raft::{MemberBatch, MultiRaft, MultiRaftReady};
 use aikv_cluster::node_file::NodeIdentity;
 use aikv_cluster::raft_group::RaftConfig;
@@ -182,7 +182,8 @@ impl Process {
     }
 
     fn connect(&mut self) -> ClientIndex {
-        let conn = ConnInfo { is_local: true, is_service: self.raft.is_some(), ..ConnInfo::default() };
+        let port = if self.raft.is_some() { PortKind::Service } else { PortKind::Node };
+        let conn = ConnInfo { is_local: true, port, ..ConnInfo::default() };
         self.server.accept(conn).unwrap()
     }
 

@@ -126,6 +126,11 @@ impl<'a> ShownAddress<'a> {
         ShownAddress { ip: &address.host, hostname: &address.hostname, port: address.port_for(conn.is_tls) }
     }
 
+    /// Like [`ShownAddress::endpoint`], for a client without cluster support, which needs a real host.
+    pub(crate) fn host(&self, preferred: EndpointType) -> &'a str {
+        if preferred == EndpointType::Hostname && !self.hostname.is_empty() { self.hostname } else { self.ip }
+    }
+
     /// Returns the host that `cluster-preferred-endpoint-type` selects.
     pub(crate) fn endpoint(&self, config: &Config) -> &'a str {
         match config.cluster_preferred_endpoint_type {

@@ -173,6 +173,8 @@ impl Cluster {
         bootstrap: NodeBootstrap,
     ) -> RaftStartParams {
         let NodeBootstrap { identity, recovered, dir, format, raft_config, rules, seed } = bootstrap;
+        self.service.reader.rounds.reset();
+        self.service.reader.rounds.set_rules(rules);
         let my_id = &identity.node_id;
         let mut rng = Rng::from_seed(seed);
         let last_topology =

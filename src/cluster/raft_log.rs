@@ -112,8 +112,9 @@ impl ClusterState {
     /// Makes replies to writes wait for a quorum if this node is primary and `cluster-write-acks` is
     /// `quorum`.
     pub(crate) fn update_quorum_durability(&mut self, ctx: &mut ClusterCtx<'_>) {
-        let has_sink = self.shard.sink().is_some();
-        ctx.repl_stream.set_quorum_required(has_sink && ctx.config.cluster_write_acks == WriteAcks::Quorum);
+        let needs_quorum = ctx.config.cluster_write_acks == WriteAcks::Quorum;
+        self.raft_status.has_local_acks.store(!needs_quorum, Ordering::Relaxed);
+        ctx.repl_stream.set_quorum_required(needs_quorum && self.shard.sink().is_some());
     }
 
     /// Schedules the deletion of keys in slots that have migrated to another shard. A previous primary may

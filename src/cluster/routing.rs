@@ -4,6 +4,7 @@
 
 use super::address::ShownAddress;
 use super::route_error::{Redirect, RouteError};
+use super::service::reader::check_reader_command;
 use super::service::{log_node_port_write, require_node_port};
 use super::state::ClusterState;
 use crate::rejection::{Rejection, queued_commands, reveals_data};
@@ -247,9 +248,12 @@ impl Router<'_> {
     /// Routes a request with `cluster-mode ha`, where the primary serves any combination of keys.
     fn route_in_ha_mode(&mut self, request: RoutedRequest<'_>) -> Result<(), Rejection> {
         let RoutedRequest { client, command, .. } = request;
+        if client.conn.is_reader() {
+            return check_reader_command(command, request.args).map_err(Rejection::Error);
+        }
         // The service port imitates a standalone server, so reject cluster commands. Client libraries use
         // this error to detect standalone mode.
-        if client.conn.is_service
+        if client.conn.is_service()
             && let Some(error) = command.spec.service_port_error
         {
             return Err(Rejection::Error(CmdError::new(error)));
@@ -261,7 +265,7 @@ impl Router<'_> {
             self.check_for_node_port_write(client, command);
             return Ok(());
         }
-        if client.conn.is_service {
+        if client.conn.is_service() {
             // Leadership is being transferred. Postpone the request, which moves with its session.
             return Err(Rejection::Wait(WaitCause::Routing));
         }
@@ -274,7 +278,7 @@ impl Router<'_> {
     /// Logs the first write to a key that bypasses the service port.
     #[inline]
     fn check_for_node_port_write(&mut self, client: &Client, command: &Command) {
-        if !client.conn.is_service
+        if !client.conn.is_service()
             && command.has_flag(Flags::WRITE)
             && !command.spec.keys.is_empty()
             && !std::mem::replace(&mut self.node.has_logged_node_port_write, true)

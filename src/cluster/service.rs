@@ -2,14 +2,19 @@
 //! those clients are disconnected. A follower relays the connections on its service port to the leader. The
 //! connections are in `relay`.
 
+pub(crate) mod reader;
+
+use self::reader::{ReaderPort, reader_clients};
 use super::Cluster;
+use super::address::ShownAddress;
 use super::session_move::{CloseReason, SessionMoves};
+use super::shard_replicas::unknown_primary;
 use super::state::ClusterState;
 use crate::lifecycle::Lifecycle;
-use aikv_clients::client::{Client, Clients};
+use aikv_clients::client::{Client, Clients, ConnInfo};
 use aikv_cluster::ids::NodeId;
 use aikv_cluster::topology::{PortPair, Topology, TopologyMode};
-use aikv_config::Config;
+use aikv_config::{Config, PrimaryAddress};
 use aikv_db::client_id::{ClientId, ClientIndex};
 use aikv_db::command::CmdError;
 use aikv_metrics::info::{Info, InfoValue, field};
@@ -128,13 +133,14 @@ pub(crate) struct RelayedBy {
     pub since: MonoMs,
 }
 
-/// The state of the service port. Unlike [`ClusterState`], it outlives `CLUSTER RESET`.
+/// The state of the service and reader ports. Unlike [`ClusterState`], it outlives `CLUSTER RESET`.
 #[derive(Default)]
 pub(crate) struct ServiceState {
     relay_status: Arc<RelayStatus>,
     /// The follower through which each relayed client is connected. Closed clients are removed lazily.
     relayed: HashMap<ClientId, RelayedBy>,
     pub moves: SessionMoves,
+    pub reader: ReaderPort,
     /// The closing clients whose remaining output the relay must send.
     pub owed_replies: HashSet<ClientId>,
 }
@@ -190,6 +196,13 @@ impl ClusterState {
         self.is_in_data_shard() && self.has_applied_log() && (self.is_primary() || !lifecycle.is_loading())
     }
 
+    /// Returns true if the default user of another running node needs a password.
+    pub(crate) fn has_peer_with_password(&self) -> bool {
+        let health = self.raft_status.health();
+        let peers = health.running_nodes().into_iter().filter(|id| id != self.my_id());
+        peers.filter_map(|id| health.nodes.get(&id)?.default_user).any(|user| user.needs_password)
+    }
+
     /// Returns true if this node is the primary of the shard that holds the data of an HA cluster.
     #[inline]
     pub(crate) fn serves_data(&self) -> bool {
@@ -211,9 +224,29 @@ impl Cluster {
         config.is_ha_mode() && self.node.as_deref().is_some_and(ClusterState::serves_data)
     }
 
-    /// Returns true if this node is a follower whose service port has clients.
-    pub(crate) fn is_relaying_clients(&self) -> bool {
-        self.service.relay_connections() > 0 && self.node.as_ref().is_some_and(|node| !node.is_primary())
+    /// Returns true if this node is a follower whose service port or reader port has clients.
+    pub(crate) fn has_clients_to_drain(&self, clients: &Clients) -> bool {
+        (self.service.relay_connections() > 0 || reader_clients(clients).next().is_some())
+            && self.node.as_ref().is_some_and(|node| !node.is_primary())
+    }
+
+    /// Advances the read rounds of a node that does not serve as the primary; see [`reader::ReadRounds`].
+    pub(crate) fn advance_read_rounds(&mut self, has_waiting_requests: bool, polled_at: MonoMs, now: MonoMs) {
+        if let Some(node) = &mut self.node {
+            self.service.reader.rounds.check_timeout(node, polled_at);
+            self.service.reader.rounds.advance(node, has_waiting_requests, now);
+        }
+    }
+
+    /// Returns the leader's service port, which the reader port names to `conn` as its primary.
+    pub(crate) fn primary_for_reader(&self, config: &Config, conn: &ConnInfo) -> PrimaryAddress {
+        let leader = self.node().and_then(|node| node.topology().nodes.get(node.recorded_primary()?));
+        leader.map_or_else(unknown_primary, |leader| PrimaryAddress {
+            host: ShownAddress::for_client(leader, conn)
+                .host(config.cluster_preferred_endpoint_type)
+                .to_owned(),
+            port: leader.client_address.service.port_for(conn.is_tls),
+        })
     }
 
     /// Returns why the service port can neither serve nor relay a client. Returns `None` if the port can do
@@ -247,7 +280,7 @@ impl Cluster {
         info.add("service_port", config.service_port);
         info.add("service_tls_port", config.service_tls_port);
         info.add("service_state", state);
-        info.add("service_clients", clients.iter().filter(|client| client.conn.is_service).count());
+        info.add("service_clients", clients.iter().filter(|client| client.conn.is_service()).count());
         info.add("service_connections_moved", self.service.moves.resumed);
         let closed =
             CloseReason::ALL.map(|reason| field(reason.name(), relay.closed[reason as usize].load(Relaxed)));
@@ -258,6 +291,9 @@ impl Cluster {
         info.add("relay_dial_failures", relay.dial_failures.load(Relaxed));
         info.add("relay_input_bytes", relay.input_bytes.load(Relaxed));
         info.add("relay_output_bytes", relay.output_bytes.load(Relaxed));
+        if config.has_reader_port() {
+            self.service.reader.add_info_fields(config, clients, info);
+        }
     }
 }
 
@@ -266,7 +302,7 @@ impl Cluster {
 /// # Errors
 /// Fails on the service port, even on the leader's, so that a mistake shows before the first failover.
 pub(crate) fn require_node_port(client: &Client, name: &str) -> Result<(), CmdError> {
-    if !client.conn.is_service {
+    if !client.conn.is_service() {
         return Ok(());
     }
     Err(CmdError::text(format!(

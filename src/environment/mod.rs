@@ -28,6 +28,8 @@ use std::sync::atomic::AtomicBool;
 pub enum NetOp {
     /// Reopen the listeners, because `port`, `bind` or a socket option has changed.
     Rebind,
+    /// Open or close the listeners of the reader port, as its state requires.
+    UpdateReaderPort,
     /// Exit the process with this status.
     Exit(i32),
     /// Exit the process with this error message.

@@ -2,7 +2,7 @@
 
 use super::FIRST_LISTENER_TOKEN;
 use super::stream::Stream;
-use aikv_clients::client::ConnInfo;
+use aikv_clients::client::{ConnInfo, PortKind};
 use aikv_config::Config;
 use aikv_sys::file::{Capability, error_at};
 use aikv_sys::process;
@@ -313,7 +313,7 @@ fn accepted_tcp(stream: mio::net::TcpStream, address: SocketAddr, is_tls: bool) 
         is_unix: false,
         is_tls,
         is_local,
-        is_service: false,
+        port: PortKind::Node,
     };
     (Stream::Tcp(stream), conn_info)
 }

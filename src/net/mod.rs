@@ -50,7 +50,7 @@ use system::System;
 use tls_handshake::TlsHandshakes;
 
 /// Base of the token range reserved for event sources other than clients.
-const RESERVED_TOKENS: usize = usize::MAX - 65;
+const RESERVED_TOKENS: usize = usize::MAX - 129;
 /// The shared waker: a DNS lookup has finished, or the Raft thread or an I/O thread has sent events.
 const WAKER: Token = Token(RESERVED_TOKENS + 2);
 /// Listener `i` has token `FIRST_LISTENER_TOKEN + i`.

@@ -2,7 +2,7 @@
 
 use super::poller::{ClientSocket, read_zeroed};
 use crate::relay::Link;
-use aikv_clients::client::ConnInfo;
+use aikv_clients::client::{ConnInfo, PortKind};
 use aikv_config::TlsAuthClientsUser;
 use aikv_sys::alloc::{ledger, thresholds};
 use aikv_sys::{blocking_socket, log};
@@ -168,7 +168,7 @@ impl ClientSocket for Stream {
                 is_unix: false,
                 is_tls: self.is_tls(),
                 is_local: address.ip().is_loopback(),
-                is_service: false,
+                port: PortKind::Node,
             })),
             (Ok(None), Err(_)) => None,
         }

@@ -7,15 +7,16 @@ use super::connection::Connection;
 use super::http::{self, MetricsHandle};
 use super::listener::{self, Listeners};
 use super::poller::{ClientSocket, Epoll, Poller};
-use super::relay::RelayHandle;
+use super::relay::{RelayHandle, with_ports};
 use super::resolver::{Resolved, Resolver};
 use super::stream::Stream;
-use super::{Host, RESERVED_TOKENS, Reactor, TLS_IS_OFF, WAKER, blocking_conn};
+use super::{FIRST_LISTENER_TOKEN, Host, RESERVED_TOKENS, Reactor, TLS_IS_OFF, WAKER, blocking_conn};
 use crate::cluster::address::has_fixed_cluster_port;
+use crate::cluster::service::reader::Closure;
 use crate::environment::{NetOp, RaftStartParams};
 use crate::relay::ServiceConn;
 use crate::server::Server;
-use aikv_clients::client::ConnInfo;
+use aikv_clients::client::{ConnInfo, PortKind};
 use aikv_config::Config;
 use aikv_db::client_id::ClientIndex;
 use aikv_sys::blocking_socket::BlockingSocket;
@@ -33,12 +34,16 @@ const BACKGROUND: Token = Token(RESERVED_TOKENS + 1);
 const RDB_PIPE: Token = Token(RESERVED_TOKENS + 3);
 /// The HTTP thread requests a metrics snapshot.
 const METRICS: Token = Token(RESERVED_TOKENS + 4);
+/// The listeners from this number on belong to the reader port.
+const FIRST_READER_LISTENER: usize = 60;
 
 /// The event sources of the main thread, other than its clients.
 pub(crate) struct System {
     /// `None` unless `cluster-mode` is `ha`.
     pub(super) relay: Option<RelayHandle>,
     listeners: Listeners,
+    /// Empty while the reader port is closed.
+    reader_listeners: Listeners,
     signals: Signals,
     /// Resolves the hostnames of outgoing connections.
     resolver: Resolver,
@@ -57,11 +62,18 @@ impl Host for System {
     type Poller = Epoll;
 
     fn accept(&self, listener: usize) -> io::Result<(Stream, ConnInfo)> {
-        self.listeners.accept(listener)
+        let Some(listener) = listener.checked_sub(FIRST_READER_LISTENER) else {
+            return self.listeners.accept(listener);
+        };
+        let (stream, conn) = self.reader_listeners.accept(listener)?;
+        Ok((stream, ConnInfo { port: PortKind::Reader, ..conn }))
     }
 
     fn is_tls(&self, listener: usize) -> bool {
-        self.listeners.is_tls(listener)
+        match listener.checked_sub(FIRST_READER_LISTENER) {
+            Some(listener) => self.reader_listeners.is_tls(listener),
+            None => self.listeners.is_tls(listener),
+        }
     }
 
     fn handle_event(reactor: &mut Reactor<System>, token: usize) {
@@ -73,6 +85,10 @@ impl Host for System {
                     reactor.connect(resolved);
                 }
                 reactor.receive_cluster_events();
+                if reactor.server.config.has_reader_port() {
+                    // The requests whose read round has ended need not wait for the next iteration.
+                    reactor.resume_clients();
+                }
                 reactor.receive_service_connections();
             }
             RDB_PIPE => reactor.server.replication.on_rdb_pipe_readable(),
@@ -127,12 +143,14 @@ impl Reactor<System> {
         let poller = Epoll::new(open_uring(&server.config))?;
         let mut listeners = Listeners::default();
         listeners.bind(&server.config, poller.registry())?;
+        listener::probe(&reader_config(&server.config), &[])?;
         poller.registry().register(&mut SourceFd(&signals.fd()), SIGNALS, Interest::READABLE)?;
         let wake_fd = server.background.wake_fd();
         poller.registry().register(&mut SourceFd(&wake_fd), BACKGROUND, Interest::READABLE)?;
         let system = System {
             relay: RelayHandle::start(&server, poller.waker())?,
             listeners,
+            reader_listeners: Listeners::default(),
             signals,
             resolver: Resolver::new(poller.waker()),
             raft_thread: None,
@@ -275,6 +293,7 @@ impl Reactor<System> {
                     // once is refused.
                     self.host.listeners.remove_socket_files();
                     self.host.listeners = Listeners::default();
+                    self.host.reader_listeners = Listeners::default();
                     self.host.exit = Some(Ok(status));
                 }
                 NetOp::Fail(failure) => self.host.exit = Some(Err(failure)),
@@ -282,6 +301,7 @@ impl Reactor<System> {
                     self.rebind();
                     self.server.if_node(|node, ctx| node.announce(ctx));
                 }
+                NetOp::UpdateReaderPort => self.update_reader_port(),
                 NetOp::ReloadClusterTls => self.reload_cluster_tls(),
                 NetOp::Connect(index, address) => {
                     if let Some(resolved) = self.host.resolver.resolve(index, address) {
@@ -347,6 +367,31 @@ impl Reactor<System> {
         // been running without metrics. As a cluster node, it may choose another port.
         self.start_http_server();
         self.server.if_node(|node, ctx| node.announce(ctx));
+    }
+
+    /// After a failure, the server's cron asks for the port again.
+    fn update_reader_port(&mut self) {
+        self.host.reader_listeners = Listeners::default();
+        let reader = &mut self.server.cluster.service_mut().reader;
+        if reader.closure().is_some() {
+            return;
+        }
+        let mut listeners = Listeners::starting_at(FIRST_LISTENER_TOKEN + FIRST_READER_LISTENER);
+        match listeners.bind(&reader_config(&self.server.config), self.poller.registry()) {
+            Ok(()) => {
+                log::info!("Reader port open on {}", listeners.addresses().join(", "));
+                self.host.reader_listeners = listeners;
+            }
+            Err(error) => {
+                let reason = Closure::BindFailed(error.to_string());
+                log::limited!(
+                    Warn,
+                    "failures of the reader port",
+                    "The reader port is closed, because {reason}"
+                );
+                reader.set_closure(Some(reason));
+            }
+        }
     }
 
     fn reload_cluster_tls(&self) {
@@ -421,6 +466,10 @@ impl Reactor<System> {
         process.tls_port = self.server.config.tls_port;
         process.bind = self.server.config.bind.clone();
     }
+}
+
+fn reader_config(config: &Config) -> Config {
+    with_ports(config, config.reader_port, config.reader_tls_port)
 }
 
 /// Sets up io_uring if it is enabled and the kernel allows it.

@@ -235,7 +235,7 @@ fn detach(server: &Server, term: Term, outgoing: OutgoingSession) -> DetachedSes
 /// Returns the session with which the relay closes a client's connection, or `None` unless the client belongs
 /// to the service port.
 pub fn closed_session(server: &mut Server, index: ClientIndex) -> Option<DetachedSession> {
-    let client = server.clients.get(index).filter(|client| client.conn.is_service)?;
+    let client = server.clients.get(index).filter(|client| client.conn.is_service())?;
     let peer = server.cluster.service().relayed_by(client.id).map_or(Peer::Client, |_| Peer::Follower);
     let mut replies = Vec::new();
     if server.cluster.service_mut().owed_replies.remove(&client.id) {

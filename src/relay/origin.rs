@@ -3,7 +3,7 @@
 
 use super::Link;
 use super::notice::Notice;
-use aikv_clients::client::ConnInfo;
+use aikv_clients::client::{ConnInfo, PortKind};
 use aikv_config::TlsAuthClientsUser;
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
@@ -89,7 +89,7 @@ impl ClientOrigin {
             // address, not the socket's: a follower on the leader's host connects from the loopback address
             // on behalf of any client.
             is_local: self.addr.parse().is_ok_and(|addr: SocketAddr| addr.ip().is_loopback()),
-            is_service: true,
+            port: PortKind::Service,
         }
     }
 }

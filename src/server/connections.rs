@@ -3,7 +3,7 @@
 use super::Server;
 use super::effects::Effects;
 use aikv_clients::acl::Acl;
-use aikv_clients::client::{ClientRole, CloseMode, ConnInfo};
+use aikv_clients::client::{ClientRole, CloseMode, ConnInfo, PortKind};
 use aikv_config::{Config, TlsAuthClients};
 use aikv_db::client_id::ClientIndex;
 use aikv_sys::log;
@@ -124,8 +124,8 @@ impl Server {
         }
         let (config, process) = (&self.config, &self.env.process);
         let is_open = !config.protected_mode && !self.acl.must_authenticate();
-        let needs_certificate =
-            config.tls_auth_clients == TlsAuthClients::Yes && process.port == 0 && config.service_port == 0;
+        let needs_certificate = config.tls_auth_clients == TlsAuthClients::Yes
+            && [process.port, config.service_port, config.reader_port] == [0; 3];
         let remote = process.addresses.iter().find(|address| !address.ip().is_loopback());
         let exposed = remote.filter(|_| is_open && !needs_certificate);
         let was_exposed = std::mem::replace(&mut self.cron.is_exposed, exposed.is_some());
@@ -145,7 +145,8 @@ pub(crate) fn service_client_limit(config: &Config) -> usize {
 
 /// Returns the number of connections at which `conn` is refused.
 pub(super) fn client_limit(config: &Config, conn: &ConnInfo) -> usize {
-    let limit = if conn.is_service { service_client_limit(config) } else { config.maxclients as usize };
+    let limit =
+        if conn.port == PortKind::Node { config.maxclients as usize } else { service_client_limit(config) };
     let subnets = &config.priority_subnets;
     let has_priority = |addr: SocketAddr| subnets.iter().any(|subnet| subnet.contains(addr.ip()));
     if subnets.is_empty() || conn.addr.parse().is_ok_and(has_priority) {
@@ -180,8 +181,8 @@ mod tests {
     use crate::testing::{TestServer, config_with};
 
     /// Connects from `addr` until the server refuses, and returns the number of accepted connections.
-    fn fill(server: &mut TestServer, addr: &str, is_service: bool) -> usize {
-        let conn = ConnInfo { addr: addr.to_owned(), is_local: true, is_service, ..ConnInfo::default() };
+    fn fill(server: &mut TestServer, addr: &str, port: PortKind) -> usize {
+        let conn = ConnInfo { addr: addr.to_owned(), is_local: true, port, ..ConnInfo::default() };
         std::iter::repeat_with(|| server.accept(conn.clone())).take_while(Result::is_ok).count()
     }
 
@@ -191,15 +192,19 @@ mod tests {
             let subnets = ("priority-subnets", "10.0.0.0/9,2001:db8::/32 192.168.0.1");
             let mut server =
                 TestServer::new(config_with(&[("maxclients", "10"), ("maxclients-reserved", "3"), subnets]));
-            assert_eq!(fill(&mut server, "10.128.0.1:5", false), 7);
+            assert_eq!(fill(&mut server, "10.128.0.1:5", PortKind::Node), 7);
             for other in ["192.168.0.2:5", "[2001:db9::7]:5", "/run/aikv.sock:0"] {
-                assert_eq!(fill(&mut server, other, false), 0, "{other}");
+                assert_eq!(fill(&mut server, other, PortKind::Node), 0, "{other}");
             }
-            assert_eq!(fill(&mut server, priority, false), 3, "{priority}");
+            assert_eq!(fill(&mut server, priority, PortKind::Node), 3, "{priority}");
             assert_eq!(server.unready_reason(), None);
         }
         let mut server = TestServer::new(config_with(&[("maxclients", "10"), ("maxclients-reserved", "3")]));
-        assert_eq!(fill(&mut server, "10.0.0.1:5", false), 10, "nothing is reserved without subnets");
+        assert_eq!(
+            fill(&mut server, "10.0.0.1:5", PortKind::Node),
+            10,
+            "nothing is reserved without subnets"
+        );
         for invalid in ["10.0.0.0/33", "10.0.0/8", "::/", "host"] {
             assert!(
                 Config::default().set(&[(b"priority-subnets", invalid.as_bytes())]).is_err(),
@@ -212,8 +217,8 @@ mod tests {
     fn service_port_leaves_connections_to_the_node_port() {
         for (maxclients, left) in [(9, 0), (100, 10), (400, 32)] {
             let mut server = TestServer::new(Config { maxclients, ..Config::default() });
-            assert_eq!(fill(&mut server, "10.0.0.1:5", true), maxclients as usize - left);
-            assert_eq!(fill(&mut server, "10.0.0.1:5", false), left);
+            assert_eq!(fill(&mut server, "10.0.0.1:5", PortKind::Service), maxclients as usize - left);
+            assert_eq!(fill(&mut server, "10.0.0.1:5", PortKind::Node), left);
         }
     }
 }

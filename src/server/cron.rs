@@ -48,6 +48,7 @@ const JOBS: &[CronJob] = &[
     (100, Server::forget_cron),
     (100, |server| server.waits().resume_postponed_clients()),
     (100, Server::check_session_pause),
+    (100, Server::reader_port_cron),
     (100, |server| server.if_node(|node, ctx| node.settings_cron(ctx))),
     (100, |server| server.if_node(|node, _| node.replay_cron())),
     (1000, |server| server.if_node(|node, ctx| node.replica_migration_cron(ctx))),

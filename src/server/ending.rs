@@ -151,7 +151,7 @@ impl Remaining {
         let has_run_in_redis = match cause {
             Pause => false,
             Routing => client.has_delayed_requests(),
-            Throttle | Listing | LargeRead | Memory | Disk => true,
+            Throttle | ReadIndex | Listing | LargeRead | Memory | Disk => true,
         };
         let is_abandoned = client.last_command.is_some_and(|next| client.has_abandoned(next));
         if has_run_in_redis && !is_abandoned { Remaining::DelayedRequests } else { Remaining::Canceled }

@@ -2,6 +2,7 @@
 
 use crate::environment::ProcessInfo;
 use crate::lifecycle::Lifecycle;
+use aikv_clients::client::PortKind;
 use aikv_config::{Config, OomClass, OomScoreAdj};
 use aikv_sys::log;
 use aikv_sys::{alloc, crash, process};
@@ -76,10 +77,9 @@ impl ProcessInfo {
     }
 }
 
-/// Returns the mode that INFO and HELLO report. `is_service` is true for a client of the service port
-/// (`cluster-mode ha`), where the server always reports `standalone`.
-pub(crate) fn mode(config: &Config, is_service: bool) -> &'static str {
-    if config.cluster_enabled && !is_service { "cluster" } else { "standalone" }
+/// Returns the mode that INFO and HELLO report on a port.
+pub(crate) fn mode(config: &Config, port: PortKind) -> &'static str {
+    if config.cluster_enabled && port == PortKind::Node { "cluster" } else { "standalone" }
 }
 
 /// Restarts the watchdog timer. Every cron run calls this, so the timer fires only if the event loop is

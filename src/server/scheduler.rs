@@ -42,7 +42,7 @@ impl Due {
     /// The job runs in every iteration, but does not wake the event loop.
     pub(super) const POLLED: Due = Due::WithinMs(u64::MAX);
 
-    fn now_if(has_work: bool, otherwise: Due) -> Due {
+    pub(super) fn now_if(has_work: bool, otherwise: Due) -> Due {
         if has_work { Due::Now } else { otherwise }
     }
 
@@ -109,6 +109,7 @@ const JOBS: &[Job] = &[
     BLOCKED_TIMEOUTS,
     PAUSE_TIMEOUTS,
     TASKS,
+    READ_ROUNDS,
     LARGE_READS,
     FAN_OUT,
     INDEXING,
@@ -161,6 +162,11 @@ const TASKS: Job = Job {
     run: Run::Proportional(Server::resume_next_task),
     next_due: |s| Due::now_if(!s.tasks.is_empty(), Due::Never),
     during_script: DuringScript::Waits,
+};
+const READ_ROUNDS: Job = Job {
+    run: Run::Unbudgeted(Server::advance_read_rounds),
+    next_due: Server::read_rounds_due,
+    during_script: DuringScript::Runs,
 };
 /// A read in progress sees the data as of its start, and so none of the writes of a busy script.
 const LARGE_READS: Job = Job {

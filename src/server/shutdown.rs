@@ -131,12 +131,15 @@ impl Server {
         true
     }
 
-    /// Defers the shutdown until the leader has closed the connections that this node relays. Returns false
-    /// if there is no such connection or no time to wait.
+    /// Defers the shutdown until the connections of the service port and the reader port are closed. Returns
+    /// false if there is no such connection or no time to wait.
     fn begin_drain(&mut self, flags: ShutdownFlags) -> bool {
         let now = self.time.now.mono();
         let wait_ms = DRAIN_MS.min(self.lifecycle.shutdown_wait_ms(&self.config, now).unwrap_or(0));
-        if wait_ms == 0 || flags.contains(ShutdownFlags::NOW) || !self.cluster.is_relaying_clients() {
+        if wait_ms == 0
+            || flags.contains(ShutdownFlags::NOW)
+            || !self.cluster.has_clients_to_drain(&self.clients)
+        {
             return false;
         }
         let until = now.plus_ms(wait_ms);
@@ -166,7 +169,7 @@ impl Server {
             ShutdownWait::AofRewrite if self.persistence.aof.is_being_repaired() => return,
             ShutdownWait::AofRewrite => false,
             ShutdownWait::Handover => self.continue_handover(),
-            ShutdownWait::Drain => self.cluster.is_relaying_clients(),
+            ShutdownWait::Drain => self.cluster.has_clients_to_drain(&self.clients),
         };
         if is_waiting && self.time.now.mono() < pending.until {
             return;

@@ -3,6 +3,7 @@
 
 use crate::node::host;
 use crate::world::{ConnOwner, SimEvent, World};
+use aikv_clients::client::PortKind;
 use aikv_cluster::linearizability::{Op, Reply};
 pub use aikv_testkit::Reply as RespReply;
 use aikv_testkit::encode_request;
@@ -59,10 +60,17 @@ impl World {
         worker == WORKERS - 1
     }
 
-    /// Returns true if the connection should use the service port. In HA mode, workers 0 and 1 do so.
-    pub fn prefers_service_port(&self, conn_id: u64) -> bool {
-        let owner = self.connections.get(&conn_id).map(|connection| connection.owner);
-        self.is_ha_mode && matches!(owner, Some(ConnOwner::Worker(0 | 1)))
+    fn port_of(&self, worker: usize) -> PortKind {
+        match worker {
+            0 | 1 if self.is_ha_mode => PortKind::Service,
+            2 | 3 if self.options.iter().any(|(name, _)| *name == "reader-port") => PortKind::Reader,
+            _ => PortKind::Node,
+        }
+    }
+
+    /// Returns true if the worker only reads, and picks a random node each time.
+    fn reads_anywhere(&self, worker: usize) -> bool {
+        World::reads_replicas(worker) || self.port_of(worker) == PortKind::Reader
     }
 
     /// Starts a worker's next operation.
@@ -70,7 +78,7 @@ impl World {
         if self.healed || self.workers[worker].op.is_some() {
             return;
         }
-        let writes = !World::reads_replicas(worker) && self.rng.below(2) == 0;
+        let writes = !self.reads_anywhere(worker) && self.rng.below(2) == 0;
         let append = writes.then(|| self.next_value());
         let key = self.rng.below(KEYS.len() as u64) as u8;
         self.ops.push(Op { key, append, began: self.now, ended: u64::MAX, reply: None });
@@ -85,13 +93,14 @@ impl World {
         let Some(op) = self.workers[worker].op else { return };
         let (key, append) = (self.ops[op].key, self.ops[op].append);
         let any = self.rng.below(self.nodes.len() as u64) as usize;
+        let reads_anywhere = self.reads_anywhere(worker);
         let state = &mut self.workers[worker];
         state.attempts += 1;
-        let idx = if World::reads_replicas(worker) { any } else { *state.owners.entry(key).or_insert(any) };
+        let idx = if reads_anywhere { any } else { *state.owners.entry(key).or_insert(any) };
         let connection = state.connections.get(&idx).copied();
         let (connection, is_new) = match connection {
             Some(connection) => (connection, false),
-            None => (self.connect(idx, ConnOwner::Worker(worker)), true),
+            None => (self.connect_to_port(idx, self.port_of(worker), ConnOwner::Worker(worker)), true),
         };
         self.workers[worker].connections.insert(idx, connection);
         let (mut bytes, mut skip) = (Vec::new(), 0);
@@ -145,6 +154,7 @@ impl World {
                     self.replica_reads.push((key, idx, self.now, value));
                     return self.end_op(worker, Reply::Rejected);
                 }
+                self.stats.reader_replies += u64::from(self.port_of(worker) == PortKind::Reader);
                 self.end_op(worker, Reply::Value(value));
             }
             RespReply::Error(error) => {

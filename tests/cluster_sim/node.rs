@@ -12,7 +12,7 @@ use aikv::testing::server::cluster::{MeetId, NodeBootstrap};
 use aikv::testing::server::environment::NetOp;
 use aikv::testing::server::exec::request::BatchResult;
 use aikv::testing::server::migrate_conn::MigrateTransport;
-use aikv_clients::client::{CloseMode, ConnInfo};
+use aikv_clients::client::{CloseMode, ConnInfo, PortKind};
 use aikv_cluster::meet::{MeetError, MeetResponse};
 use aikv_cluster::multi_raft::{ClusterEvent, ClusterRequest};
 use aikv_config::ClusterMode;
@@ -155,10 +155,11 @@ impl SimServer {
             let (addr, laddr) =
                 (format!("{from}:{}", 10_000 + connection % 50_000), format!("{host}:{PORT}"));
             // Workers bypass the relay, so only a primary has them on its service port.
-            let is_service = world(|world| world.prefers_service_port(connection))
-                && server.cluster.node().is_some_and(|cluster| cluster.shard.term().is_some());
+            let is_primary = server.cluster.node().is_some_and(|cluster| cluster.shard.term().is_some());
+            let port = world(|world| world.connections.get(&connection).map(|connection| connection.port));
+            let port = port.filter(|port| is_primary || *port != PortKind::Service).unwrap_or_default();
             server
-                .accept(ConnInfo { addr, laddr, is_service, is_local: true, ..ConnInfo::default() })
+                .accept(ConnInfo { addr, laddr, port, is_local: true, ..ConnInfo::default() })
                 .expect("maxclients is not reached")
         })
     }
@@ -183,6 +184,7 @@ impl SimServer {
             let index = self.client_index(connection);
             if let Some(client) = self.server.clients.get_mut(index) {
                 client.query_buf.feed(&bytes);
+                client.record_read(bytes.len());
                 ready.push(index);
             }
         }

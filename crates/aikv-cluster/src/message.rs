@@ -10,7 +10,7 @@ use crate::raft_group::storage::{LogId, MAX_ENTRY_BYTES};
 use crate::topology::Topology;
 use crate::topology::slot_migration::{Cutover, ImportStatus, MigrationChunk};
 use aikv_sys::alloc::ledger::Buffer;
-use aikv_sys::clock::MonoMs;
+use aikv_sys::clock::{MonoMs, UnixMs};
 use bytes::Bytes;
 use protobuf::wire_format::WireTypeLengthDelimited;
 use protobuf::{CodedOutputStream, Message as _};
@@ -508,6 +508,15 @@ fn encode_envelope(envelope: &RaftMessage, encoded: &mut EncodedMessage) {
             bytes.extend([b'c', u8::from(*wants_report)]);
             push_log_id(bytes, *committed);
         }
+        MessageBody::ReadRequest(id) => {
+            bytes.push(b'q');
+            push_u64s(bytes, &[*id]);
+        }
+        MessageBody::ReadResponse { id, committed, leader_time } => {
+            bytes.push(b'Q');
+            push_u64s(bytes, &[*id, leader_time.as_ms().cast_unsigned()]);
+            push_log_id(bytes, *committed);
+        }
         MessageBody::ApplyReport => bytes.push(b'a'),
         MessageBody::NotVoter => bytes.push(b'n'),
         MessageBody::SnapshotRequest(index) => {
@@ -582,6 +591,12 @@ fn decode_envelope(reader: &mut Reader<'_>, buffer: &Bytes) -> Option<RaftMessag
             let wants_report = reader.read_u8()? != 0;
             MessageBody::CommitNotice { committed: reader.read_log_id()?, wants_report }
         }
+        b'q' => MessageBody::ReadRequest(reader.read_u64()?),
+        b'Q' => MessageBody::ReadResponse {
+            id: reader.read_u64()?,
+            leader_time: UnixMs::from_ms(reader.read_u64()?.cast_signed()),
+            committed: reader.read_log_id()?,
+        },
         b'a' => MessageBody::ApplyReport,
         b'n' => MessageBody::NotVoter,
         b's' => MessageBody::SnapshotRequest(LogIndex(reader.read_u64()?)),

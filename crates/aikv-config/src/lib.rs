@@ -162,7 +162,13 @@ impl Config {
         self.sentinel_port != 0 || self.sentinel_tls_port != 0
     }
 
-    /// Checks that the service ports and the Sentinel ports do not conflict with other options.
+    /// Returns true if `reader-port` or `reader-tls-port` is set.
+    #[inline]
+    pub fn has_reader_port(&self) -> bool {
+        self.reader_port != 0 || self.reader_tls_port != 0
+    }
+
+    /// Checks that the service, reader and Sentinel ports do not conflict with other options.
     ///
     /// # Errors
     /// Fails if such a port equals another port, or lacks an option that it requires.
@@ -171,20 +177,25 @@ impl Config {
         let ports = [
             ("service-port", self.service_port),
             ("service-tls-port", self.service_tls_port),
+            ("reader-port", self.reader_port),
+            ("reader-tls-port", self.reader_tls_port),
             ("sentinel-port", self.sentinel_port),
             ("sentinel-tls-port", self.sentinel_tls_port),
         ];
         for (option, port) in ports.into_iter().filter(|(_, port)| *port != 0) {
             let reason = if self.service_port == 0 && self.service_tls_port == 0 {
-                "a Sentinel port requires a service port and cluster-mode ha"
+                "a reader port or a Sentinel port requires a service port and cluster-mode ha"
             } else if !self.is_ha_mode() {
                 "a service port requires cluster-mode ha"
             } else if in_use.contains(&port) {
-                "another option uses the same port. The node, service and Sentinel ports must differ"
+                "another option uses the same port. The node, service, reader and Sentinel ports must differ"
             } else if port == self.service_tls_port && !self.tls_cluster {
                 "a TLS service port requires tls-cluster yes, because a follower relays its clients' data"
-            } else if port == self.sentinel_tls_port && !self.tls_cluster && self.tls_port == 0 {
-                "a TLS Sentinel port requires tls-port or tls-cluster yes"
+            } else if [self.reader_tls_port, self.sentinel_tls_port].contains(&port)
+                && !self.tls_cluster
+                && self.tls_port == 0
+            {
+                "a TLS reader port or a TLS Sentinel port requires tls-port or tls-cluster yes"
             } else {
                 in_use.push(port);
                 continue;
@@ -210,6 +221,11 @@ impl Config {
     fn check_combination(&self) -> Result<(), data_files::Conflict> {
         if self.cluster_enabled {
             self.check_bus_protection()?;
+        }
+        if self.has_reader_port() && self.cluster_write_acks != WriteAcks::Quorum {
+            let reason = "a reader port requires cluster-write-acks quorum. Keep that value, or restart the \
+                          nodes without reader-port and reader-tls-port";
+            return Err(data_files::Conflict { option: "cluster-write-acks", reason: reason.to_owned() });
         }
         self.check_distinct_files()?;
         self.check_exempt_databases()?;

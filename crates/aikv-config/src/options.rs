@@ -738,6 +738,11 @@ options_with_ignored! {
         "service-port" service_port: u16 = 0, PORT, IMMUTABLE | ALLOW_SAME_VALUE;
         /// Like `service-port`, for TLS connections. Requires `tls-cluster`.
         "service-tls-port" service_tls_port: u16 = 0, PORT, IMMUTABLE | ALLOW_SAME_VALUE;
+        /// TCP port on which a node with `cluster-mode ha` serves reads from its own data. 0 disables it.
+        /// The port acts as a replica whose data is never stale. Requires `cluster-write-acks quorum`.
+        "reader-port" reader_port: u16 = 0, PORT, IMMUTABLE | ALLOW_SAME_VALUE;
+        /// Like `reader-port`, for TLS connections.
+        "reader-tls-port" reader_tls_port: u16 = 0, PORT, IMMUTABLE | ALLOW_SAME_VALUE;
         /// TCP port on which a node names the leader's service port to Sentinel clients. 0 disables it.
         /// Requires a service port. The port has no password, and reveals only addresses.
         "sentinel-port" sentinel_port: u16 = 0, PORT, IMMUTABLE | ALLOW_SAME_VALUE;

@@ -69,6 +69,8 @@ pub enum WarningKind {
     BackupOverdue,
     /// The relay cannot reach the leader, or cannot open the Sentinel port.
     RelayFailing,
+    /// A reader port is configured, but accepts no connections.
+    ReaderPortClosed,
     /// A member of a Raft group is not online.
     NodeImpaired,
     /// The loss of one zone or host would stop a Raft group.
@@ -94,6 +96,7 @@ impl WarningKind {
             WarningKind::CertificateExpiring => "certificate_expiring",
             WarningKind::BackupOverdue => "backup_overdue",
             WarningKind::RelayFailing => "relay_failing",
+            WarningKind::ReaderPortClosed => "reader_port_closed",
             WarningKind::NodeImpaired => "node_impaired",
             WarningKind::CriticalFailureDomain => "critical_failure_domain",
             WarningKind::BrokenLink => "broken_link",

@@ -87,6 +87,12 @@ const RAFT_METRICS: &[RaftMetric] = &[
         "Data that this node has relayed from clients, in bytes."),
     metric("relay_output_bytes", "aikv_relay_output_bytes_total", Counter,
         "Data that this node has relayed to clients, in bytes."),
+    metric("reader_state", "aikv_reader_up", Gauge, "1 if the reader port is open, otherwise 0."),
+    metric("reader_clients", "aikv_reader_clients", Gauge, "Number of clients of this node's reader port."),
+    metric("reader_requests", "aikv_reader_requests_total", Counter,
+        "Number of requests that the reader port has run on current data."),
+    metric("reader_rounds", "aikv_reader_rounds_total", Counter,
+        "Number of times that this node has asked the leader for its commit index."),
 ];
 
 /// The parts of a `raft_groupN` field that are exported with the label `group`.

@@ -211,6 +211,12 @@ impl ShardState {
         self.has_unresolved_writes
     }
 
+    /// Returns true if the keyspace may hold writes that never commit, or a part of an entry. Unlike
+    /// [`ShardState::has_committed_state`], this is not affected by a planned leader change.
+    pub(crate) fn may_have_wrong_data(&self) -> bool {
+        self.has_unresolved_writes || self.is_halted()
+    }
+
     /// Records that a client has blocked until replicas have applied its writes.
     pub(crate) fn record_replica_wait(&mut self) {
         self.has_new_replica_wait = true;

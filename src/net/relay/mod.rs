@@ -200,7 +200,7 @@ impl RelayHandle {
 }
 
 /// Returns the configuration with which listeners bind these ports instead of the node ports.
-fn with_ports(config: &Config, port: u16, tls_port: u16) -> Config {
+pub(super) fn with_ports(config: &Config, port: u16, tls_port: u16) -> Config {
     Config { port, tls_port, unixsocket: String::new(), ..config.clone() }
 }
 

@@ -7,7 +7,6 @@ use crate::cluster::address::ShownAddress;
 use crate::cluster::route_error::USE_FAILOVER;
 use aikv_clients::client::ConnInfo;
 use aikv_cluster::topology::{ClusterNode, PortPair};
-use aikv_config::EndpointType;
 use aikv_db::command::args::is_keyword;
 use aikv_db::command::error::{CmdError, MAX_QUOTED_BYTES, NO_PROTO, clip, wrong_arity};
 use aikv_db::resp::{Args, Proto, Reply};
@@ -247,9 +246,8 @@ impl Asker {
 
     /// Returns the address at which this client reaches one of the node's `ports`.
     fn endpoint<'a>(&self, facts: Facts<'_>, node: &'a ClusterNode, ports: PortPair) -> Endpoint<'a> {
-        let ShownAddress { ip, hostname, .. } = ShownAddress::for_client(node, &self.conn);
-        let uses_name = facts.settings.endpoint_type == EndpointType::Hostname && !hostname.is_empty();
-        Endpoint { host: if uses_name { hostname } else { ip }, port: ports.port_for(self.conn.is_tls) }
+        let host = ShownAddress::for_client(node, &self.conn).host(facts.settings.endpoint_type);
+        Endpoint { host, port: ports.port_for(self.conn.is_tls) }
     }
 
     fn service_of<'a>(&self, facts: Facts<'_>, node: &'a ClusterNode) -> Endpoint<'a> {

@@ -40,6 +40,7 @@ impl Server {
                 ApplyTask::Apply { .. } | ApplyTask::BecomePrimary(_) if self.cluster.is_halted() => {}
                 ApplyTask::Apply { payloads, last_index } => self.apply_entries(&payloads, last_index),
                 ApplyTask::Committed(offset) => self.on_writes_committed(ReplOffset(offset)),
+                ApplyTask::ServeReads(result) => self.end_read_round(result),
                 ApplyTask::BecomePrimary(term) => {
                     if !self.cluster.expect_node().propose_promotion(term) {
                         self.become_shard_primary(term);
@@ -230,6 +231,7 @@ impl Server {
         let has_observer = self.pubsub.client_count() > 0
             || self.tracking.client_count() > 0
             || !self.replication.replicas.is_empty()
+            || (self.lifecycle.is_replica() && !self.blocked.has_no_blocked_keys())
             || self.clients.iter().any(|client| client.flags.readonly);
         if has_observer {
             node.record_observer(self.time.now.mono());

@@ -35,7 +35,11 @@ impl Server {
     /// replies, unfinished commands and replication streams may contain writes that never commit, and an
     /// import relies on `import-mode`.
     pub(super) fn close_clients_of_term(&mut self) {
+        let is_committed = !self.cluster.expect_node().shard.has_unresolved_writes();
         let is_unfinished = |client: &&Client| {
+            if client.conn.is_reader() && is_committed {
+                return false;
+            }
             client.flags.is_import_source
                 || matches!(client.blocked.as_deref(), Some(BlockReason::Task(_) | BlockReason::LazyFree))
         };

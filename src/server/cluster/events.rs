@@ -139,6 +139,7 @@ impl Server {
         }
         if changes_shard {
             node.shard.switch_member(member_id);
+            self.cluster.service_mut().reader.rounds.reset();
             self.step_down(None);
         }
         self.cluster.expect_node().shard.push_apply_task(task);

@@ -23,7 +23,7 @@ use std::path::Path;
 impl UserAdmin<'_> {
     /// Replicates the current state of the user `name`, if `client` has changed it on the service port.
     pub(crate) fn replicate_user(&mut self, client: &Client, name: &[u8]) {
-        if !client.conn.is_service {
+        if !client.conn.is_service() {
             return;
         }
         let rules = self.acl.rules_to_replicate(name);
@@ -151,7 +151,7 @@ impl UserAdmin<'_> {
     pub(crate) fn load_users_from_file(&mut self, users: Users, client: &mut Client) {
         // If the file does not define the default user, keep the replicated one. Rebuilding that user from
         // this node's `requirepass` could bring back an old password, or remove the password.
-        let keeps_default = client.conn.is_service
+        let keeps_default = client.conn.is_service()
             && self.acl.is_default_user_replicated()
             && !users.contains_key(DEFAULT_USER);
         let mut users = self.acl.with_default_user(users, self.config);
@@ -161,7 +161,7 @@ impl UserAdmin<'_> {
         }
         let all_names = users.keys().chain(self.acl.users().keys()).chain(self.acl.replicated.names());
         let all_names: BTreeSet<Vec<u8>> = all_names.cloned().collect();
-        if !client.conn.is_service && !self.config.cluster_ignore_replicated_acl {
+        if !client.conn.is_service() && !self.config.cluster_ignore_replicated_acl {
             let resolve = |name: &Vec<u8>| Some((name.clone(), self.acl.resolve_user(name)?));
             users = all_names.iter().filter_map(resolve).collect();
             for name in &all_names {

@@ -3,6 +3,7 @@
 
 use crate::cluster::Cluster;
 use crate::cluster::private_record::PrivateRecord;
+use crate::cluster::service::reader::reader_clients;
 use crate::cluster::session_move::{Announcement, CloseReason, HandoverId, MovedScripts, SessionPause};
 use crate::lifecycle::{Lifecycle, Pause, PauseReason};
 use crate::server::Server;
@@ -406,6 +407,14 @@ impl Sessions<'_> {
         }
     }
 
+    /// Closes the quiet connections of the reader port. This node has been draining for `drain_ms`.
+    pub(crate) fn close_quiet_readers(&mut self, drain_ms: u64) {
+        let quiet = reader_clients(self.clients).filter(|client| self.is_quiet(client, drain_ms));
+        for index in Vec::from_iter(quiet.map(|client| client.index)) {
+            self.effects.close_client(self.clients, index, CloseMode::AfterReply);
+        }
+    }
+
     fn is_quiet(&self, client: &Client, drain_ms: u64) -> bool {
         let is_in_transaction = client.multi.is_some() || self.blocked.watching(client.id).is_some();
         let silent_ms = self.now.ms_since(client.info.last_active_at);
@@ -446,7 +455,7 @@ impl Sessions<'_> {
     /// Closes a client at once. If it belongs to the service port, the relay still sends the replies that are
     /// not held, because its library would send each request without a reply again.
     pub(super) fn close_after_released_replies(&mut self, index: ClientIndex) {
-        let is_open = |client: &&mut Client| client.conn.is_service && client.close != Some(CloseMode::Now);
+        let is_open = |client: &&mut Client| client.conn.is_service() && client.close != Some(CloseMode::Now);
         if let Some(client) = self.clients.get_mut(index).filter(is_open) {
             let released = client.sendable_bytes(self.repl_stream.durable_offset());
             client.reply.truncate(released);
@@ -458,5 +467,5 @@ impl Sessions<'_> {
 
 /// Returns the open clients of all service ports.
 fn service_clients(clients: &Clients) -> impl Iterator<Item = &Client> {
-    clients.iter().filter(|client| client.conn.is_service && client.close.is_none())
+    clients.iter().filter(|client| client.conn.is_service() && client.close.is_none())
 }

@@ -22,7 +22,7 @@ use std::path::Path;
 /// # Errors
 /// On the service port, fails for an option of one node, or one that not all nodes have yet.
 pub(crate) fn check_scope(ctx: &ServerCtx<'_>, options: &[&OptionSpec]) -> Result<(), CmdError> {
-    for option in options.iter().filter(|_| ctx.client.conn.is_service) {
+    for option in options.iter().filter(|_| ctx.client.conn.is_service()) {
         check_cluster_version(ctx.server.cluster.version(), option.min_cluster_version, option.name)?;
     }
     match options.iter().find(|option| option.scope == Scope::Node) {
@@ -34,7 +34,7 @@ pub(crate) fn check_scope(ctx: &ServerCtx<'_>, options: &[&OptionSpec]) -> Resul
 /// Replicates the current values of `options`, if the client has set them on the service port.
 pub(crate) fn replicate_options(ctx: &mut ServerCtx<'_>, options: &[&OptionSpec]) {
     let mut options = options.iter().filter(|option| option.is_replicated()).peekable();
-    if ctx.client.conn.is_service && options.peek().is_some() {
+    if ctx.client.conn.is_service() && options.peek().is_some() {
         let mut values = ctx.server.cluster.options().replicated().clone();
         for option in options {
             values.insert(option, &ctx.server.config);

@@ -14,7 +14,7 @@ use aikv_config::{
 use aikv_db::command::Outcome;
 use aikv_db::command::args::is_keyword;
 use aikv_db::command::error::{CmdError, CmdResult, MAX_QUOTED_BYTES, clip};
-use aikv_db::command::spec::{Acl, Flags, SPEC, Scope, Spec};
+use aikv_db::command::spec::{Acl, Flags, OnReaderPort, SPEC, Scope, Spec};
 use aikv_db::keyspace::LazyFreeOptions;
 use aikv_db::keyspace::lru_lfu::AccessPolicy;
 use aikv_persistence::manager::Persistence;
@@ -44,6 +44,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "config|get",
+            on_reader_port: OnReaderPort::Allowed,
             scope: Some(Scope::Cluster),
             arity: -3,
             flags: ADMIN,
@@ -167,7 +168,7 @@ fn config_set(ctx: &mut ServerCtx<'_>) -> CmdResult {
     // On the service port, apply `requirepass` even if its value is unchanged. An earlier Raft leader may
     // have replicated another password for the default user, so this node's `requirepass` may not be the
     // password in effect.
-    let overrides_replicated = ctx.client.conn.is_service
+    let overrides_replicated = ctx.client.conn.is_service()
         && ctx.server.acl.is_default_user_replicated()
         && options.iter().any(|option| option.name == REQUIREPASS);
     if overrides_replicated || pending.iter().any(|hook| hook.apply == ApplyHook::RequirePass) {
@@ -220,7 +221,7 @@ pub(crate) fn set_options(
 }
 
 fn config_unset(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    if !ctx.client.conn.is_service {
+    if !ctx.client.conn.is_service() {
         return Err(CmdError::new("ERR CONFIG UNSET is allowed only on the service port"));
     }
     let mut values = ctx.server.cluster.options().replicated().clone();

@@ -5,7 +5,7 @@ use crate::server::{ServerCtx, ServerHandler};
 use aikv_clients::client::{AdmissionFlags, ClientRole, ReplyMode};
 use aikv_db::command::args::{ArgCursor, int_in};
 use aikv_db::command::error::{self, CmdError, CmdResult};
-use aikv_db::command::spec::{Acl, DbAccess, Deprecated, Flags, SPEC, Spec};
+use aikv_db::command::spec::{Acl, DbAccess, Deprecated, Flags, OnReaderPort, SPEC, Spec};
 use aikv_db::command::{Outcome, error::wrong_arity};
 use aikv_db::resp::Proto;
 
@@ -16,6 +16,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "ping",
+            on_reader_port: OnReaderPort::Immediate,
             arity: -1,
             flags: Flags::FAST.with(Flags::PUBSUB_OK).with(Flags::HEALTH_CHECK),
             acl: Acl::CONNECTION,
@@ -102,6 +103,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "quit",
+            on_reader_port: OnReaderPort::Immediate,
             arity: -1,
             flags: CONNECTION
                 .with(Flags::NO_AUTH)
@@ -210,9 +212,10 @@ fn hello(ctx: &mut ServerCtx<'_>) -> CmdResult {
     reply.bulk_str("id");
     reply.int(id);
     reply.bulk_str("mode");
-    reply.bulk_str(mode(&ctx.server.config, ctx.client.conn.is_service));
+    reply.bulk_str(mode(&ctx.server.config, ctx.client.conn.port));
     reply.bulk_str("role");
-    reply.bulk_str(if ctx.server.lifecycle.is_replica() { "replica" } else { "master" });
+    let is_replica = ctx.server.lifecycle.is_replica() || ctx.client.conn.is_reader();
+    reply.bulk_str(if is_replica { "replica" } else { "master" });
     reply.bulk_str("modules");
     super::module::reply_modules(reply);
     if !zone.is_empty() {

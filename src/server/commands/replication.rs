@@ -16,9 +16,10 @@ use aikv_clients::client::{AckWait, AckWaitKind, BlockReason, ClientRole};
 use aikv_config::PrimaryAddress;
 use aikv_db::command::args::{self, ArgCursor, is_keyword};
 use aikv_db::command::error::{self, CmdError, CmdResult};
-use aikv_db::command::spec::{Acl, Deprecated, Flags, SPEC, Scope, Spec};
+use aikv_db::command::spec::{Acl, Deprecated, Flags, OnReaderPort, SPEC, Scope, Spec};
 use aikv_db::command::{Outcome, Propagate};
 use aikv_db::propagation::ReplOffset;
+use aikv_db::resp::Reply;
 use aikv_persistence::replication::AckRequest;
 use aikv_persistence::replication::failover::ReplicaAddress;
 use aikv_persistence::replication::primary_link::PrimaryLink;
@@ -87,6 +88,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "role",
+            on_reader_port: OnReaderPort::Immediate,
             scope: Some(Scope::Leader),
             arity: 1,
             flags: Flags::NOSCRIPT.with(Flags::LOADING).with(Flags::STALE).with(Flags::FAST),
@@ -124,6 +126,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "wait",
+            on_reader_port: OnReaderPort::Refused,
             arity: 3,
             flags: Flags::BLOCKING,
             acl: Acl::CONNECTION,
@@ -200,7 +203,7 @@ fn parse_failover_target(host: &[u8], port: &[u8]) -> Result<ReplicaAddress, Cmd
 /// FAILOVER in HA mode. The reply comes at once, because a blocked command would move with its session,
 /// and run again on the new leader.
 fn change_leader(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    let Some(node) = ctx.server.cluster.node_mut().filter(|_| ctx.client.conn.is_service) else {
+    let Some(node) = ctx.server.cluster.node_mut().filter(|_| ctx.client.conn.is_service()) else {
         return Err(CmdError::new(USE_FAILOVER));
     };
     let target = match ctx.args.len() {
@@ -247,45 +250,47 @@ fn failover_command(ctx: &mut ServerCtx<'_>) -> CmdResult {
     Ok(Outcome::Done)
 }
 
+fn replica_role(reply: &mut Reply, primary: &PrimaryAddress, link_state: &str, offset: i64) -> CmdResult {
+    reply.array(5);
+    reply.bulk_str("slave");
+    reply.bulk_str(&primary.host);
+    reply.int(i64::from(primary.port));
+    reply.bulk_str(link_state);
+    reply.int(offset);
+    Ok(Outcome::Done)
+}
+
 fn role(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let (server, reply) = (&*ctx.server, &mut ctx.client.reply);
+    let offset = server.repl_stream.end_offset().0 as i64;
+    if ctx.client.conn.is_reader() {
+        let primary = server.cluster.primary_for_reader(&server.config, &ctx.client.conn);
+        let state =
+            if server.cluster.service().reader.rounds.has_timed_out() { "connect" } else { "connected" };
+        return replica_role(reply, &primary, state, offset);
+    }
     // A cluster node that has stepped down as primary reports itself as a replica, even before a new primary
     // is known.
     let has_no_primary =
         server.cluster.is_halted() || server.cluster.node().is_some_and(|cluster| cluster.is_stale());
-    if let Some(PrimaryAddress { host, port }) =
+    if let Some(primary) =
         server.cluster.shard_primary(&server.config).or_else(|| has_no_primary.then(unknown_primary))
     {
-        reply.array(5);
-        reply.bulk_str("slave");
-        reply.bulk_str(&host);
-        reply.int(i64::from(port));
-        reply.bulk_str(server.cluster.shard_link_state(&server.lifecycle));
-        reply.int(server.repl_stream.end_offset().0 as i64);
-        return Ok(Outcome::Done);
+        return replica_role(reply, &primary, server.cluster.shard_link_state(&server.lifecycle), offset);
     }
-    if let Some(PrimaryAddress { host, port }) = &server.config.replicaof {
+    if let Some(primary) = &server.config.replicaof {
         let link = server.replication.link.as_ref();
-        reply.array(5);
-        reply.bulk_str("slave");
-        reply.bulk_str(host);
-        reply.int(i64::from(*port));
-        reply.bulk_str(link.map_or("connect", PrimaryLink::state_name));
-        reply.int(if link.is_some_and(PrimaryLink::is_up) {
-            server.repl_stream.end_offset().0 as i64
-        } else {
-            -1
-        });
-        return Ok(Outcome::Done);
+        let offset = if link.is_some_and(PrimaryLink::is_up) { offset } else { -1 };
+        return replica_role(reply, primary, link.map_or("connect", PrimaryLink::state_name), offset);
     }
     reply.array(3);
     reply.bulk_str("master");
-    reply.int(server.repl_stream.end_offset().0 as i64);
+    reply.int(offset);
     let online = server.replication.replicas.iter().filter(|(_, replica)| replica.is_online());
     let online: Vec<_> = online.collect();
     // As in INFO, the service port lists no followers, because its clients cannot read from them.
     let mut followers = server.cluster.shard_replicas(&server.config);
-    followers.retain(|follower| follower.is_online && !ctx.client.conn.is_service);
+    followers.retain(|follower| follower.is_online && !ctx.client.conn.is_service());
     reply.array(online.len() + followers.len());
     for ShardReplica { host, port, offset: has, .. } in followers {
         reply.array(3);

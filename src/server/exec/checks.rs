@@ -4,7 +4,9 @@
 
 use super::auth;
 use super::limits::check_large_request;
+use super::reader_port::{CANNOT_READ, check_read_index};
 use crate::cluster::fan_out::check_cluster_scope;
+use crate::cluster::service::reader::check_reader_command;
 use crate::lifecycle::Accessor;
 use crate::rejection::{Rejection, queued_commands};
 use crate::server::Server;
@@ -15,7 +17,7 @@ use aikv_clients::client::waiting::WaitCause;
 use aikv_clients::client::{AdmissionFlags, Client, ClientRole};
 use aikv_config::Config;
 use aikv_db::command::error::{self, CmdError};
-use aikv_db::command::spec::Flags;
+use aikv_db::command::spec::{Flags, OnReaderPort};
 use aikv_db::command::table::Command;
 use aikv_db::resp::{Args, Proto};
 use aikv_persistence::manager::Persistence;
@@ -24,6 +26,7 @@ type Check = fn(&mut Server, &Client, &Command, &Args<'_>) -> Result<(), Rejecti
 
 /// All checks with their flags, in the order in which they run.
 const CHECKS: &[(AdmissionFlags, Check)] = &[
+    (AdmissionFlags::READ_INDEX, check_read_index),
     (AdmissionFlags::AUTH, check_auth),
     (AdmissionFlags::ACL, auth::check_acl),
     (AdmissionFlags::NO_CLUSTER, |server, _, command, _| server.cluster.check_membership(command)),
@@ -135,6 +138,9 @@ impl Server {
             auth::check_acl_in_script(self, client, command, args)?;
         }
         if self.cluster.node().is_some() {
+            if client.conn.is_reader() {
+                return check_reader_command(command, args).map_err(Rejection::Error);
+            }
             if command.has_flag(Flags::MODULE) && !self.is_already_admitted() {
                 check_cluster_scope(&self.config, client, command).map_err(Rejection::Error)?;
             }
@@ -206,6 +212,12 @@ impl Server {
         command: &Command,
         args: Args<'_>,
     ) -> Result<(), Rejection> {
+        // A reader stays blocked when its node steps down, and must not see writes that may be undone.
+        if client.conn.is_reader()
+            && (self.is_loading() || self.cluster.node().is_none_or(|node| node.shard.may_have_wrong_data()))
+        {
+            return Err(Rejection::Error(CANNOT_READ));
+        }
         if self.active_checks.contains(AdmissionFlags::WRITES) {
             check_writable(self, client, command, &args)?;
         }
@@ -478,7 +490,8 @@ pub(in crate::server) fn check_pause(
     let queued_writes = || any_queued(client, command, writes);
     // Queuing a write has no effect yet. The pause applies to EXEC instead.
     let queuing = client.multi.is_some() && !command.has_flag(Flags::IMMEDIATE_IN_MULTI);
-    if client.role == ClientRole::Replica {
+    let never_waits = client.conn.is_reader() && command.spec.on_reader_port == OnReaderPort::Immediate;
+    if client.role == ClientRole::Replica || never_waits {
         return Ok(());
     }
     let is_paused = match server.lifecycle.current_pause() {

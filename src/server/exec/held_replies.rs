@@ -5,7 +5,7 @@
 //! - The reply to a write depends on that write.
 //! - The reply to a read depends on any non-durable writes to the keys that the command looked up.
 //! - The replies to EXEC, scripts, scans and data commands without key arguments depend on all writes. On the
-//!   service port, so do the replies about the replicated users, options and scripts.
+//!   service and reader ports, so do the replies about the replicated users, options and scripts.
 //! - The replies to all remaining commands, such as PING, depend on no write.
 //! - A push, such as a keyspace event, may reveal the writes of the execution unit that caused it. The push
 //!   therefore depends on all writes up to the end of that unit.
@@ -16,7 +16,7 @@
 use super::state::{CallStart, ExecutionUnit};
 use crate::rejection::reveals_data;
 use crate::server::Server;
-use aikv_clients::client::{Client, Clients, HeldReply};
+use aikv_clients::client::{Client, Clients, HeldReply, PortKind};
 use aikv_db::client_id::ClientIndex;
 use aikv_db::command::key_specs::{KeyRef, find_keys};
 use aikv_db::command::spec::{Flags, Scope};
@@ -119,7 +119,7 @@ pub(super) fn read_dependency(
     let (spec, end) = (command.spec, repl_stream.end_offset());
     if !(has_lookups
         || reveals_data(command)
-        || (client.conn.is_service && spec.scope == Some(Scope::Cluster)))
+        || (client.conn.port != PortKind::Node && spec.scope == Some(Scope::Cluster)))
     {
         return None;
     }

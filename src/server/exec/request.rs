@@ -190,6 +190,10 @@ impl Server {
                 self.unit.batch_needs_lease |= reveals_data(command);
                 return processed;
             }
+            Err(Rejection::Disconnect(error)) => {
+                client.close_after_reply();
+                return self.reject_command(client, Some(command), args, &error);
+            }
             Err(Rejection::Wait(cause)) => return self.postpone(client, cause),
         }
         if resolved.may_be_cold
@@ -244,6 +248,9 @@ impl Server {
     pub(crate) fn begin_command(&mut self, client: &Client) -> CallStart {
         let call_start = self.resume_command(client);
         self.enter_unit();
+        if client.conn.is_reader() {
+            self.use_leader_time();
+        }
         if self.repl_stream.is_holding_replies() {
             self.keyspace.reads().begin();
         }

@@ -164,6 +164,10 @@ impl Server {
         let rejection = match admit_slice(self, client, &blocked) {
             Ok(()) => None,
             Err(Rejection::Error(error)) => Some(error),
+            Err(Rejection::Disconnect(error)) => {
+                client.close_after_reply();
+                Some(error)
+            }
             Err(Rejection::Wait(cause)) => {
                 client.blocked = Some(Box::new(BlockReason::Task(blocked)));
                 self.postpone(client, cause);

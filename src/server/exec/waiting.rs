@@ -54,6 +54,9 @@ impl Server {
                 let serves = if self.config.is_ha_mode() { node.serves_data() } else { node.is_primary() };
                 !serves || node.routing.is_in_cutover()
             }),
+            WaitCause::ReadIndex => {
+                self.cluster.service().reader.rounds.is_running() || self.read_rounds_due() == Due::Now
+            }
             WaitCause::Listing | WaitCause::LargeRead => self.large_reads_due() != Due::Never,
             WaitCause::Memory if self.memory.guard.is_waiting() => true,
             WaitCause::Memory => {

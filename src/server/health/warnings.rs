@@ -101,6 +101,11 @@ impl Server {
             found.extend_from_slice(self.warnings.check_placement(node.topology()));
             found.extend(node_risks(node));
         }
+        if let Some(reason) = service.reader.closure().filter(|_| self.config.has_reader_port()) {
+            found.push(
+                WarningKind::ReaderPortClosed.warn(format!("the reader port is closed, because {reason}")),
+            );
+        }
         self.warnings.replace(found, &self.config, now.mono());
     }
 }
@@ -177,8 +182,10 @@ impl Warnings {
 
 /// Returns true if the code that detects the problem logs it, sooner or in more detail.
 fn has_own_log_line(kind: WarningKind, config: &Config) -> bool {
-    use WarningKind::{MemoryNearLimit, RelayFailing, SettingDiffers, SlowFsync, UnfitNode};
-    matches!(kind, MemoryNearLimit | RelayFailing | UnfitNode | SettingDiffers)
+    use WarningKind::{
+        MemoryNearLimit, ReaderPortClosed, RelayFailing, SettingDiffers, SlowFsync, UnfitNode,
+    };
+    matches!(kind, MemoryNearLimit | ReaderPortClosed | RelayFailing | UnfitNode | SettingDiffers)
         || (kind == SlowFsync && config.cluster_enabled)
 }
 

@@ -41,6 +41,8 @@ const LEASE_CHECK_AFTER_MS: u64 = 200;
 pub(super) const KILLED: &str = "Script killed by user with SCRIPT KILL...";
 /// The error raised in a busy script that would delay shutdown.
 const SHUT_DOWN: &str = "Script killed by server shutdown";
+/// The error raised in a script of the reader port, instead of making the node busy.
+const TOO_SLOW_FOR_READER: &str = "Script killed on the reader port after busy-reply-threshold";
 /// The error for a return value whose reply would exceed `lua-memory-limit`.
 const REPLY_TOO_LONG: &str = "ERR Script reply exceeds lua-memory-limit";
 /// One pass over the Lua heap is free. A result costs more only if it contains a table or string many times.
@@ -173,8 +175,9 @@ impl Server {
         // A script from the primary or from an internal client is never suspended. The exception is AOF
         // replay: it uses an internal client, but its scripts can be suspended.
         let is_normal_client = client.index != ClientIndex::INTERNAL && client.role != ClientRole::Primary;
-        let can_suspend =
-            (is_normal_client || self.lifecycle.is_replaying()) && !self.scripting.is_debugging();
+        let can_suspend = (is_normal_client || self.lifecycle.is_replaying())
+            && !self.scripting.is_debugging()
+            && !client.conn.is_reader();
         if self.drive(step, can_suspend) {
             self.finish_script(client, command, can_suspend)
         } else {
@@ -193,6 +196,9 @@ impl Server {
                     self.scripting.debug_interrupt(&self.time.clock)
                 }
                 ScriptStep::Interrupt if can_suspend && self.poll_should_yield() => return false,
+                ScriptStep::Interrupt if self.is_reader_script_overdue() => {
+                    self.scripting.scripts.vm().kill(TOO_SLOW_FOR_READER)
+                }
                 ScriptStep::Interrupt => self.scripting.scripts.vm().proceed(),
                 ScriptStep::Done => return true,
             };
@@ -215,6 +221,16 @@ impl Server {
                 (1..=ms).contains(&self.config.busy_reply_threshold)
                     || (ms >= LEASE_CHECK_AFTER_MS && has_lost_lease())
             }
+        })
+    }
+
+    /// A script of the reader port ends where another one would become busy. A busy node is not ready, and so
+    /// loses the clients of its service port too, and SCRIPT KILL might not reach this node.
+    fn is_reader_script_overdue(&self) -> bool {
+        let is_reader = self.scripting.client.as_ref().is_some_and(|client| client.conn.is_reader());
+        self.scripting.scripts.run.as_ref().filter(|_| is_reader).is_some_and(|run| {
+            let ms = self.time.clock.mono_ns().saturating_sub(run.start_ns) / 1_000_000;
+            (1..=ms).contains(&self.config.busy_reply_threshold)
         })
     }
 

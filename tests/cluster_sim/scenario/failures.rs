@@ -28,16 +28,19 @@ pub fn run_ha_mode(seed: u64) -> Result<SimStats, String> {
         world(|world| world.is_ha_mode = true);
         make_cluster(config, size)?;
         world(|world| world.attach_replica(None));
-        start_workers_and_faults();
-        let until = world(|world| world.now) + config.fault_duration.as_micros() as u64;
-        while world(|world| world.now < until && world.failure.is_none()) {
-            step_until(Duration::from_secs(1), || false);
-            let _may_fail =
-                call(world(|world| world.rng.below(size as u64)) as usize, &["CLUSTER", "FAILOVER"]);
-        }
-        world(World::heal);
-        final_check(size)
+        check_faults_and_failovers(size, config.fault_duration)
     })
+}
+
+pub fn check_faults_and_failovers(size: usize, duration: Duration) -> Result<(), String> {
+    start_workers_and_faults();
+    let until = world(|world| world.now) + duration.as_micros() as u64;
+    while world(|world| world.now < until && world.failure.is_none()) {
+        step_until(Duration::from_secs(1), || false);
+        let _may_fail = call(world(|world| world.rng.below(size as u64)) as usize, &["CLUSTER", "FAILOVER"]);
+    }
+    world(World::heal);
+    final_check(size)
 }
 
 /// Transfers leadership repeatedly in HA mode, without faults. Every write that takes effect must get its

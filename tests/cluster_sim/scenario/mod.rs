@@ -9,6 +9,7 @@ mod halts;
 mod liveness;
 mod operator;
 mod promises;
+mod readers;
 mod repair;
 mod replicas;
 mod sessions;

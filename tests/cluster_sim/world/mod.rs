@@ -18,10 +18,12 @@ use crate::client::{WORKERS, Worker};
 use crate::node::{LoopInput, SimServer};
 use aikv::testing::server::Server;
 use aikv::testing::server::cluster::MeetId;
+use aikv_clients::client::PortKind;
 use aikv_cluster::ids::{ClusterVersion, GroupId, LogIndex, MemberId, NodeId};
 use aikv_cluster::linearizability::Op;
 use aikv_cluster::message::ClusterMessage;
 use aikv_cluster::multi_raft::{ClusterRequest, MemberBatch, MultiRaft, SharedRaftStatus};
+use aikv_cluster::raft_group::safety_rules::SafetyRules;
 use aikv_cluster::raft_group::{MemberKind, MemberLog, RaftMessage};
 use aikv_cluster::version::PROTOCOL_VERSION;
 use aikv_cluster::wal::ResetMode;
@@ -115,6 +117,7 @@ pub struct Connection {
     pub to: usize,
     incarnation: u64,
     pub owner: ConnOwner,
+    pub port: PortKind,
     pub input: Vec<u8>,
     pub ended: bool,
     /// Arrival time of the last reply bytes.
@@ -237,6 +240,8 @@ pub struct SimStats {
     pub moved_reads: u64,
     pub full_resyncs: u64,
     pub partial_resyncs: u64,
+    /// The reads that have succeeded on a reader port.
+    pub reader_replies: u64,
 }
 
 impl SimStats {
@@ -254,6 +259,7 @@ impl SimStats {
         self.moved_reads += other.moved_reads;
         self.full_resyncs += other.full_resyncs;
         self.partial_resyncs += other.partial_resyncs;
+        self.reader_replies += other.reader_replies;
     }
 }
 
@@ -272,6 +278,7 @@ pub struct World {
     pub replica: Option<Box<SimReplica>>,
     /// Further options with which all nodes start.
     pub options: Vec<(&'static str, &'static str)>,
+    pub rules: SafetyRules,
     dir: PathBuf,
     file_count: u64,
     pub nodes: Vec<SimNode>,
@@ -381,6 +388,7 @@ impl World {
             service: None,
             replica: None,
             options: Vec::new(),
+            rules: SafetyRules::default(),
             dir,
             file_count: 0,
             nodes: Vec::new(),

@@ -2,6 +2,7 @@
 
 use super::{ConnOwner, Connection, SimEvent, SnapshotReport, World};
 use crate::node::host;
+use aikv_clients::client::PortKind;
 use aikv_cluster::ids::NodeId;
 use aikv_cluster::meet::MeetError;
 use aikv_cluster::message::ClusterMessage;
@@ -47,12 +48,16 @@ impl World {
 
     // ---- client connections ----
 
-    /// Opens a connection to a server and returns its ID.
+    /// Opens a connection to a node port and returns its ID.
     pub fn connect(&mut self, to: usize, owner: ConnOwner) -> u64 {
+        self.connect_to_port(to, PortKind::Node, owner)
+    }
+
+    pub fn connect_to_port(&mut self, to: usize, port: PortKind, owner: ConnOwner) -> u64 {
         self.last_connection += 1;
         let incarnation = self.nodes[to].incarnation;
         let connection =
-            Connection { to, incarnation, owner, input: Vec::new(), ended: false, last_reply_at: 0 };
+            Connection { to, incarnation, owner, port, input: Vec::new(), ended: false, last_reply_at: 0 };
         self.connections.insert(self.last_connection, connection);
         self.last_connection
     }

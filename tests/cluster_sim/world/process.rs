@@ -12,7 +12,6 @@ use aikv::testing::server::environment::NetOp;
 use aikv_cluster::message::ClusterMessage;
 use aikv_cluster::multi_raft::{ClusterEvent, ClusterRequest, MultiRaftReady, RecoveredMember};
 use aikv_cluster::node_file::NodeIdentity;
-use aikv_cluster::raft_group::safety_rules::SafetyRules;
 use aikv_cluster::raft_group::{ApplyTask, RaftConfig};
 use aikv_cluster::version::claim_node_dir;
 use aikv_cluster::wal::ResetMode;
@@ -100,7 +99,7 @@ impl World {
             format: claim_node_dir(&node_dir, node.release).expect("the release runs on the directory"),
             dir: node_dir,
             raft_config: config,
-            rules: SafetyRules::default(),
+            rules: self.rules,
             seed,
         };
         let clock = node.clock.clone();

@@ -153,7 +153,7 @@ impl World {
     /// Like CLIENT SETNAME, for a name that would take long to send.
     pub fn rename_last_service_client(&mut self, idx: usize, name: &str) {
         let clients = &mut self.server_mut(idx).clients;
-        let last = clients.iter().filter(|client| client.conn.is_service).max_by_key(|client| client.id);
+        let last = clients.iter().filter(|client| client.conn.is_service()).max_by_key(|client| client.id);
         clients.get_mut(last.unwrap().index).unwrap().info.name = name.into();
     }
 

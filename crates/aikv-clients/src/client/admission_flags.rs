@@ -48,5 +48,7 @@ bitflags::bitflags! {
         const LARGE_INPUT = 1 << 19;
         /// A snapshot or a large read is running, so writes can make it keep memory alive.
         const READERS = 1 << 20;
+        /// The client uses the reader port, so its requests may have to wait for a read index.
+        const READ_INDEX = 1 << 21;
     }
 }

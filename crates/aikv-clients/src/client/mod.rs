@@ -31,7 +31,7 @@ use self::large_read::BlockedRead;
 use self::limits::{BufferStats, UNLIMITED_OUTPUT_BYTES};
 use self::multi::MultiQueue;
 use self::session::ResumedWait;
-use self::waiting::{Hangup, Ticket, WaitHistory};
+use self::waiting::{Hangup, ReadStamp, Ticket, WaitHistory};
 use crate::acl::{AclRequest, User};
 use crate::pubsub::Subscriptions;
 use aikv_config::{BufferLimit, BufferLimits};
@@ -45,6 +45,7 @@ use aikv_db::resp::{Args, OwnedArgs, QueryBuffer, Reply};
 use aikv_db::stats::commands::PipelineStats;
 use aikv_sys::clock::MonoMs;
 use serde::{Deserialize, Serialize};
+use std::cell::Cell;
 use std::collections::VecDeque;
 use std::num::NonZeroU64;
 use std::sync::Arc;
@@ -105,6 +106,8 @@ pub struct Client {
     commands: u64,
     /// The waits of the last request that had any.
     wait_history: Option<WaitHistory>,
+    /// `Some` on the reader port. An admission check updates the stamp, and cannot borrow the client mutably.
+    read_stamp: Option<Box<Cell<ReadStamp>>>,
     hangup: Hangup,
     /// Total bytes received.
     pub bytes_in: u64,
@@ -334,9 +337,35 @@ pub struct ConnInfo {
     pub is_tls: bool,
     /// Whether the connection comes from this host.
     pub is_local: bool,
-    /// Whether the client connected to a service port, where a cluster node presents itself as a standalone
-    /// server. The port can belong to this node, or to a follower that relays the connection to this node.
-    pub is_service: bool,
+    /// The kind of port to which the client has connected.
+    pub port: PortKind,
+}
+
+/// The ports on which a server runs commands. Only HA mode has more than the first.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum PortKind {
+    /// `port`, `tls-port` or the Unix socket.
+    #[default]
+    Node,
+    /// A cluster node presents itself as a standalone primary. The port can belong to this node, or to a
+    /// follower that relays the connection to this node.
+    Service,
+    /// A cluster node presents itself as a standalone replica, even if it leads.
+    Reader,
+}
+
+impl ConnInfo {
+    /// Returns true for [`PortKind::Service`].
+    #[inline]
+    pub fn is_service(&self) -> bool {
+        self.port == PortKind::Service
+    }
+
+    /// Returns true for [`PortKind::Reader`].
+    #[inline]
+    pub fn is_reader(&self) -> bool {
+        self.port == PortKind::Reader
+    }
 }
 
 /// The kind of a client.
@@ -415,6 +444,12 @@ impl Client {
             db: 0,
             query_buf: QueryBuffer::new(),
             reply: Reply::default(),
+            read_stamp: conn.is_reader().then(Box::default),
+            active_checks: if conn.is_reader() {
+                AdmissionFlags::READ_INDEX
+            } else {
+                AdmissionFlags::empty()
+            },
             conn,
             io_thread: 0,
             info: ClientInfo { created_at: now, last_active_at: now, ..ClientInfo::default() },
@@ -422,7 +457,6 @@ impl Client {
             buffer_stats: BufferStats::new(now),
             authenticated: false,
             user: None,
-            active_checks: AdmissionFlags::empty(),
             subscriptions: None,
             role: ClientRole::Normal,
             multi: None,
@@ -502,6 +536,9 @@ impl Client {
     /// Ends the current request without counting it. The next one gets the same ID.
     pub fn reject_request(&mut self) {
         (self.asking_request, self.wait_history, self.resumed_wait) = (None, None, None);
+        if let Some(stamp) = &mut self.read_stamp {
+            stamp.get_mut().request = None;
+        }
     }
 
     /// Makes ASKING apply to the next request.
@@ -583,7 +620,7 @@ impl Client {
         self.write_offset = caller.write_offset;
         // The server log must name the calling client.
         self.conn.addr.clone_from(&caller.conn.addr);
-        self.conn.is_service = caller.conn.is_service;
+        self.conn.port = caller.conn.port;
         let is_restricted = caller.active_checks.contains(AdmissionFlags::ACL);
         if is_restricted || self.active_checks.contains(AdmissionFlags::ACL) {
             self.set_check(AdmissionFlags::ACL, is_restricted);

@@ -8,7 +8,7 @@ use aikv_db::resp::{Proto, Reply};
 use bytes::Bytes;
 
 /// The channel on which RESP2 clients receive redirected invalidations.
-const INVALIDATE_CHANNEL: &[u8] = b"__redis__:invalidate";
+pub const INVALIDATE_CHANNEL: &[u8] = b"__redis__:invalidate";
 
 /// An out-of-band message to a client.
 pub enum Push<'a> {

@@ -203,6 +203,7 @@ impl Client {
             backpressure: _,
             last_command: _,
             wait_history: _,
+            read_stamp: _,
             hangup: _,
             bytes_in: _,
             reads: _,

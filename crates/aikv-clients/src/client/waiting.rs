@@ -24,6 +24,8 @@ pub enum WaitCause {
     Throttle,
     /// An election, a handover or the cutover of a slot migration.
     Routing,
+    /// On the reader port, a follower must learn and apply what the leader has committed.
+    ReadIndex,
     /// The KEYS or SCAN of another client.
     Listing,
     /// The large reads of other clients, of which only a few are admitted at a time.
@@ -44,10 +46,11 @@ pub struct CauseProperties {
 
 impl WaitCause {
     /// All causes, in the order of INFO.
-    pub const ALL: [WaitCause; 7] = [
+    pub const ALL: [WaitCause; 8] = [
         Self::Pause,
         Self::Throttle,
         Self::Routing,
+        Self::ReadIndex,
         Self::Listing,
         Self::LargeRead,
         Self::Memory,
@@ -60,6 +63,7 @@ impl WaitCause {
             WaitCause::Pause => ("pause", true),
             WaitCause::Throttle => ("throttle", false),
             WaitCause::Routing => ("routing", false),
+            WaitCause::ReadIndex => ("read_index", false),
             WaitCause::Listing => ("listing", false),
             WaitCause::LargeRead => ("large_read", false),
             WaitCause::Memory => ("memory", false),
@@ -89,7 +93,32 @@ pub(super) enum Hangup {
     WithLongWait,
 }
 
+/// Records that some input of a client had arrived before a read round started.
+#[derive(Clone, Copy, Default)]
+pub(super) struct ReadStamp {
+    round: u64,
+    /// The value of [`Client::bytes_in`] at that time. `None` before the first request.
+    bytes_in: Option<u64>,
+    /// A request within that input. It keeps its round when more input arrives, so that it cannot starve.
+    pub(super) request: Option<RequestId>,
+}
+
 impl Client {
+    /// Returns the first read round that is known to start after the arrival of the current request.
+    /// `next_round` must not have started yet. The requests of a pipeline share a round.
+    ///
+    /// # Panics
+    /// Panics unless the client uses the reader port.
+    pub fn read_round(&self, next_round: u64) -> u64 {
+        let cell = self.read_stamp.as_ref().expect("the client uses the reader port");
+        let (mut stamp, request) = (cell.get(), Some(self.current_request()));
+        if stamp.request != request && stamp.bytes_in != Some(self.bytes_in) {
+            (stamp.round, stamp.bytes_in) = (next_round, Some(self.bytes_in));
+        }
+        cell.set(ReadStamp { request, ..stamp });
+        stamp.round
+    }
+
     /// Records that the peer has sent EOF or a reset. Must be repeated before each batch of requests.
     #[cold]
     pub fn record_hangup(&mut self, now: MonoMs) {

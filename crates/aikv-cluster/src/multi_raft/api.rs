@@ -83,6 +83,9 @@ pub enum ClusterRequest {
     SetVersions(NodeVersions),
     /// A client waits until replicas have applied the writes that were submitted before this request.
     AwaitReplicas,
+    /// Starts the read round with this number, which [`ApplyTask::ServeReads`] ends. A message can be lost,
+    /// so the request must be repeated until then.
+    ReadIndex(u64),
     /// Makes this node the primary of its shard (`CLUSTER FAILOVER`).
     Failover(FailoverMode),
     /// Invites the replicas to take over from this primary, which is about to shut down.
@@ -304,6 +307,9 @@ pub struct SharedRaftStatus {
     pub is_loading: AtomicBool,
     /// A shutdown is in progress, so the node declines the leadership. Written by the main thread.
     pub is_stopping: AtomicBool,
+    /// This node acknowledges writes before their commit, so a read index would not cover them. Written by
+    /// the main thread.
+    pub has_local_acks: AtomicBool,
     /// No client of this node has read from a replica lately, so the node may apply the log up to two ticks
     /// late. Written by the main thread.
     pub is_unobserved: AtomicBool,

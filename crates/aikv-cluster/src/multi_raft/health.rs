@@ -39,6 +39,8 @@ pub(super) struct HealthState {
     boot_wall_ms: Option<i64>,
     /// See [`SharedRaftStatus::is_stopping`].
     pub(super) is_stopping: bool,
+    /// See [`SharedRaftStatus::has_local_acks`].
+    pub(super) has_local_acks: bool,
 }
 
 impl HealthState {
@@ -53,7 +55,7 @@ impl HealthState {
             .collect()
     }
 
-    fn wall_ms(&self, now_us: u64) -> Option<i64> {
+    pub(super) fn wall_ms(&self, now_us: u64) -> Option<i64> {
         self.boot_wall_ms.map(|ms| ms.saturating_add_unsigned(now_us / 1000))
     }
 }
@@ -110,6 +112,7 @@ impl MultiRaft {
             // The process may exit before the next regular report.
             (state.is_stopping, state.assessed_us) = (!state.is_stopping, 0);
         }
+        state.has_local_acks = status.has_local_acks.load(Ordering::Relaxed);
         let is_small = topology.nodes.len() <= SMALL_CLUSTER_NODES;
         let interval_us = if is_small { ASSESS_INTERVAL_US } else { REPORT_INTERVAL_US };
         if now_us < state.assessed_us + interval_us

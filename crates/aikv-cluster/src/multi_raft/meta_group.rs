@@ -111,6 +111,7 @@ impl MetaGroup {
                     );
                 }
                 ApplyTask::Committed(_)
+                | ApplyTask::ServeReads(_)
                 | ApplyTask::BecomePrimary(_)
                 | ApplyTask::Pause(_)
                 | ApplyTask::StepDown(_) => {}

@@ -52,6 +52,7 @@ use crate::raft_group::{
 use crate::timing::Timing;
 use crate::topology::{ClusterNode, Topology, TopologyChange};
 use aikv_sys::alloc::ledger::BufferMemory;
+use aikv_sys::clock::UnixMs;
 use aikv_sys::util::rng::Rng;
 pub use api::{
     ClusterEvent, ClusterRequest, FailoverMode, FailoverOverride, FailoverWait, GroupMember, MemberBatch,
@@ -536,6 +537,7 @@ impl MultiRaft {
             ClusterRequest::SetTiming(timing) => self.own_timing = timing,
             ClusterRequest::SetVersions(versions) => self.upgrade.own = Some(versions),
             ClusterRequest::AwaitReplicas => self.groups.data_mut().request_apply_reports(),
+            ClusterRequest::ReadIndex(round) => self.groups.data_mut().request_read_index(round),
             ClusterRequest::Failover(mode) => self.start_failover(mode, ready),
             ClusterRequest::HandOver => {
                 let successors = self.groups.data_mut().successors_to_invite();
@@ -737,7 +739,8 @@ impl MultiRaft {
     }
 
     /// Collects the pending work of all groups into `ready`. Call this after each batch of inputs, and at
-    /// [`MultiRaft::appends_due_us`]. `now_us` is on the clock of [`MultiRaft::tick`].
+    /// [`MultiRaft::appends_due_us`]. `now_us` is on the clock of [`MultiRaft::tick`], and must have been
+    /// read after those inputs, because the lease is checked against it.
     pub fn handle_ready(&mut self, now_us: u64, ready: &mut MultiRaftReady) {
         self.announce_primary();
         if !self.proposals.is_empty() {
@@ -746,10 +749,14 @@ impl MultiRaft {
         if self.appends_due_us().is_some_and(|due_us| now_us >= due_us) {
             self.groups.data_mut().mark_dirty();
         }
+        let read_time_ms = self.health.wall_ms(now_us).filter(|_| !self.health.has_local_acks);
         // A second round, because applied topology changes may have created work for any group.
         for _ in 0..2 {
             self.for_each_dirty_member(ready, |group, out| {
                 group.handle_ready(out);
+                if let Some(ms) = read_time_ms {
+                    group.respond_to_reads(now_us, UnixMs::from_ms(ms), out);
+                }
                 group.pace_appends(now_us, out);
             });
         }

@@ -21,7 +21,7 @@ pub(super) use halt::RequestedSnapshot;
 use super::compaction::LogSize;
 use super::safety_rules::SafetyRule;
 use super::storage::{GroupSnapshot, LogId, MAX_ENTRY_BYTES, MemberLog};
-use super::{GroupReady, MemberKind, RaftGroup};
+use super::{GroupReady, MemberKind, RaftGroup, ReadIndex};
 use crate::ids::{LogIndex, Term};
 use aikv_sys::alloc::ledger::Buffer;
 use bytes::Bytes;
@@ -70,6 +70,8 @@ pub enum ApplyTask {
     },
     /// The primary's writes up to this replication offset are committed, so their replies can be sent.
     Committed(u64),
+    /// A read round has ended, and the earlier tasks have applied its index.
+    ServeReads(ReadIndex),
     /// Serve as primary. Report [`ApplyResult::BecamePrimary`] before any write.
     BecomePrimary(Term),
     /// Pause execution for a leadership transfer. Report all executed writes, then
@@ -298,6 +300,12 @@ impl ApplyState {
     /// Returns true if the state machine matches the committed log up to `index`, once it has run its tasks.
     pub(crate) fn has_applied(&self, index: LogIndex) -> bool {
         self.verified_index >= index
+    }
+
+    /// Like [`ApplyState::has_applied`], but false unless the data consists of exactly the committed entries.
+    pub(super) fn can_read_at(&self, index: LogIndex) -> bool {
+        let is_exact = self.phase == ApplyPhase::Following && self.tail_term.is_none() && self.gap.is_none();
+        is_exact && self.has_applied(index)
     }
 
     /// Like [`ApplyState::has_applied`], but false while the entries still wait for the main thread.
@@ -699,6 +707,7 @@ impl RaftGroup {
             && !self.is_leader()
             && self.apply_state.last_apply_tick == self.ticks
             && !self.notices.is_awaited_after(sent)
+            && self.reads.response().is_none_or(|response| response.index <= sent)
     }
 
     /// Promotes a new leader to primary once its first entry is committed and all earlier entries are applied

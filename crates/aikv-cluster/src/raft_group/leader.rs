@@ -12,6 +12,7 @@ use super::backpressure::FailoverCandidate;
 use super::commit_notice::SentNotices;
 use super::fsync_barrier::Barriers;
 use super::lease::ReceivedPromise;
+use super::lease::read_index::ReadRequest;
 use super::safety_rules::SafetyRule;
 use super::{GroupEvent, GroupReady, MemberKind, RaftGroup};
 use crate::ids::{LogIndex, MemberId, Term};
@@ -45,6 +46,7 @@ pub(crate) struct LeaderState {
     /// Send time of the newest heartbeat round.
     pub(crate) round_sent_us: u64,
     pub(crate) notices: SentNotices,
+    pub(super) read_requests: BTreeMap<MemberId, ReadRequest>,
     pacer: pacing::Pacer,
     /// Members outside the configuration that may need a removal notice. The value is `round_sent_us` at the
     /// time when the member contacted this leader.
@@ -119,6 +121,7 @@ impl RaftGroup {
                 quorum_check_tick: self.ticks,
                 round_sent_us: 0,
                 notices: SentNotices::default(),
+                read_requests: BTreeMap::new(),
                 pacer: pacing::Pacer::default(),
                 unknown_members: BTreeMap::new(),
                 latest_heartbeat_commit: None,

@@ -5,6 +5,8 @@
 //! have different timeouts, so the response names the one that applies. A follower promises no more than its
 //! state file records, because it must keep the promise across a restart.
 
+pub(super) mod read_index;
+
 use super::safety_rules::SafetyRule;
 use super::{RaftGroup, WalBatch};
 use crate::ids::{MemberId, Term};

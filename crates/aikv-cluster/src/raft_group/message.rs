@@ -3,6 +3,7 @@
 
 use super::storage::LogId;
 use crate::ids::{LogIndex, MemberId, Term};
+use aikv_sys::clock::UnixMs;
 use bytes::Bytes;
 use raft::eraftpb::{Message, MessageType};
 
@@ -57,6 +58,10 @@ pub(crate) enum MessageBody {
     ApplyReport,
     /// The sender could not apply an entry, and needs a snapshot that covers the log up to this index.
     SnapshotRequest(LogIndex),
+    /// The sender needs the leader's commit index for its reads. The field is the request ID.
+    ReadRequest(u64),
+    /// The leader's response, which also serves as a [`MessageBody::CommitNotice`].
+    ReadResponse { id: u64, committed: LogId, leader_time: UnixMs },
 }
 
 /// Returns true for the heartbeat response of a member whose disk is stalled. The mark is the `reject` field,

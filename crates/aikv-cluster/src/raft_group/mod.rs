@@ -11,6 +11,7 @@
 //! - `compaction`: the snapshot interval and log retention.
 //! - `commit_notice`: sends the commit index to replicas promptly, and collects their reports for `WAIT`.
 //! - `leader`, `lease`: leader duties, the pacing of appends, leadership transfer and the read lease.
+//! - `lease::read_index`: linearizable reads on a follower.
 //! - `timers`: the election timer, and the pace of heartbeats.
 //! - `election`, `recovery`: voting and catch-up when members may have lost acknowledged entries.
 //! - `membership`: configuration changes.
@@ -54,6 +55,7 @@ pub use fsync_barrier::FsyncedOffsets;
 use leader::LeaderState;
 pub use leader::ManualFailover;
 pub(crate) use leader::{MainThread, MemberRanks};
+pub use lease::read_index::ReadIndex;
 pub(crate) use membership::DesiredMembership;
 pub use membership::Follower;
 use membership::Membership;
@@ -140,6 +142,26 @@ pub(crate) const fn request_id_base(incarnation: u64) -> u64 {
     incarnation << 20
 }
 
+/// Returns the settings of `raft` for a member whose log is applied up to `applied`.
+fn library_config(config: &RaftConfig, id: MemberId, kind: MemberKind, applied: LogIndex) -> Config {
+    Config {
+        id: id.0,
+        election_tick: config.election_ticks,
+        heartbeat_tick: config.heartbeat_ticks,
+        applied: applied.0,
+        max_size_per_msg: config.max_message_bytes,
+        max_inflight_msgs: config.max_inflight_messages,
+        max_committed_size_per_ready: config.max_apply_queue_bytes.max(config.max_message_bytes),
+        check_quorum: true,
+        pre_vote: true,
+        // A shard does not broadcast a new commit index, because the next append or a commit notice
+        // carries it. The metadata group does broadcast it, so that topology changes take effect on all
+        // nodes immediately.
+        skip_bcast_commit: kind != MemberKind::Meta,
+        ..Config::default()
+    }
+}
+
 /// Parameters for [`RaftGroup::new`].
 pub(crate) struct GroupParams {
     pub(crate) id: MemberId,
@@ -219,6 +241,7 @@ pub(crate) struct RaftGroup {
     /// have since answered a recovery request with `NotVoter`.
     known_non_voters: Option<BTreeSet<MemberId>>,
     notices: ReceivedNotices,
+    reads: lease::read_index::ReadRounds,
     unobserved: Unobserved,
     tally: VoteTally,
     checked: invariants::CheckedState,
@@ -268,22 +291,7 @@ impl RaftGroup {
         let snapshot = Arc::clone(&log.snapshot);
         let lost_tail = log.lost_tail && rules.is_enabled(SafetyRule::RecoverLostTail);
         let promise = lease::OwnPromise::new(log.promise);
-        let raft_config = Config {
-            id: id.0,
-            election_tick: config.election_ticks,
-            heartbeat_tick: config.heartbeat_ticks,
-            applied: snapshot.last_included.index.0,
-            max_size_per_msg: config.max_message_bytes,
-            max_inflight_msgs: config.max_inflight_messages,
-            max_committed_size_per_ready: config.max_apply_queue_bytes.max(config.max_message_bytes),
-            check_quorum: true,
-            pre_vote: true,
-            // A shard does not broadcast a new commit index, because the next append or a commit notice
-            // carries it. The metadata group does broadcast it, so that topology changes take effect on all
-            // nodes immediately.
-            skip_bcast_commit: kind != MemberKind::Meta,
-            ..Config::default()
-        };
+        let raft_config = library_config(&config, id, kind, snapshot.last_included.index);
         let raft = RawNode::new(&raft_config, storage::RaftStorage::new(log, kind), &logger::raft_logger())
             .expect("the Raft configuration is valid");
         // Start above the request IDs of earlier incarnations, so that a delayed response cannot match.
@@ -307,6 +315,7 @@ impl RaftGroup {
             recovery_backoff: RequestBackoff::default(),
             known_non_voters: None,
             notices: ReceivedNotices::default(),
+            reads: lease::read_index::ReadRounds::new(incarnation),
             unobserved: Unobserved::default(),
             tally: VoteTally::default(),
             checked: invariants::CheckedState::default(),
@@ -537,6 +546,10 @@ impl RaftGroup {
             MessageBody::ApplyReport => {}
             MessageBody::NotVoter => self.on_not_voter(from),
             MessageBody::SnapshotRequest(index) => self.on_snapshot_request(from, index),
+            MessageBody::ReadRequest(id) => self.on_read_request(from, id),
+            MessageBody::ReadResponse { id, committed, leader_time } => {
+                self.on_read_response(id, committed, leader_time)
+            }
         }
     }
 
@@ -730,6 +743,7 @@ impl RaftGroup {
         self.compact_witness_log(out);
         self.maybe_finish_leader_recovery(out);
         self.drive_state_machine(out);
+        self.advance_read_round(out);
         self.maybe_snapshot(out);
         self.send_commit_notices(out);
         self.send_apply_report(out);

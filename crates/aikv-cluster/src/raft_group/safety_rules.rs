@@ -3,7 +3,7 @@
 
 /// A safety mechanism that the simulator can disable. `docs/design/cluster.md` explains why each is needed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum SafetyRule {
+pub enum SafetyRule {
     /// A primary that steps down never sends the replies that were still waiting for a commit.
     #[cfg(test)]
     Fence,
@@ -42,6 +42,12 @@ pub(crate) enum SafetyRule {
     RecoverLostTail,
     /// An election can rely on the votes of recovering members only after all voters have responded.
     RecoveringVotes,
+    /// A read on a follower waits for a read index.
+    ReadIndexWait,
+    /// That index must come from a round that started after the read had arrived.
+    ReadIndexAfterRequest,
+    /// A leader gives out a read index only under its lease, or after a later heartbeat round.
+    ReadIndexLease,
 }
 
 /// The set of enabled [`SafetyRule`]s. In a non-test build, all rules are enabled and this type is
@@ -49,18 +55,21 @@ pub(crate) enum SafetyRule {
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SafetyRules {
     /// The rule that a test has disabled.
-    #[cfg(test)]
-    pub(crate) disabled: Option<SafetyRule>,
+    #[cfg(any(test, feature = "test-util"))]
+    pub disabled: Option<SafetyRule>,
 }
 
 impl SafetyRules {
-    #[cfg(not(test))]
-    pub(crate) const fn is_enabled(self, _rule: SafetyRule) -> bool {
+    /// Returns true, because only tests can disable a rule.
+    #[cfg(not(any(test, feature = "test-util")))]
+    #[inline]
+    pub const fn is_enabled(self, _rule: SafetyRule) -> bool {
         true
     }
 
-    #[cfg(test)]
-    pub(crate) fn is_enabled(self, rule: SafetyRule) -> bool {
+    /// Returns false if a test has disabled `rule`.
+    #[cfg(any(test, feature = "test-util"))]
+    pub fn is_enabled(self, rule: SafetyRule) -> bool {
         self.disabled != Some(rule)
     }
 }

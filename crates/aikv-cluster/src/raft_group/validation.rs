@@ -60,7 +60,7 @@ impl RaftGroup {
         require(envelope.status.min_snapshot_index.0 < MAX_NUMBER, InvalidMessage::Range)?;
         match &envelope.body {
             MessageBody::Raft(message) => self.validate_raft_message(message),
-            MessageBody::CommitNotice { committed, .. } => {
+            MessageBody::CommitNotice { committed, .. } | MessageBody::ReadResponse { committed, .. } => {
                 require(committed.term.0 > 0, InvalidMessage::Range)
             }
             _ => Ok(()),

@@ -94,6 +94,7 @@ impl TestStateMachine {
                 self.applied = Some(last_index);
                 output.results.push(ApplyResult::Applied(last_index));
             }
+            ApplyTask::ServeReads(_) => unreachable!("this state machine starts no read round"),
             ApplyTask::Committed(offset) => self.committed_offset = offset,
             ApplyTask::BecomePrimary(term) => {
                 self.term = Some(term);

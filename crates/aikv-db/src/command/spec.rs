@@ -21,6 +21,8 @@ pub struct Spec {
     pub scope: Option<Scope>,
     /// The reply on the service port, for a command that a standalone server would refuse.
     pub service_port_error: Option<&'static str>,
+    /// How the reader port treats the command.
+    pub on_reader_port: OnReaderPort,
     /// ACL categories in addition to those implied by the flags.
     pub acl: Acl,
     /// Where the keys are among the arguments, and how they are accessed.
@@ -68,6 +70,7 @@ pub const SPEC: Spec = Spec {
     flags: Flags(0),
     scope: None,
     service_port_error: None,
+    on_reader_port: OnReaderPort::ByFlags,
     acl: Acl(0),
     keys: &[],
     member: 0,
@@ -117,6 +120,19 @@ pub enum DbAccess {
     DestinationOption,
     /// All databases.
     All,
+}
+
+/// How the reader port of HA mode treats a command.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OnReaderPort {
+    /// Writes, pub/sub and administrative commands are refused.
+    ByFlags,
+    /// The command runs despite its flags.
+    Allowed,
+    /// The command runs without waiting for the leader, because it must work during an outage.
+    Immediate,
+    /// The command is refused, although its flags would allow it.
+    Refused,
 }
 
 /// The deprecation notice of a command.

@@ -176,6 +176,8 @@ pub struct Keyspace {
     uses_cold_values: bool,
     has_held_keys: bool,
     now_ms: i64,
+    /// The argument of the last [`Keyspace::begin`].
+    local_ms: i64,
 }
 
 /// With lazy free enabled, a value is freed in the background if its free effort (roughly its number of
@@ -213,6 +215,7 @@ impl Keyspace {
             free_thread,
             pool: evict::EvictionPool::default(),
             now_ms: 0,
+            local_ms: 0,
         }
     }
 
@@ -233,10 +236,16 @@ impl Keyspace {
     #[inline]
     pub fn begin(&mut self, now_ms: i64) {
         // Most units start in the same millisecond as the previous one, and can skip the divisions.
-        if now_ms != self.now_ms && now_ms / 1000 != self.now_ms / 1000 {
+        if now_ms != self.local_ms && now_ms / 1000 != self.local_ms / 1000 {
             self.access.set_now(now_ms);
             self.snapshots.set_now(now_ms);
         }
+        (self.now_ms, self.local_ms) = (now_ms, now_ms);
+    }
+
+    /// Makes the current unit decide by the clock of another server what has expired. The unit must not
+    /// write. Access times keep following the local clock.
+    pub fn use_remote_time(&mut self, now_ms: i64) {
         self.now_ms = now_ms;
     }
 

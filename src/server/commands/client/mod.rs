@@ -13,7 +13,7 @@ use aikv_db::client_id::{ClientId, ClientIndex};
 use aikv_db::command::Outcome;
 use aikv_db::command::args::{int, is_keyword};
 use aikv_db::command::error::{self, CmdError, CmdResult};
-use aikv_db::command::spec::{Acl, Flags, SPEC, Scope, Spec};
+use aikv_db::command::spec::{Acl, Flags, OnReaderPort, SPEC, Scope, Spec};
 use aikv_sys::util::num;
 use aikv_sys::util::sort::DynSort;
 use filter::{ClientFilter, FilterCommand};
@@ -107,6 +107,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "client|list",
+            on_reader_port: OnReaderPort::Allowed,
             arity: -2,
             flags: ADMIN,
             since: "2.4.0",
@@ -137,6 +138,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "client|no-evict",
+            on_reader_port: OnReaderPort::Allowed,
             arity: 3,
             flags: ADMIN,
             since: "7.0.0",
@@ -171,6 +173,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "client|import-source",
+            on_reader_port: OnReaderPort::Refused,
             arity: 3,
             since: "valkey 8.1.0",
             summary: "Marks the connection as an import source while the server is in import mode.",

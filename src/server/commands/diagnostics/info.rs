@@ -6,15 +6,15 @@ use crate::server::persistence::state::LoadingInfo;
 use crate::server::process::mode;
 use crate::server::resources::uncovered_memory;
 use crate::server::{Server, ServerCtx, ServerHandler};
-use aikv_clients::client::Client;
 use aikv_clients::client::limits::BufferSizes;
 use aikv_clients::client::wait_meter::WaitMeter;
 use aikv_clients::client::waiting::WaitCause;
+use aikv_clients::client::{Client, ConnInfo, PortKind};
 use aikv_clients::pubsub::SubscriptionKind;
-use aikv_config::{Choice, MaxmemoryPolicy, PrimaryAddress};
+use aikv_config::{Choice, MaxmemoryPolicy};
 use aikv_db::command::Outcome;
 use aikv_db::command::error::CmdResult;
-use aikv_db::command::spec::{Acl, Flags, SPEC, Spec};
+use aikv_db::command::spec::{Acl, Flags, OnReaderPort, SPEC, Spec};
 use aikv_db::keyspace::HashedKey;
 use aikv_db::search::CatalogEntry;
 use aikv_db::stats::IoThreadStats;
@@ -34,6 +34,7 @@ use std::sync::atomic::Ordering;
 pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[(
     Spec {
         name: "info",
+        on_reader_port: OnReaderPort::Immediate,
         arity: -1,
         flags: Flags::LOADING.with(Flags::STALE),
         acl: Acl::DANGEROUS,
@@ -96,8 +97,8 @@ struct Fields {
     info: Info,
     /// Read before the first field, because the reply could push the value above `maxmemory`.
     used_memory: u64,
-    /// The reply is for the service port, where a node presents itself as a standalone server.
-    is_service: bool,
+    /// The client's connection, whose port decides how a node presents itself.
+    conn: ConnInfo,
     /// The client has selected one of the `maxmemory-exempt-databases`.
     is_exempt: bool,
 }
@@ -146,15 +147,16 @@ fn collect(server: &Server, requested: &[String], client: Option<&Client>) -> In
     let is_requested = |section: &str| requested.iter().any(|name| name.eq_ignore_ascii_case(section));
     let all = is_requested("all") || is_requested("everything");
     let default = requested.is_empty() || is_requested("default");
-    let is_service = client.is_some_and(|client| client.conn.is_service);
+    let conn = client.map(|client| client.conn.clone()).unwrap_or_default();
+    let is_node = server.cluster.is_enabled() && conn.port == PortKind::Node;
     let is_exempt =
         client.is_some_and(|client| server.config.maxmemory_exempt_databases.contains(&client.db));
     let mut fields =
-        Fields { info: Info::default(), used_memory: alloc::used_memory() as u64, is_service, is_exempt };
+        Fields { info: Info::default(), used_memory: alloc::used_memory() as u64, conn, is_exempt };
     for (name, inclusion, write) in SECTIONS {
         let is_implied = match inclusion {
             Inclusion::ByDefault => all || default,
-            Inclusion::InCluster => (all || default) && server.cluster.is_enabled() && !is_service,
+            Inclusion::InCluster => (all || default) && is_node,
             Inclusion::WithAll => all,
             Inclusion::WithModules => all || is_requested("modules"),
             Inclusion::WhenNamed => false,
@@ -174,7 +176,7 @@ fn server(s: &Server, f: &mut Fields) {
     f.add("redis_git_sha1", git_commit());
     f.add("redis_git_dirty", 0);
     f.add("redis_build_id", git_commit());
-    f.add("redis_mode", mode(&s.config, f.is_service));
+    f.add("redis_mode", mode(&s.config, f.conn.port));
     f.add("os", process::uname());
     f.add("arch_bits", 64);
     f.add("monotonic_clock", s.time.clock.name());
@@ -185,8 +187,12 @@ fn server(s: &Server, f: &mut Fields) {
     f.add("process_id", process::pid());
     f.add("process_supervised", if std::env::var_os("NOTIFY_SOCKET").is_some() { "systemd" } else { "no" });
     f.add("run_id", &s.env.process.run_id);
-    let service_port = [s.config.service_port, s.config.service_tls_port].into_iter().find(|port| *port > 0);
-    f.add("tcp_port", service_port.filter(|_| f.is_service).unwrap_or(s.env.process.any_port()));
+    let ports = match f.conn.port {
+        PortKind::Node => [0; 2],
+        PortKind::Service => [s.config.service_port, s.config.service_tls_port],
+        PortKind::Reader => [s.config.reader_port, s.config.reader_tls_port],
+    };
+    f.add("tcp_port", ports.into_iter().find(|port| *port > 0).unwrap_or(s.env.process.any_port()));
     f.add("server_time_usec", s.time.clock.wall_us());
     f.add("uptime_in_seconds", up_s);
     f.add("uptime_in_days", up_s / 86_400);
@@ -670,19 +676,22 @@ fn debug(s: &Server, f: &mut Fields) {
 
 fn replication(s: &Server, f: &mut Fields) {
     let (stream, end) = (&s.repl_stream, s.repl_stream.end_offset());
-    f.add("role", if s.lifecycle.is_replica() { "slave" } else { "master" });
+    f.add("role", if s.lifecycle.is_replica() || f.conn.is_reader() { "slave" } else { "master" });
     shard_link(s, f);
     primary_link(s, f);
     if s.lifecycle.is_replica() {
         f.add("replica_skipped_writes", stream.skipped_writes());
     }
     // A standalone client would read from a listed follower, whose node port replies with MOVED.
-    let followers = if f.is_service { Vec::new() } else { s.cluster.shard_replicas(&s.config) };
-    f.add("connected_slaves", s.replication.replicas.len() + followers.len());
+    let followers = if f.conn.is_service() { Vec::new() } else { s.cluster.shard_replicas(&s.config) };
+    let count = if f.conn.is_reader() { 0 } else { s.replication.replicas.len() + followers.len() };
+    f.add("connected_slaves", count);
     if s.config.requires_replicas() {
         f.add("min_slaves_good_slaves", s.acks().good_replicas());
     }
-    replicas(s, followers, f);
+    if count > 0 {
+        replicas(s, followers, f);
+    }
     let leader_change = s.cluster.node().and_then(|node| node.leader_change_state());
     f.add(
         "master_failover_state",
@@ -704,12 +713,16 @@ fn replication(s: &Server, f: &mut Fields) {
 /// Adds the state of the link to the shard's primary, if this server is a node and a replica.
 fn shard_link(s: &Server, f: &mut Fields) {
     let Some(node) = s.cluster.node() else { return };
-    let primary =
-        s.cluster.shard_primary(&s.config).or_else(|| s.lifecycle.is_replica().then(unknown_primary));
-    let Some(PrimaryAddress { host, port }) = primary else { return };
-    f.add("master_host", host);
-    f.add("master_port", port);
-    let is_up = s.cluster.is_shard_link_up(&s.config, &s.lifecycle);
+    let (primary, is_up) = if f.conn.is_reader() {
+        (s.cluster.primary_for_reader(&s.config, &f.conn), !s.cluster.service().reader.rounds.has_timed_out())
+    } else if s.lifecycle.is_replica() {
+        let primary = s.cluster.shard_primary(&s.config).unwrap_or_else(unknown_primary);
+        (primary, s.cluster.is_shard_link_up(&s.config, &s.lifecycle))
+    } else {
+        return;
+    };
+    f.add("master_host", primary.host);
+    f.add("master_port", primary.port);
     f.add("master_link_status", InfoValue::state(is_up, "up", "down"));
     // The link goes down within seconds of the leader's last heartbeat.
     f.add("master_last_io_seconds_ago", if is_up { 0 } else { -1 });
@@ -942,13 +955,13 @@ fn raft(s: &Server, f: &mut Fields) {
 }
 
 fn cluster(s: &Server, f: &mut Fields) {
-    f.add("cluster_enabled", u8::from(s.cluster.is_enabled() && !f.is_service));
+    f.add("cluster_enabled", u8::from(s.cluster.is_enabled() && f.conn.port == PortKind::Node));
     let options = s.cluster.options().replicated().iter();
     let names: Vec<_> = options.map(|(name, _)| String::from_utf8_lossy(name)).collect();
     if !names.is_empty() {
         f.add("replicated_options", names.join(","));
     }
-    if s.config.is_ha_mode() && !f.is_service {
+    if s.config.is_ha_mode() && f.conn.port == PortKind::Node {
         s.cluster.service_info_fields(&s.config, &s.clients, &mut f.info);
     }
 }

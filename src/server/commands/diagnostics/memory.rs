@@ -5,7 +5,7 @@ use crate::server::{Server, ServerCtx, ServerHandler};
 use aikv_db::command::Outcome;
 use aikv_db::command::args::ArgCursor;
 use aikv_db::command::error::{self, CmdError, CmdResult};
-use aikv_db::command::spec::{Flags, SPEC, Spec, access, key};
+use aikv_db::command::spec::{Flags, OnReaderPort, SPEC, Spec, access, key};
 use aikv_db::keyspace::HashedKey;
 use aikv_sys::alloc;
 
@@ -51,6 +51,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
         Spec {
             tips: &["request_policy:all_shards", "response_policy:all_succeeded"],
             complexity: "Depends on how much memory is allocated, could be slow",
+            on_reader_port: OnReaderPort::Refused,
             ..spec("memory|purge", 2, "Releases unused allocator memory to the OS.")
         },
         ServerHandler::Server(purge),

@@ -6,7 +6,7 @@ use crate::server::{ServerCtx, ServerHandler};
 use aikv_clients::client::{AckWait, AckWaitKind, BlockReason};
 use aikv_db::command::args::ArgCursor;
 use aikv_db::command::error::{CmdError, CmdResult};
-use aikv_db::command::spec::{Acl, Flags, SPEC, Scope, Spec};
+use aikv_db::command::spec::{Acl, Flags, OnReaderPort, SPEC, Scope, Spec};
 use aikv_db::command::{Outcome, args};
 use aikv_persistence::manager::{Persistence, RewriteStatus};
 
@@ -26,6 +26,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "waitaof",
+            on_reader_port: OnReaderPort::Refused,
             arity: 4,
             flags: Flags::BLOCKING,
             acl: Acl::CONNECTION,

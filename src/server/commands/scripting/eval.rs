@@ -13,7 +13,9 @@ use aikv_db::command::Outcome;
 use aikv_db::command::Propagate;
 use aikv_db::command::args::{self, is_keyword};
 use aikv_db::command::error::{self, CmdError, CmdResult};
-use aikv_db::command::spec::{Acl, BeginSearch, FindKeys, Flags, KeySpec, SPEC, Scope, Spec, access};
+use aikv_db::command::spec::{
+    Acl, BeginSearch, FindKeys, Flags, KeySpec, OnReaderPort, SPEC, Scope, Spec, access,
+};
 use aikv_db::command::table::ScriptSource;
 
 /// Flags shared by all commands that run scripts.
@@ -107,6 +109,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "script|debug",
+            on_reader_port: OnReaderPort::Refused,
             arity: 3,
             since: "3.2.0",
             summary: "Sets the debug mode for EVAL: in a forked process (YES), in the server (SYNC) or off.",
@@ -158,6 +161,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "script|kill",
+            on_reader_port: OnReaderPort::Refused,
             arity: 2,
             flags: Flags::NOSCRIPT.with(Flags::ALLOW_BUSY),
             summary: "Terminates the running script.",
@@ -169,6 +173,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "script|load",
+            on_reader_port: OnReaderPort::Allowed,
             scope: Some(Scope::Cluster),
             arity: 3,
             flags: Flags::NOSCRIPT.with(Flags::STALE).with(Flags::WRITE_IN_CLUSTER),
@@ -367,7 +372,7 @@ fn load(ctx: &mut ServerCtx<'_>) -> CmdResult {
 
 /// Replicates a change of a cluster primary's script cache, so that the change survives a failover.
 fn propagate_in_cluster(ctx: &mut ServerCtx<'_>) {
-    if ctx.server.cluster.is_enabled() {
+    if ctx.server.cluster.is_enabled() && !ctx.client.conn.is_reader() {
         ctx.propagate = Propagate::Always;
     }
 }

@@ -10,7 +10,7 @@ use aikv_clients::client::{Client, ClientRole};
 use aikv_db::client_id::ClientIndex;
 use aikv_db::command::args::is_keyword;
 use aikv_db::command::error::{self, CmdError, CmdResult};
-use aikv_db::command::spec::{Acl, Flags, SPEC, Spec};
+use aikv_db::command::spec::{Acl, Flags, OnReaderPort, SPEC, Spec};
 use aikv_db::command::table::ScriptSource;
 use aikv_db::command::{Outcome, Propagate};
 use aikv_db::keyspace::Keyspace;
@@ -115,6 +115,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "function|kill",
+            on_reader_port: OnReaderPort::Refused,
             arity: 2,
             flags: Flags::NOSCRIPT.with(Flags::ALLOW_BUSY),
             summary: "Terminates the running function.",

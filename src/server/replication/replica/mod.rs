@@ -142,10 +142,11 @@ impl Server {
     /// Replies with `-UNBLOCKED` to the clients whose blocking command needs a primary, and disconnects them.
     pub(crate) fn unblock_clients_on_role_change(&mut self) {
         // Do not unblock a client that is blocked in SHUTDOWN. The shutdown continues in the new role, and
-        // may even have caused the role change.
+        // may even have caused the role change. The reader port has the same role on every node.
         let must_end =
             |reason: &BlockReason| reason.counts_as_blocked() && !matches!(reason, BlockReason::Shutdown);
-        let is_blocked = |client: &&Client| client.blocked.as_deref().is_some_and(must_end);
+        let is_blocked =
+            |client: &&Client| !client.conn.is_reader() && client.blocked.as_deref().is_some_and(must_end);
         let blocked: Vec<(ClientId, ClientIndex)> =
             self.clients.iter().filter(is_blocked).map(|client| (client.id, client.index)).collect();
         for (id, index) in blocked {

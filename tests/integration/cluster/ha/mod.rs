@@ -10,6 +10,7 @@ mod mode;
 mod password;
 mod private_records;
 mod quorum;
+mod reader;
 mod relay;
 mod scope;
 mod search;

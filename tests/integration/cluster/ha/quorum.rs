@@ -5,7 +5,7 @@ use crate::fuzz_persistence::generator::{Generator, Request, Timeouts};
 use aikv::testing::server::cluster::NodeBootstrap;
 use aikv::testing::server::command_table;
 use aikv::testing::{TestServer, config_with};
-use aikv_clients::client::{CloseMode, ConnInfo};
+use aikv_clients::client::{CloseMode, ConnInfo, PortKind};
 use aikv_cluster::ids::{LogIndex, Term};
 use aikv_cluster::multi_raft::{ClusterEvent, ClusterRequest};
 use aikv_cluster::node_file::NodeIdentity;
@@ -23,6 +23,8 @@ const TERM: Term = Term(1);
 
 struct Leader {
     server: TestServer,
+    /// The port of new clients.
+    port: PortKind,
     _dir: tempfile::TempDir,
 }
 
@@ -55,7 +57,8 @@ impl Leader {
         let mut topology = Topology::clone(node.topology());
         topology.slot_owners.fill(node.shard_id());
         server.handle_cluster_event(ClusterEvent::Topology(Arc::new(topology)));
-        let mut leader = Leader { server, _dir: dir };
+        let port = if server.config.is_ha_mode() { PortKind::Service } else { PortKind::Node };
+        let mut leader = Leader { server, port, _dir: dir };
         leader.apply(ApplyTask::BecomePrimary(TERM));
         for request in leader.server.cluster.node_mut().expect("a node").take_outbox() {
             if let ClusterRequest::Propose { proposal_id: Some(proposal_id), .. } = request {
@@ -104,10 +107,9 @@ impl Leader {
         self.server.before_sleep();
     }
 
-    /// Sends requests on a new connection, which uses the service port if there is one.
+    /// Sends requests on a new connection.
     fn send(&mut self, requests: impl AsRef<[u8]>) -> ClientIndex {
-        let conn =
-            ConnInfo { is_local: true, is_service: self.server.config.is_ha_mode(), ..ConnInfo::default() };
+        let conn = ConnInfo { is_local: true, port: self.port, ..ConnInfo::default() };
         let client = self.server.accept(conn).expect("the client is accepted");
         self.server.send_raw(client, &[requests.as_ref(), b"\r\n"].concat());
         self.wait_ms(0);
@@ -196,6 +198,36 @@ fn no_command_reveals_data_without_a_lease() {
         assert_eq!(leaks, [""; 0]);
         assert!(leader.ask("PING\r\nINFO").contains("# Keyspace"), "diagnosis must work during an outage");
     }
+}
+
+#[test]
+fn no_command_on_the_reader_port_of_a_leader_reaches_the_log() {
+    let (mut leader, mut generator) = (Leader::new("ha"), generator());
+    leader.fill(&mut generator);
+    leader.port = PortKind::Reader;
+    // PFCOUNT caches its result, as on the service port.
+    for spec in specs(|spec| spec.name != "pfcount") {
+        let (request, end) =
+            (generator.request(spec, Timeouts::Short), leader.server.repl_stream.end_offset());
+        let script = ["EVAL", "return redis.call(unpack(ARGV))", "0"].map(Vec::from);
+        leader.call(&[&script[..], &request].concat(), 0);
+        let reply = leader.call(&request, 0);
+        assert_eq!(leader.server.repl_stream.end_offset(), end, "{}: {reply}", spec.name);
+        assert!(reply.starts_with('-') || !spec.flags.has(Flags::WRITE), "{}: {reply}", spec.name);
+    }
+}
+
+#[test]
+fn reader_port_of_a_leader_holds_a_read_until_the_commit() {
+    let mut leader = Leader::new("ha");
+    leader.send("SET key new");
+    leader.port = PortKind::Reader;
+    let reader = leader.send("GET key");
+    assert_eq!(leader.received(reader), "");
+    leader.commit();
+    assert_eq!(leader.received(reader), "$3\r\nnew\r\n");
+    leader.set_lease_expiry(0);
+    assert_eq!(leader.ask("GET key"), "");
 }
 
 #[test]

@@ -191,6 +191,7 @@ impl Member {
                 self.primary_term = None;
                 self.report(ApplyResult::SteppedDown(term));
             }
+            ApplyTask::ServeReads(_) => unreachable!("this state machine starts no read round"),
             ApplyTask::Committed(offset) => {
                 let cluster_id = self.topology.cluster_id();
                 let write = self.served_shard().map(|shard_id| AcceptedWrite { cluster_id, shard_id });

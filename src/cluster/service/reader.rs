@@ -1,0 +1,214 @@
+//! The state of the reader port, and the commands that the port accepts. A follower runs a request only after
+//! a *read round* that started after the request had arrived. In a round, the node learns the leader's commit
+//! index and applies the log up to there. The steps that involve clients are in `server::exec::reader_port`.
+//! See "The reader port" in `docs/design/high-availability.md`.
+
+use crate::cluster::state::ClusterState;
+use aikv_clients::client::push::INVALIDATE_CHANNEL;
+use aikv_clients::client::{Client, Clients};
+use aikv_cluster::ids::LogIndex;
+use aikv_cluster::multi_raft::ClusterRequest;
+use aikv_cluster::raft_group::ReadIndex;
+use aikv_cluster::raft_group::safety_rules::{SafetyRule, SafetyRules};
+use aikv_config::{Config, Scope};
+use aikv_db::command::CmdError;
+use aikv_db::command::spec::{Flags, OnReaderPort};
+use aikv_db::command::table::Command;
+use aikv_db::resp::Args;
+use aikv_metrics::info::{Info, InfoValue};
+use aikv_sys::clock::MonoMs;
+use std::fmt;
+
+/// If a round takes this long at the default timing, requests fail until it ends. An election takes less.
+const ROUND_TIMEOUT_MS: u64 = 2_000;
+/// The request of a round is repeated at this interval, because messages between nodes can be lost.
+const REPEAT_INTERVAL_MS: u64 = 100;
+/// An idle follower starts rounds at this interval, so that it notices when it could not read.
+const IDLE_INTERVAL_MS: u64 = 500;
+
+const READ_ONLY: CmdError =
+    CmdError::new("READONLY You can't write against a read only replica. Send writes to the service port.");
+
+/// Why the reader port accepts no connections.
+#[derive(Clone, PartialEq, Eq)]
+pub(crate) enum Closure {
+    NotReady,
+    Unconfirmed,
+    NoPassword,
+    Draining { since: MonoMs },
+    BindFailed(String),
+}
+
+impl fmt::Display for Closure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Closure::NotReady => "this node is not ready yet",
+            Closure::Unconfirmed => {
+                "this node lags, or reaches no leader with cluster-write-acks quorum; check its links"
+            }
+            Closure::NoPassword => "this node lacks the password of the others; set the same requirepass",
+            Closure::Draining { .. } => "this node is shutting down",
+            Closure::BindFailed(error) => return write!(f, "it cannot be bound ({error}); free that port"),
+        })
+    }
+}
+
+struct RunningRound {
+    started_at: MonoMs,
+    repeat_at: MonoMs,
+    has_timed_out: bool,
+}
+
+struct EndedRound {
+    result: ReadIndex,
+    ended_at: MonoMs,
+}
+
+/// The read rounds of this node. One runs at a time, so under load each round serves many requests.
+#[derive(Default)]
+pub(crate) struct ReadRounds {
+    rules: SafetyRules,
+    /// The number of the latest round.
+    started: u64,
+    running: Option<RunningRound>,
+    ended: Option<EndedRound>,
+}
+
+impl ReadRounds {
+    /// Forgets the rounds of a former role or shard. The numbers continue, because clients remember them.
+    pub(crate) fn reset(&mut self) {
+        (self.running, self.ended) = (None, None);
+    }
+
+    pub(crate) fn set_rules(&mut self, rules: SafetyRules) {
+        self.rules = rules;
+    }
+
+    pub(crate) fn is_running(&self) -> bool {
+        self.running.is_some()
+    }
+
+    pub(crate) fn has_timed_out(&self) -> bool {
+        self.running.as_ref().is_some_and(|round| round.has_timed_out)
+    }
+
+    /// Returns true if a round has ended, and the next one has not timed out.
+    pub(crate) fn is_working(&self) -> bool {
+        self.ended.is_some() && !self.has_timed_out()
+    }
+
+    /// Returns the index that this follower must have applied to run the client's current request, or `None`
+    /// if the request needs a later round.
+    pub(crate) fn index_for(&self, client: &Client) -> Option<LogIndex> {
+        if !self.rules.is_enabled(SafetyRule::ReadIndexWait) {
+            return Some(LogIndex(0));
+        }
+        let joins_round = self.is_running() && !self.rules.is_enabled(SafetyRule::ReadIndexAfterRequest);
+        let needed = client.read_round(self.started + u64::from(!joins_round));
+        let result = self.ended.as_ref()?.result;
+        (result.round >= needed).then_some(result.index)
+    }
+
+    /// Returns the leader's wall clock as Unix time in ms, or `None` if no round has ended.
+    pub(crate) fn leader_time_ms(&self, now: MonoMs) -> Option<i64> {
+        let EndedRound { result, ended_at } = self.ended.as_ref()?;
+        Some(result.leader_time.as_ms().saturating_add_unsigned(now.ms_since(*ended_at)))
+    }
+
+    /// Starts or repeats a round if that is due.
+    pub(crate) fn advance(&mut self, node: &mut ClusterState, has_waiting_requests: bool, now: MonoMs) {
+        let is_old = |round: &EndedRound| now.ms_since(round.ended_at) >= IDLE_INTERVAL_MS;
+        if !self.is_running() && (has_waiting_requests || self.ended.as_ref().is_none_or(is_old)) {
+            self.started += 1;
+            self.running = Some(RunningRound { started_at: now, repeat_at: now, has_timed_out: false });
+        }
+        if let Some(round) = self.running.as_mut().filter(|round| now >= round.repeat_at) {
+            round.repeat_at = now.plus_ms(REPEAT_INTERVAL_MS);
+            node.send(ClusterRequest::ReadIndex(self.started));
+        }
+    }
+
+    /// Marks a round that had not ended in time when the Raft thread's events were read, at `polled_at`. A
+    /// slow command since then must not fail the other clients.
+    pub(crate) fn check_timeout(&mut self, node: &ClusterState, polled_at: MonoMs) {
+        if let Some(round) = &mut self.running {
+            let timeout_ms = node.raft_status.timing().scale(ROUND_TIMEOUT_MS);
+            round.has_timed_out = polled_at.ms_since(round.started_at) >= timeout_ms;
+        }
+    }
+
+    /// Ends the running round. Ignores the result of an earlier one, whose request was repeated.
+    pub(crate) fn end(&mut self, result: ReadIndex, now: MonoMs) {
+        if result.round == self.started && self.running.take().is_some() {
+            self.ended = Some(EndedRound { result, ended_at: now });
+        }
+    }
+}
+
+/// The state of the reader port.
+pub(crate) struct ReaderPort {
+    pub rounds: ReadRounds,
+    /// `None` while the port is open.
+    closure: Option<Closure>,
+    requests: u64,
+}
+
+impl Default for ReaderPort {
+    fn default() -> ReaderPort {
+        ReaderPort { rounds: ReadRounds::default(), closure: Some(Closure::NotReady), requests: 0 }
+    }
+}
+
+impl ReaderPort {
+    pub(crate) fn closure(&self) -> Option<&Closure> {
+        self.closure.as_ref()
+    }
+
+    pub(crate) fn set_closure(&mut self, closure: Option<Closure>) {
+        self.closure = closure;
+    }
+
+    pub(crate) fn count_request(&mut self) {
+        self.requests += 1;
+    }
+
+    /// The time that requests have waited is in the fields of `WaitCause::ReadIndex`.
+    pub(super) fn add_info_fields(&self, config: &Config, clients: &Clients, info: &mut Info) {
+        info.add("reader_port", config.reader_port);
+        info.add("reader_tls_port", config.reader_tls_port);
+        info.add("reader_state", InfoValue::state(self.closure.is_none(), "open", "closed"));
+        info.add("reader_clients", reader_clients(clients).count());
+        info.add("reader_requests", self.requests);
+        info.add("reader_rounds", self.rounds.started);
+    }
+}
+
+/// Returns the clients of the reader port, including those whose last replies are being sent.
+pub(crate) fn reader_clients(clients: &Clients) -> impl Iterator<Item = &Client> {
+    clients.iter().filter(|client| client.conn.is_reader())
+}
+
+/// Checks that the reader port accepts a command. The result does not depend on the node's role.
+///
+/// # Errors
+/// Fails with an error that names the right port.
+pub(crate) fn check_reader_command(command: &Command, args: &Args<'_>) -> Result<(), CmdError> {
+    const ANY_PORT: &str = "the service port, or to the node port (the option 'port') for this node alone";
+    let spec = command.spec;
+    if let Some(error) = spec.service_port_error {
+        return Err(CmdError::new(error));
+    }
+    // Messages reach a follower outside the log, and can be lost. Invalidations follow from the log.
+    let is_for_invalidations =
+        || command.has_flag(Flags::PUSH_REPLY) && args.iter().skip(1).all(|name| name == INVALIDATE_CHANNEL);
+    let port = match spec.on_reader_port {
+        OnReaderPort::Allowed | OnReaderPort::Immediate => return Ok(()),
+        _ if command.has_flag(Flags::WRITE) => return Err(READ_ONLY),
+        _ if command.has_flag(Flags::PUBSUB) && !is_for_invalidations() => "the service port",
+        _ if spec.scope == Some(Scope::Node) => "the node port (the option 'port')",
+        _ if spec.flags.any(Flags::ADMIN | Flags::WRITE_IN_CLUSTER) => ANY_PORT,
+        OnReaderPort::Refused => ANY_PORT,
+        OnReaderPort::ByFlags => return Ok(()),
+    };
+    Err(CmdError::text(format!("ERR '{}' is not allowed on the reader port. Connect to {port}", spec.name)))
+}

@@ -1,0 +1,167 @@
+//! Makes the requests of the reader port wait for their read round, and closes the port while this node
+//! cannot read. The state is in `cluster::service::reader`.
+
+use crate::cluster::service::reader::{Closure, reader_clients};
+use crate::environment::NetOp;
+use crate::rejection::Rejection;
+use crate::server::Server;
+use crate::server::scheduler::Due;
+use aikv_clients::acl::StoredUsers;
+use aikv_clients::client::waiting::WaitCause;
+use aikv_clients::client::{BlockReason, Client, CloseMode};
+use aikv_cluster::ids::LogIndex;
+use aikv_cluster::raft_group::ReadIndex;
+use aikv_db::command::CmdError;
+use aikv_db::command::spec::OnReaderPort;
+use aikv_db::command::table::Command;
+use aikv_db::resp::Args;
+use aikv_sys::clock::MonoMs;
+use aikv_sys::log;
+
+/// Libraries take `LOADING` as a reason to try another replica.
+pub(super) const CANNOT_READ: CmdError =
+    CmdError::new("LOADING This node cannot confirm that its data is current. Connect to another node");
+
+/// The admission check of the reader port. It precedes the checks of the user, because the log can revoke a
+/// password or a permission.
+pub(super) fn check_read_index(
+    server: &mut Server,
+    client: &Client,
+    command: &Command,
+    _: &Args<'_>,
+) -> Result<(), Rejection> {
+    if command.spec.on_reader_port == OnReaderPort::Immediate {
+        return Ok(());
+    }
+    let rounds = &server.cluster.service().reader.rounds;
+    // The primary holds the reply instead, as on the service port.
+    if server.cluster.is_serving_service(&server.config)
+        || rounds.index_for(client).is_some_and(|index| server.can_read_at(index))
+    {
+        server.cluster.service_mut().reader.count_request();
+        Ok(())
+    } else if rounds.has_timed_out() || server.cluster.node().is_none() {
+        Err(Rejection::Disconnect(CANNOT_READ))
+    } else {
+        Err(Rejection::Wait(WaitCause::ReadIndex))
+    }
+}
+
+impl Server {
+    /// Returns true if the data and the users of this follower are those of a committed index from `index`
+    /// on. Each request checks that again, because a reload can take the data back.
+    fn can_read_at(&self, index: LogIndex) -> bool {
+        let Some(node) = self.cluster.node() else { return false };
+        node.is_in_data_shard()
+            && node.shard.has_committed_state()
+            && node.shard.applied_index() >= Some(index)
+            && !self.is_loading()
+            && !matches!(self.acl.stored, StoredUsers::Recovering(_))
+    }
+
+    /// Makes a reader's new execution unit decide by the leader's clock which keys have expired.
+    #[inline(never)]
+    pub(super) fn use_leader_time(&mut self) {
+        let leader_ms = self.cluster.service().reader.rounds.leader_time_ms(self.time.now.mono());
+        if let Some(ms) = leader_ms.filter(|_| self.lifecycle.is_replica() && self.unit.depth == 1) {
+            self.keyspace.use_remote_time(ms);
+        }
+    }
+
+    /// Ends a round, and wakes the requests that had arrived before it started. If this node cannot read, the
+    /// round continues toward its timeout.
+    pub(in crate::server) fn end_read_round(&mut self, result: ReadIndex) {
+        if !self.can_read_at(result.index) {
+            return;
+        }
+        let rounds = &mut self.cluster.service_mut().reader.rounds;
+        rounds.end(result, self.time.now.mono());
+        let waiting = self.blocked.waiting().of(WaitCause::ReadIndex);
+        let clients = waiting.filter_map(|waiter| self.clients.get(self.clients.index_of(waiter.client_id)?));
+        let covered = clients.filter(|client| rounds.index_for(client).is_some()).map(|client| client.id);
+        for id in Vec::from_iter(covered) {
+            self.waits().wake_client(id, WaitCause::ReadIndex);
+        }
+    }
+
+    #[inline]
+    pub(in crate::server) fn read_rounds_due(&self) -> Due {
+        if !self.config.has_reader_port() {
+            return Due::Never;
+        }
+        let is_running = self.cluster.service().reader.rounds.is_running();
+        Due::now_if(!is_running && self.blocked.waiting().has(WaitCause::ReadIndex), Due::POLLED)
+    }
+
+    /// Starts one round for all requests of this iteration, and wakes those that can wait no longer.
+    pub(in crate::server) fn advance_read_rounds(&mut self) {
+        let has_waiting_requests = self.blocked.waiting().has(WaitCause::ReadIndex);
+        if self.cluster.is_serving_service(&self.config) || self.cluster.node().is_none() {
+            self.cluster.service_mut().reader.rounds.reset();
+        } else {
+            let polled_at = MonoMs::from_ms(self.cron.scheduler.iteration_start_ns() / 1_000_000);
+            self.cluster.advance_read_rounds(has_waiting_requests, polled_at, self.time.now.mono());
+        }
+        let rounds = &self.cluster.service().reader.rounds;
+        if has_waiting_requests && (!rounds.is_running() || rounds.has_timed_out()) {
+            self.waits().wake(WaitCause::ReadIndex);
+        }
+        if self.unit.depth == 0 {
+            // The last unit may have used the leader's clock, but the expiry job runs by the local one.
+            self.keyspace.begin(self.time.now.wall_ms);
+        }
+    }
+
+    /// Opens or closes the listener, and disconnects the clients that must go to another node.
+    pub(in crate::server) fn reader_port_cron(&mut self) {
+        if !self.config.has_reader_port() {
+            return;
+        }
+        let closure = self.find_reader_closure();
+        if let Some(Closure::Draining { since }) = closure {
+            let drain_ms = self.time.now.mono().ms_since(since);
+            self.with_sessions(|sessions| sessions.close_quiet_readers(drain_ms));
+        }
+        if self.cluster.service().reader.rounds.has_timed_out() {
+            self.close_observing_readers();
+        }
+        let reader = &mut self.cluster.service_mut().reader;
+        if reader.closure().is_some() != closure.is_some() {
+            self.env.request(NetOp::UpdateReaderPort);
+        }
+        if let Some(reason) = closure.as_ref().filter(|reason| reader.closure() != Some(reason)) {
+            log::info!("The reader port is closed, because {reason}");
+        }
+        reader.set_closure(closure);
+    }
+
+    fn find_reader_closure(&self) -> Option<Closure> {
+        let reader = &self.cluster.service().reader;
+        let Some(node) = self.cluster.node() else { return Some(Closure::NotReady) };
+        // An open port stays open through an election, during which no node is ready.
+        let can_open =
+            || node.serves_data() || (reader.rounds.is_working() && self.unready_reason().is_none());
+        match reader.closure() {
+            Some(old @ Closure::Draining { .. }) if self.lifecycle.is_draining() => Some(old.clone()),
+            _ if self.lifecycle.is_draining() => Some(Closure::Draining { since: self.time.now.mono() }),
+            _ if reader.rounds.has_timed_out() => Some(Closure::Unconfirmed),
+            Some(_) if !can_open() => Some(Closure::NotReady),
+            _ if !self.acl.must_authenticate() && node.has_peer_with_password() => Some(Closure::NoPassword),
+            _ => None,
+        }
+    }
+
+    /// Disconnects the readers that take silence to mean that nothing has changed: those that wait for keys
+    /// or for invalidations. The other readers learn of the failure from their next request.
+    fn close_observing_readers(&mut self) {
+        let is_observing = |client: &&Client| match client.blocked.as_deref() {
+            Some(BlockReason::Keys(_)) => true,
+            _ => client.flags.is_tracking || client.subscriptions.is_some(),
+        };
+        let observers = reader_clients(&self.clients).filter(is_observing);
+        for (id, index) in Vec::from_iter(observers.map(|client| (client.id, client.index))) {
+            self.unblock(id, Some(&CANNOT_READ));
+            self.close_client(index, CloseMode::AfterReply);
+        }
+    }
+}

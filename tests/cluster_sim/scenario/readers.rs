@@ -1,0 +1,274 @@
+//! Scenarios of the reader port. The clients ignore a closed listener, as those with an open connection do.
+
+use super::failures::check_faults_and_failovers;
+use super::liveness::sleep_ms;
+use super::operator::{call, info_field, shard_primary_of};
+use super::{REPLY_TIMEOUT, run_in_ha_cluster};
+use crate::client::RespReply;
+use crate::world::faults::Direction;
+use crate::world::{ConnOwner, SimStats, World, step_until, world};
+use crate::{prepare_hashes, run_seeds};
+use aikv_clients::client::PortKind;
+use aikv_cluster::raft_group::safety_rules::SafetyRule;
+use std::cell::RefCell;
+use std::time::Duration;
+
+/// The result of [`Conn::reply`] after the server has closed the connection.
+const CLOSED: &str = "closed";
+const STALE_READ: &str = "the reader port has returned a replaced value";
+
+/// A connection that stays open between requests.
+#[derive(Clone, Copy)]
+struct Conn(u64);
+
+impl Conn {
+    fn open(idx: usize, port: PortKind) -> Conn {
+        Conn(world(|world| world.connect_to_port(idx, port, ConnOwner::Operator)))
+    }
+
+    fn send(self, lines: &str) -> Conn {
+        world(|world| world.send_request(self.0, format!("{lines}\r\n").into_bytes()));
+        self
+    }
+
+    fn is_closed(self) -> bool {
+        world(|world| world.connections[&self.0].ended)
+    }
+
+    fn reply(self) -> String {
+        let has_input = || world(|world| !world.connections[&self.0].input.is_empty());
+        assert!(step_until(REPLY_TIMEOUT, || has_input() || self.is_closed()), "no reply");
+        world(|world| {
+            let input = &mut world.connections.get_mut(&self.0).unwrap().input;
+            let mut rest = &input[..];
+            let reply = RespReply::parse(&mut rest).map_or(CLOSED.to_owned(), |reply| reply.text());
+            *input = rest.to_vec();
+            reply
+        })
+    }
+
+    fn ask(self, line: &str) -> String {
+        self.send(line).reply()
+    }
+}
+
+fn reader(idx: usize) -> Conn {
+    Conn::open(idx, PortKind::Reader)
+}
+
+fn write(leader: usize, line: &str) {
+    assert_eq!(Conn::open(leader, PortKind::Service).ask(line), "OK");
+}
+
+fn open_ports(world: &mut World) {
+    world.options.push(("reader-port", "6390"));
+}
+
+/// Runs a scenario on three nodes, after `key` has been set to `old`.
+fn run(scenario: fn()) {
+    // Only a node with a relay becomes ready, and opens its reader port.
+    let prepare = |world: &mut World| {
+        open_ports(world);
+        world.open_service_ports();
+    };
+    run_seeds(2, 50, |seed| {
+        run_in_ha_cluster(seed, 3, prepare, || {
+            write(0, "SET key old");
+            scenario();
+            Ok(())
+        })
+    });
+}
+
+#[test]
+fn reads_are_linearizable_under_faults() {
+    let total = RefCell::new(SimStats::default());
+    run_seeds(8, 10_000, |seed| {
+        let size = if seed % 5 == 0 { 5 } else { 3 };
+        let scenario = || check_faults_and_failovers(size, Duration::from_secs(4));
+        run_in_ha_cluster(seed, size, open_ports, scenario).inspect(|stats| total.borrow_mut().add(stats))
+    });
+    println!("{:?}", total.borrow());
+    assert!(total.borrow().reader_replies > 0);
+}
+
+/// Checks that node 1 returns a stale value without `rule`, and only then. `overwrite` must set `key` to
+/// another value that node 1 does not receive.
+fn assert_rule_is_needed(rule: SafetyRule, size: usize, overwrite: fn()) {
+    prepare_hashes();
+    for disabled in [None, Some(rule)] {
+        let prepare = |world: &mut World| {
+            open_ports(world);
+            world.rules.disabled = disabled;
+        };
+        let result = run_in_ha_cluster(1, size, prepare, || {
+            write(0, "SET key old");
+            sleep_ms(200);
+            assert_eq!(reader(1).ask("GET key"), "old");
+            overwrite();
+            let reply = reader(1).ask("GET key");
+            assert!(reply == "old" || reply.contains("LOADING"), "{reply}");
+            if reply == "old" { Err(STALE_READ.to_owned()) } else { Ok(()) }
+        });
+        assert_eq!(result.err().as_deref(), disabled.map(|_| STALE_READ), "without {disabled:?}");
+    }
+}
+
+#[test]
+fn read_must_wait_for_a_round() {
+    assert_rule_is_needed(SafetyRule::ReadIndexWait, 3, || {
+        world(|world| world.isolate(1, Direction::Both));
+        write(0, "SET key new");
+    });
+}
+
+#[test]
+fn later_read_must_not_join_a_running_round() {
+    assert_rule_is_needed(SafetyRule::ReadIndexAfterRequest, 3, || {
+        world(|world| world.distance_us = 60_000);
+        reader(1).send("GET key");
+        // The response for that read is now on its way, and is the last message that node 1 gets.
+        sleep_ms(70);
+        world(|world| world.distance_us = 0);
+        world(|world| world.isolate(1, Direction::Both));
+        write(0, "SET key new");
+    });
+}
+
+#[test]
+fn deposed_leader_must_not_respond_without_its_lease() {
+    assert_rule_is_needed(SafetyRule::ReadIndexLease, 5, || {
+        // Nodes 0 and 1 reach only each other. They sleep through the election, and so still trust node 0.
+        for idx in 0..2 {
+            world(|world| {
+                world.network.cut_links.extend((2..5).flat_map(|other| [(idx, other), (other, idx)]))
+            });
+            world(|world| world.nodes[idx].paused_until = world.now + 3_000_000);
+        }
+        sleep_ms(2_900);
+        write(shard_primary_of(2).unwrap(), "SET key new");
+    });
+}
+
+#[test]
+fn leader_without_a_lease_responds_after_a_heartbeat_round() {
+    run(|| {
+        for distance_us in [50_000, 100_000, 140_000] {
+            world(|world| world.distance_us = distance_us);
+            sleep_ms(500);
+        }
+        assert_eq!((world(|world| world.lease_us(0)), shard_primary_of(0)), (0, Some(0)));
+        assert_eq!(reader(1).ask("GET key"), "old");
+    });
+}
+
+#[test]
+fn clients_and_pipelines_share_rounds() {
+    run(|| {
+        let count = |field| info_field(1, field).parse::<u64>().unwrap();
+        let before = count("reader_rounds");
+        world(|world| world.distance_us = 1_000);
+        for conn in [(); 20].map(|()| reader(1).send(&["GET key"; 100].join("\r\n"))) {
+            assert!((0..100).all(|_| conn.reply() == "old"));
+        }
+        assert!(count("reader_rounds") <= before + 3);
+        assert_eq!(count("reader_requests"), 2_000);
+    });
+}
+
+#[test]
+fn expiry_follows_the_clock_of_the_leader() {
+    run(|| {
+        write(0, "SET key live EX 20");
+        world(|world| world.nodes[1].jump_clock(30_000));
+        assert_eq!(reader(1).ask("GET key"), "live");
+        assert_eq!(reader(1).ask("TTL key"), reader(0).ask("TTL key"));
+        // A paused leader deletes no expired key.
+        write(0, "SET key expired PX 100");
+        write(0, "CLIENT PAUSE 5000 WRITE");
+        world(|world| world.nodes[1].jump_clock(-60_000));
+        sleep_ms(150);
+        assert_eq!(reader(1).ask("GET key"), reader(1).ask("GET missing"));
+    });
+}
+
+#[test]
+fn revoked_password_and_permission_fail_on_a_lagging_follower() {
+    run(|| {
+        write(0, "ACL SETUSER app on >secret ~* +@all");
+        let session = reader(1);
+        assert_eq!(session.ask("AUTH app secret"), "OK");
+        world(|world| world.isolate(1, Direction::Both));
+        write(0, "ACL SETUSER app <secret -get");
+        let [login, read] = [reader(1).send("AUTH app secret"), session.send("GET key")];
+        sleep_ms(100);
+        world(World::heal);
+        assert!(login.reply().contains("WRONGPASS") && read.reply().contains("NOPERM"));
+    });
+}
+
+#[test]
+fn connections_stay_open_through_leader_changes() {
+    run(|| {
+        let blocked = [0, 1, 2].map(|idx| reader(idx).send("XREAD BLOCK 0 STREAMS events $"));
+        let busy = [0, 1, 2].map(reader);
+        for successor in [1, 2] {
+            Conn::open(successor, PortKind::Node).send("CLUSTER FAILOVER");
+            while info_field(successor, "role") != "master" {
+                assert_eq!(busy.map(|conn| conn.send("GET key")).map(Conn::reply), ["old"; 3]);
+            }
+        }
+        sleep_ms(100);
+        world(|world| world.kill(2));
+        assert_eq!([0, 1].map(|idx| busy[idx].send("GET key")).map(Conn::reply), ["old"; 2]);
+        call(shard_primary_of(0).unwrap(), &["XADD", "events", "1-1", "kind", "news"]).unwrap();
+        assert!(blocked[..2].iter().all(|conn| conn.reply().contains("news")));
+    });
+}
+
+#[test]
+fn node_that_is_cut_off_fails_reads_and_closes_observers_until_it_returns() {
+    run(|| {
+        for idx in [1, 0] {
+            let [tracker, idle] = [reader(idx), reader(idx)];
+            assert_eq!([tracker.ask("CLIENT TRACKING on"), idle.ask("GET key")], ["OK", "old"]);
+            let blocked = reader(idx).send("XREAD BLOCK 0 STREAMS events $");
+            sleep_ms(50);
+            world(|world| world.isolate(idx, Direction::Both));
+            sleep_ms(1_500);
+            assert!(!tracker.is_closed() && info_field(idx, "reader_state") == "open");
+            sleep_ms(2_500);
+            assert!(tracker.is_closed() && blocked.reply().contains("LOADING") && blocked.is_closed());
+            assert!(call(idx, &["INFO", "health"]).unwrap().text().contains("reader_port_closed"));
+            assert!(idle.ask("PING") == "PONG" && idle.ask("INFO").contains("master_link_status:down"));
+            assert!(idle.ask("GET key").contains("LOADING") && idle.reply() == CLOSED);
+            world(World::heal);
+            sleep_ms(2_000);
+            assert_eq!([info_field(idx, "reader_state"), reader(idx).ask("GET key")], ["open", "old"]);
+        }
+    });
+}
+
+#[test]
+fn node_without_the_password_of_the_others_closes_its_port() {
+    run(|| {
+        call(0, &["CONFIG", "SET", "requirepass", "secret"]).unwrap();
+        sleep_ms(1_000);
+        assert_eq!(info_field(1, "reader_state"), "closed");
+        Conn::open(0, PortKind::Node).send("AUTH secret\r\nACL SETUSER default nopass");
+        sleep_ms(1_000);
+        assert_eq!(info_field(1, "reader_state"), "open");
+    });
+}
+
+#[test]
+fn leader_with_local_acks_confirms_no_read() {
+    run(|| {
+        world(|world| world.options = vec![("cluster-write-acks", "local")]);
+        world(|world| world.kill(2));
+        world(|world| world.boot(2));
+        sleep_ms(1_000);
+        call(2, &["CLUSTER", "FAILOVER"]).unwrap();
+        assert!(reader(1).ask("GET key").contains("LOADING"));
+    });
+}

@@ -1,0 +1,89 @@
+//! The reader port of real nodes. The cluster simulation tests its guarantee under faults.
+
+use super::{ServiceCluster, ok};
+use aikv_testkit::port::free_port;
+use aikv_testkit::{Client, Reply, ServerProcess, wait_until};
+
+#[track_caller]
+fn assert_contains(client: &mut Client, request: &str, part: &str) {
+    let reply = client.line(request).text();
+    assert!(reply.contains(part), "{request}: {reply}");
+}
+
+fn check_role(reader: &mut Client, service_port: u16) {
+    let role = reader.line("ROLE").text();
+    assert!(role.contains("slave") && role.contains(&service_port.to_string()), "{role}");
+    let fields = ["role", "master_link_status", "connected_slaves", "redis_mode", "master_port"];
+    let expected = ["slave", "up", "0", "standalone", &service_port.to_string()];
+    assert_eq!(fields.map(|field| reader.info(field)), expected);
+    assert_contains(reader, "HELLO", "replica");
+}
+
+fn check_refusals(reader: &mut Client) {
+    for (request, part) in [
+        ("SET key 1", "READONLY"),
+        ("BLPOP list 0", "READONLY"),
+        ("EVAL redis.call('del','key') 0", "READONLY"),
+        ("MULTI", "OK"),
+        ("DEL key", "READONLY"),
+        ("EXEC", "EXECABORT"),
+        ("SUBSCRIBE __redis__:invalidate news", "Connect to the service port"),
+        ("PUBLISH news 1", "Connect to the service port"),
+        ("CONFIG SET timeout 1", "Connect to the service port"),
+        ("SHUTDOWN", "Connect to the node port"),
+        ("CLUSTER SLOTS", "cluster support disabled"),
+        ("EVAL while(1)do(type)(1)end 0", "busy-reply-threshold"),
+    ] {
+        assert_contains(reader, request, part);
+    }
+}
+
+fn check_reads(reader: &mut Client, listener: &mut Client, writer: &mut Client) {
+    let sha = reader.line("SCRIPT LOAD return(redis.call('get','key'))").text();
+    for request in ["GET key", &format!("EVALSHA {sha} 0")].repeat(20) {
+        let Reply::Int(count) = writer.line("INCR key") else { panic!("INCR has failed") };
+        assert_eq!(reader.line(request).text(), count.to_string());
+    }
+    assert_contains(reader, "FT.SEARCH index hello", "doc:1");
+    let Reply::Int(id) = listener.line("CLIENT ID") else { panic!("no ID") };
+    listener.line("SUBSCRIBE __redis__:invalidate");
+    assert_eq!(reader.line(&format!("CLIENT TRACKING on REDIRECT {id}")), ok());
+    reader.line("GET key");
+    writer.line("INCR key");
+    assert!(listener.read().expect("an invalidation").text().contains("key"));
+}
+
+#[test]
+fn every_node_acts_as_a_replica_with_current_data_and_drains_when_it_stops() {
+    let ports = [(); 3].map(|()| free_port());
+    let service = ServiceCluster::start_with(|index| {
+        let line =
+            format!("--reader-port {} --busy-reply-threshold 200 --io-threads {}", ports[index], index + 1);
+        line.split(' ').map(str::to_owned).collect()
+    });
+    let connect = |index: usize| {
+        wait_until("the reader port", || ServerProcess::try_connect(ports[index]).is_some());
+        ServerProcess::try_connect(ports[index]).expect("the port stays open")
+    };
+    let (leader, mut writer) = (service.leader(&[0, 1, 2]), service.connect(0));
+    writer.line("FT.CREATE index PREFIX 1 doc: SCHEMA title TEXT");
+    writer.line("HSET doc:1 title hello");
+    for index in 0..3 {
+        let mut reader = connect(index);
+        check_refusals(&mut reader);
+        check_reads(&mut reader, &mut connect(index), &mut writer);
+        check_role(&mut reader, service.service_ports[leader]);
+    }
+    assert_contains(&mut writer, "CONFIG SET cluster-write-acks local", "a reader port requires");
+
+    // The drain closes the listener and the quiet connection, but lets the transaction finish.
+    let follower = (leader + 1) % 3;
+    let (mut quiet, mut busy) = (connect(follower), connect(follower));
+    assert_eq!([quiet.line("SELECT 0"), busy.line("MULTI")], [ok(), ok()]);
+    let mut operator = service.cluster.nodes[follower].connect();
+    operator.send_raw(b"SHUTDOWN FAILOVER\r\n");
+    assert_eq!(quiet.read_until_closed(), "");
+    assert!(ServerProcess::try_connect(ports[follower]).is_none());
+    assert_contains(&mut busy, "HGET doc:1 title", "QUEUED");
+    assert_contains(&mut busy, "EXEC", "hello");
+}
