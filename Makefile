@@ -82,8 +82,9 @@ dev: toolchain
 HA_PORT ?= 7011
 HA_SERVICE_PORT ?= 6381
 HA_SENTINEL_PORT ?= 26381
+HA_READER_PORT ?= 6391
 ha: all
-	scripts/local-cluster ./aikv data/local-ha $(HA_PORT) $(HA_SERVICE_PORT) $(HA_SENTINEL_PORT)
+	scripts/local-cluster ./aikv data/local-ha $(HA_PORT) $(HA_SERVICE_PORT) $(HA_SENTINEL_PORT) $(HA_READER_PORT)
 
 # On macOS, AirPlay listens on port 7000.
 CLUSTER_PORT ?= $(if $(filter Darwin,$(shell uname)),7100,7000)

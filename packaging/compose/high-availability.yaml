@@ -6,7 +6,8 @@
 #   REDISCLI_AUTH=$(cat secrets/password) redis-cli -p 6381 PING
 #
 # Other containers connect to aikv:6379, a name that resolves to all running nodes. The host connects to any of
-# the ports 6381 to 6383, and finds the dashboards on 8381 to 8383. See docs/guides/containers.md.
+# the ports 6381 to 6383, and finds the dashboards on 8381 to 8383. Reads can also go to aikv:6390, or to the
+# host's ports 6391 to 6393. See docs/guides/containers.md.
 
 x-node: &node
   image: ${IMAGE:-aikv}
@@ -17,6 +18,7 @@ x-node: &node
   environment:
     AIKV_PORT: "7000"
     AIKV_SERVICE_PORT: "6379"
+    AIKV_READER_PORT: "6390"
     # For Sentinel clients in this network. The port has no password, and is not published.
     AIKV_SENTINEL_PORT: "26379"
     AIKV_CLUSTER_PORT: "17000"
@@ -40,17 +42,26 @@ services:
   aikv-1:
     <<: *node
     hostname: aikv-1
-    ports: ["${PUBLISH_ON:-127.0.0.1}:6381:6379", "${PUBLISH_ON:-127.0.0.1}:8381:8379"]
+    ports:
+      - "${PUBLISH_ON:-127.0.0.1}:6381:6379"
+      - "${PUBLISH_ON:-127.0.0.1}:6391:6390"
+      - "${PUBLISH_ON:-127.0.0.1}:8381:8379"
     volumes: ["data-1:/data"]
   aikv-2:
     <<: *node
     hostname: aikv-2
-    ports: ["${PUBLISH_ON:-127.0.0.1}:6382:6379", "${PUBLISH_ON:-127.0.0.1}:8382:8379"]
+    ports:
+      - "${PUBLISH_ON:-127.0.0.1}:6382:6379"
+      - "${PUBLISH_ON:-127.0.0.1}:6392:6390"
+      - "${PUBLISH_ON:-127.0.0.1}:8382:8379"
     volumes: ["data-2:/data"]
   aikv-3:
     <<: *node
     hostname: aikv-3
-    ports: ["${PUBLISH_ON:-127.0.0.1}:6383:6379", "${PUBLISH_ON:-127.0.0.1}:8383:8379"]
+    ports:
+      - "${PUBLISH_ON:-127.0.0.1}:6383:6379"
+      - "${PUBLISH_ON:-127.0.0.1}:6393:6390"
+      - "${PUBLISH_ON:-127.0.0.1}:8383:8379"
     volumes: ["data-3:/data"]
 
   # Brings back deleted keys: docker compose run --rm undo [OPTIONS]

@@ -76,10 +76,10 @@ class ChartTest(unittest.TestCase):
     def acknowledged(self):
         return set(self.kubectl("logs", "client").split())
 
-    def assert_serves_and_lost_nothing(self):
+    def assert_serves_and_lost_nothing(self, host="aikv"):
         before = self.acknowledged()
         wait_until("a new write", lambda: self.acknowledged() - before)
-        stored = wait_until("the data", lambda: self.call("SMEMBERS", "numbers"))
+        stored = wait_until("the data", lambda: self.call("SMEMBERS", "numbers", host=host))
         self.assertEqual(before - set(stored.split()), set())
 
     def claims(self):
@@ -98,12 +98,13 @@ class ChartTest(unittest.TestCase):
         self.kubectl("wait", job, "--for=condition=Complete", "--timeout=3m")
 
     def test_installation_survives_the_loss_of_the_leader(self):
-        self.start()
+        self.start("service.readers.enabled=true")
         self.assertIn("Succeeded", self.helm("test", "aikv"))
         self.assertNotIn("aikv-test", self.kubectl("get", "pods", "--output=name"))
         (leader,) = [pod for pod in self.pods() if self.call_node(pod, "ROLE").startswith("master")]
         self.kubectl("delete", "pod", leader, "--force", "--grace-period=0")
         self.assert_serves_and_lost_nothing()
+        self.assert_serves_and_lost_nothing(host="aikv-readers")
         wait_until("the pod's return", lambda: len(self.ready_pods()) == 3)
 
     def test_pod_of_the_guide_undoes_a_flush(self):

@@ -144,8 +144,8 @@ jobs:
 # Limits incoming connections. The nodes and jobs of this release can always connect.
 networkPolicy:
   enabled: false
-  # The peers that may use port 6379 and sentinelPort. The default is every pod in the namespace. An empty list
-  # admits none.
+  # The peers that may use port 6379, the reader port and sentinelPort. The default is every pod in the
+  # namespace. An empty list admits none.
   clients:
     - podSelector: {}
   # The peers that may use the metrics port, such as Prometheus.
@@ -221,6 +221,11 @@ service:
   type: ClusterIP
   port: 6379
   annotations: {}
+  # In HA mode, the Service NAME-readers, with the same port. It spreads reads over all pods, and none is stale.
+  readers:
+    enabled: false
+    type: ClusterIP
+    annotations: {}
   # Exposes a sharded cluster at one host name, with a Service and a port for each pod.
   perPod:
     # The name or IPv4 address to which all clients are redirected. Setting this creates the Services.

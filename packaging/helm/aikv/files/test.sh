@@ -7,6 +7,9 @@ done
 client() { call "$NAME.$DOMAIN" "$SERVICE_PORT" -c "$@"; }
 key=aikv-helm-test:$RANDOM$RANDOM
 client SET "$key" written NX EX 60
+if [ -n "${READERS:-}" ] && [ "$(call "$READERS.$DOMAIN" "$SERVICE_PORT" GET "$key")" != written ]; then
+    fail "the key $key cannot be read through $READERS. Look for a closed reader port in aikv status"
+fi
 [ "$(client GETDEL "$key")" = written ] || fail "the key $key was written, but cannot be read"
 if [ -n "${REDISCLI_AUTH_FILE:-}" ] && (unset REDISCLI_AUTH && client GET "$key" 2>/dev/null); then
     fail "the Service accepts clients without the password. Check ACL GETUSER default"

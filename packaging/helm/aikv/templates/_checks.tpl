@@ -38,9 +38,11 @@ Without a parent, they are mistakes. So are the keys that shape the servers in B
 {{- fail "service.perPod needs mode=sharded; in this mode, set service.type instead" -}}
 {{- else if and (include "aikv.clientHost" .) (gt (add $values.service.perPod.firstPort $replicas) 65536) -}}
 {{- fail "service.perPod.firstPort leaves too few ports for the pods" -}}
+{{- else if and $values.service.readers.enabled (ne $values.mode "ha") -}}
+{{- fail "service.readers needs mode=ha" -}}
 {{- else if and $values.sentinelPort (ne $values.mode "ha") -}}
 {{- fail "sentinelPort needs mode=ha" -}}
-{{- else if has (int $values.sentinelPort) (list 6379 7000 8379 17000 (int $values.service.port)) -}}
+{{- else if has (int $values.sentinelPort) (list 6379 6390 7000 8379 17000 (int $values.service.port)) -}}
 {{- fail "sentinelPort equals another port of the pods or the Service; use 26379" -}}
 {{- else if and $hasDirectory (not $values.backup.existingClaim) -}}
 {{- fail "set backup.existingClaim to the PersistentVolumeClaim that holds /backup" -}}

@@ -263,6 +263,9 @@ containers:
       - {name: SHARDS, value: {{ $root.Values.shards | quote }}}
       - {name: NODE_PORT, value: {{ include "aikv.nodePort" $root | quote }}}
       - {name: SERVICE_PORT, value: {{ $root.Values.service.port | quote }}}
+      {{- if $root.Values.service.readers.enabled }}
+      - {name: READERS, value: {{ include "aikv.name" $root }}-readers}
+      {{- end }}
       {{- if $root.Values.jobs.allowDifferentUsers }}
       - {name: REBALANCE_ARGS, value: --allow-different-users}
       {{- end }}

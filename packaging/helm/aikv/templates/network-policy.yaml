@@ -17,7 +17,8 @@ spec:
             matchLabels: {{- include "aikv.jobLabels" . | nindent 14 }}
     {{- /* A rule with an empty `from` would admit everyone, so it is left out. */}}
     {{- with .Values.networkPolicy.clients }}
-    - ports: [{port: 6379}{{ with $.Values.sentinelPort }}, {port: {{ . }}}{{ end }}]
+    - ports: [{port: 6379}{{ with $.Values.sentinelPort }}, {port: {{ . }}}{{ end }}
+        {{- if $.Values.service.readers.enabled }}, {port: 6390}{{ end }}]
       from: {{- toYaml . | nindent 8 }}
     {{- end }}
     {{- with .Values.networkPolicy.metrics }}

@@ -13,6 +13,21 @@ spec:
     {{- with .Values.sentinelPort }}
     - {name: sentinel, port: {{ . }}, targetPort: sentinel}
     {{- end }}
+{{- if .Values.service.readers.enabled }}
+---
+# The address for reads, which every pod serves from its own data.
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ include "aikv.name" . }}-readers
+  labels: {{- include "aikv.labels" . | nindent 4 }}
+  annotations: {{ include "aikv.annotations" (list . .Values.service.readers.annotations) }}
+spec:
+  type: {{ .Values.service.readers.type }}
+  selector: {{- include "aikv.selector" . | nindent 4 }}
+  ports:
+    - {name: redis, port: {{ .Values.service.port }}, targetPort: reader}
+{{- end }}
 ---
 # The name through which nodes find each other. They must do so before any of them can be ready.
 apiVersion: v1

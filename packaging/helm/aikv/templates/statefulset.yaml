@@ -120,6 +120,10 @@ spec:
             - --cluster-seeds
             - {{ $name }}-nodes.{{ include "aikv.domain" . }}
             {{- end }}
+            {{- if .Values.service.readers.enabled }}
+            - {{ print "--reader-" $portSuffix }}
+            - "6390"
+            {{- end }}
             {{- with .Values.sentinelPort }}
             - {{ print "--sentinel-" $portSuffix }}
             - {{ quote . }}
@@ -174,6 +178,9 @@ spec:
             {{- include "aikv.clientEnv" . | nindent 12 }}
           ports:
             - {name: redis, containerPort: 6379}
+            {{- if .Values.service.readers.enabled }}
+            - {name: reader, containerPort: 6390}
+            {{- end }}
             {{- with .Values.sentinelPort }}
             - {name: sentinel, containerPort: {{ . }}}
             {{- end }}

@@ -41,8 +41,10 @@ fn local_cluster_stops_on_signal_and_restarts_with_its_data() {
 #[ignore = "needs redis-cli"]
 fn local_cluster_in_ha_mode_restarts_a_killed_node() {
     let sandbox = Sandbox::new();
-    let script =
-        format!("exec '{}/scripts/local-cluster' '{AIKV}' nodes 7001 6381 26381", env!("CARGO_MANIFEST_DIR"));
+    let script = format!(
+        "exec '{}/scripts/local-cluster' '{AIKV}' nodes 7001 6381 26381 7004",
+        env!("CARGO_MANIFEST_DIR")
+    );
     let mut child = sandbox.spawn(&sandbox.move_ports(&script));
     wait_until("the cluster", || sandbox.output().contains("Press Ctrl-C"));
     let sentinel_port = sandbox.port(26381);
@@ -50,6 +52,7 @@ fn local_cluster_in_ha_mode_restarts_a_killed_node() {
         sandbox.output().contains(&format!("ports {sentinel_port} to"))
             && ServerProcess::try_connect(sentinel_port).is_some()
     });
+    wait_until("a reader port", || ServerProcess::try_connect(sandbox.port(7005)).is_some());
     let pid = ServerProcess::try_connect(sandbox.port(7001)).unwrap().info("process_id");
     signal(pid.parse().unwrap(), libc::SIGKILL);
     wait_until("the message", || sandbox.output().contains("Restarting"));

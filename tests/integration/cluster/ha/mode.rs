@@ -18,6 +18,11 @@ fn contradictory_options_are_rejected() {
     let dir = tempfile::tempdir().expect("create a temporary directory");
     let cases = [
         ("--service-port 6380", "requires cluster-mode ha"),
+        ("--reader-port 6390", "requires a service port and cluster-mode ha"),
+        (
+            "--cluster-mode ha --service-port 6380 --reader-port 6390 --cluster-write-acks local",
+            "acks quorum",
+        ),
         ("--cluster-mode ha --cluster-enabled no", "cannot be disabled with cluster-mode ha"),
         ("--cluster-mode ha --port 6380 --service-port 6380", "uses the same port"),
         ("--cluster-mode ha --service-tls-port 6380", "requires tls-cluster yes"),
