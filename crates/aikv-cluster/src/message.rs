@@ -16,6 +16,7 @@ use protobuf::wire_format::WireTypeLengthDelimited;
 use protobuf::{CodedOutputStream, Message as _};
 use raft::eraftpb::{Message, MessageType};
 use std::net::SocketAddr;
+use std::sync::Arc;
 
 /// Maximum size of an encoded message. The limit is large because a Raft entry must hold at least one whole
 /// command, transaction or script.
@@ -88,7 +89,7 @@ pub enum ClusterMessage {
     /// host in the topology.
     ObservedAddress(String),
     /// The state of the sender's Raft members, for monitoring.
-    NodeReport(NodeReport),
+    NodeReport(Arc<NodeReport>),
     /// Nodes that have moved, each with its new address. The sender's topology still has their old addresses,
     /// or none.
     MovedNodes(Vec<(NodeId, SocketAddr)>),
@@ -357,7 +358,11 @@ impl ClusterMessage {
                 bytes.push(b'D');
                 push_u64s(bytes, &[group_id.0]);
             }
-            ClusterMessage::NodeReport(report) => push_json(bytes, b'R', report),
+            ClusterMessage::NodeReport(report) => {
+                bytes.push(b'R');
+                *bytes =
+                    postcard::to_extend(&**report, std::mem::take(bytes)).expect("all lengths are known");
+            }
             ClusterMessage::ObservedAddress(host) => bytes.extend(b"w".iter().chain(host.as_bytes())),
             ClusterMessage::MovedNodes(addresses) => push_json(bytes, b'M', addresses),
             ClusterMessage::MergeRequest(topology) => push_json(bytes, b'J', topology),
@@ -412,7 +417,7 @@ impl ClusterMessage {
             },
             b'L' => ClusterMessage::MetaLeaderAlive(GroupId(reader.read_u64()?)),
             b'D' => ClusterMessage::ShardDissolved(GroupId(reader.read_u64()?)),
-            b'R' => ClusterMessage::NodeReport(serde_json::from_slice(reader.0).ok()?),
+            b'R' => ClusterMessage::NodeReport(Arc::new(postcard::from_bytes(reader.0).ok()?)),
             b'w' => ClusterMessage::ObservedAddress(to_utf8(reader.0)?),
             b'M' => ClusterMessage::MovedNodes(serde_json::from_slice(reader.0).ok()?),
             b'J' => ClusterMessage::MergeRequest(serde_json::from_slice(reader.0).ok()?),

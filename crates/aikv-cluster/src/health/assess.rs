@@ -6,6 +6,7 @@ use super::{
 use crate::ids::{GroupId, MemberId, NodeId};
 use crate::topology::Topology;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 /// A report that is older than this no longer shows that its sender is alive. A group counts as down once
 /// this much time has passed since the last report that showed the group serving. The timeout is several
@@ -13,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(super) const REPORT_TIMEOUT_US: u64 = 2_000_000;
 
 pub(super) struct ReceivedReport {
-    pub(crate) report: NodeReport,
+    pub(crate) report: Arc<NodeReport>,
     pub(crate) received_us: u64,
 }
 
@@ -70,7 +71,7 @@ impl<'a> GroupView<'a> {
                 report,
                 received_us,
                 is_loading,
-                node: received_us.and(received).map(|received| &received.report),
+                node: received_us.and(received).map(|received| &*received.report),
                 priority: received.filter(|_| has_data).and_then(|received| received.report.priority),
             }
         };

@@ -31,6 +31,7 @@ use crate::version::NodeVersions;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::sync::Arc;
 
 /// An fsync that takes this long delays elections noticeably, and is reported.
 pub const SLOW_FSYNC_MS: u64 = 100;
@@ -40,7 +41,6 @@ pub type SettingDigests = BTreeMap<String, u64>;
 
 /// The role of a member in its Raft group (Raft paper, section 5.1).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
 pub enum RaftRole {
     /// Appends entries and replicates them.
     Leader,
@@ -81,7 +81,6 @@ pub struct MemberReport {
     /// The members that do not respond to this member. Empty unless this member is the leader.
     pub(crate) silent_members: Vec<MemberId>,
     /// This member has led for less than an election timeout, so a silent member may be about to respond.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_newly_elected: bool,
     /// For each member, the number of committed entries that it has not stored. Empty unless this member
     /// leads a shard. A member that has acknowledged nothing in this term is omitted.
@@ -103,29 +102,26 @@ pub struct MemberReport {
     /// The member holds data, and its main thread has exceeded `cluster-stuck-timeout`.
     pub(crate) is_stuck: bool,
     /// The committed entry that the member could not apply.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub halted_index: Option<LogIndex>,
 }
 
-/// The message that a node periodically sends to all others. It is encoded as JSON, so a later version may
-/// add fields that have a default.
+/// The message that a node periodically sends to all others. Reports are most of the traffic of an idle
+/// cluster, so they are encoded with `postcard`, which identifies fields by their position. Never change the
+/// fields of this type or of its parts. A later release appends a second struct, which this release ignores.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeReport {
     /// The metadata member, the data member, and then the witnesses.
     pub members: Vec<MemberReport>,
     /// The nodes that vote in a group together with this one, and whose reports do not arrive here. Followers
     /// exchange no Raft messages, so nothing else shows a broken link between them before an election.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub silent_nodes: BTreeSet<NodeId>,
     /// The node's replication offset, in bytes.
     pub repl_offset: u64,
     /// The node's Unix time when it sent the report. `None` until its main thread has supplied the clock.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub wall_ms: Option<i64>,
     /// The node is loading its dataset.
     pub is_loading: bool,
     /// The node is shutting down.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_stopping: bool,
     /// The address on which the node serves its dashboard. `None` if its metrics port is not open.
     pub metrics_address: Option<SocketAddr>,
@@ -134,16 +130,12 @@ pub struct NodeReport {
     /// The duration of the node's latest fsync.
     pub fsync_ms: u64,
     /// See [`SharedRaftStatus::is_unobserved`](crate::multi_raft::SharedRaftStatus::is_unobserved).
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_unobserved: bool,
     /// `None` in a sharded cluster, whose clients choose their node.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub default_user: Option<DefaultUser>,
     /// The node's `replica-priority`. `None` until its main thread has supplied it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub priority: Option<u32>,
     /// `None` at the start of the node.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub versions: Option<NodeVersions>,
 }
 
@@ -314,7 +306,7 @@ pub struct ClusterHealth {
     /// The metadata group and all shards.
     pub groups: BTreeMap<GroupId, GroupHealth>,
     /// The last report of each node, including this one.
-    pub nodes: BTreeMap<NodeId, NodeReport>,
+    pub nodes: BTreeMap<NodeId, Arc<NodeReport>>,
     /// The running nodes that have been unfit for a moment.
     pub unfit_nodes: BTreeMap<NodeId, Unfitness>,
     /// Number of leaders that this node's shard has had since this node started. The next field is the same

@@ -54,7 +54,7 @@ impl HealthMonitor {
 
     /// Stores a node's report. Returns true if there was no recent report from that node, because the node is
     /// new or was down.
-    pub(crate) fn record(&mut self, node_id: &NodeId, report: NodeReport, now_us: u64) -> bool {
+    pub(crate) fn record(&mut self, node_id: &NodeId, report: Arc<NodeReport>, now_us: u64) -> bool {
         let old = self.reports.insert(node_id.clone(), ReceivedReport { report, received_us: now_us });
         old.is_none_or(|old| now_us >= old.received_us + self.timing.scale(REPORT_TIMEOUT_US))
     }
@@ -123,7 +123,11 @@ impl HealthMonitor {
             .retain(|id, received| topology.nodes.contains_key(id) || is_recent(received.received_us));
         ClusterHealth {
             groups,
-            nodes: self.reports.iter().map(|(id, received)| (id.clone(), received.report.clone())).collect(),
+            nodes: self
+                .reports
+                .iter()
+                .map(|(id, received)| (id.clone(), Arc::clone(&received.report)))
+                .collect(),
             unfit_nodes: BTreeMap::new(),
             shard_leader_changes: self.shard_leader_changes,
             meta_leader_changes: self.meta_leader_changes,

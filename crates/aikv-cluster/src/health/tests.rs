@@ -57,7 +57,7 @@ fn member(id: u64, leader: Option<u64>) -> MemberReport {
 fn assess(monitor: &mut HealthMonitor, members: &[MemberReport], now_us: u64) -> GroupHealth {
     for member in members {
         let report = NodeReport { members: vec![member.clone()], ..NodeReport::default() };
-        monitor.record(&node_id(member.member_id.0), report, now_us);
+        monitor.record(&node_id(member.member_id.0), report.into(), now_us);
     }
     let health = monitor.assess(&topology(), &node_id(0), now_us, &mut HealthLog::default());
     health.groups[&SHARD.group_id()].clone()
@@ -105,4 +105,22 @@ fn shard_stays_up_during_failover_and_pause_but_not_longer() {
     monitor.skip_pause(10_000_000, 10_000_002);
     assert!(assess(&mut monitor, &[member(PRIMARY, None)], 11_000_000).is_up());
     assert!(!assess(&mut monitor, &[member(PRIMARY, None)], 13_000_000).is_up());
+}
+
+#[test]
+fn report_encoding_is_stable_and_can_be_extended() {
+    use crate::message::ClusterMessage;
+    let report = NodeReport {
+        members: vec![MemberReport { last_index: LogIndex(9), ..member(REPLICA, Some(PRIMARY)) }],
+        repl_offset: 7,
+        election_timeout_ms: 100,
+        priority: Some(10),
+        ..NodeReport::default()
+    };
+    let member = [1, 2, 2, 1, 1, 1, 3, 1, 2, 3, 0, 0, 0, 9, 1, 0, 0, 0, 0, 0, 0, 0];
+    let mut bytes = [&b"R\x01"[..], &member, &[0, 7, 0, 0, 0, 0, 100, 0, 0, 0, 1, 10, 0]].concat();
+    assert_eq!(ClusterMessage::NodeReport(report.clone().into()).encode().to_vec(), bytes);
+    bytes.extend(b"the fields of a later release");
+    let decoded = ClusterMessage::decode(&bytes.into());
+    assert!(matches!(decoded, Some(ClusterMessage::NodeReport(decoded)) if *decoded == report));
 }

@@ -31,7 +31,7 @@ pub(super) struct HealthState {
     /// The topology version at the last assessment. `None` if a node has appeared since.
     assessed_version: Option<u64>,
     /// The report that was last sent.
-    sent: NodeReport,
+    sent: Arc<NodeReport>,
     sent_us: u64,
     clock_skew: ClockSkew,
     pub(crate) fitness: Fitness,
@@ -83,7 +83,12 @@ fn has_role_changed(old: &NodeReport, new: &NodeReport) -> bool {
 }
 
 impl MultiRaft {
-    pub(super) fn on_node_report(&mut self, from: &NodeId, report: NodeReport, ready: &mut MultiRaftReady) {
+    pub(super) fn on_node_report(
+        &mut self,
+        from: &NodeId,
+        report: Arc<NodeReport>,
+        ready: &mut MultiRaftReady,
+    ) {
         let group_id = self.groups.shard_id().group_id();
         for member in report.members.iter().filter(|member| member.group_id == group_id) {
             self.groups.data_mut().set_member_full(member.member_id, member.is_disk_full);
@@ -94,7 +99,7 @@ impl MultiRaft {
         }
         if self.health.monitor.record(from, report, self.now_us) && !self.is_forgotten {
             // The sender has just joined or returned, and has no report from this node yet.
-            ready.messages.push((from.clone(), ClusterMessage::NodeReport(self.health.sent.clone())));
+            ready.messages.push((from.clone(), ClusterMessage::NodeReport(Arc::clone(&self.health.sent))));
             self.health.assessed_version = None;
         }
     }
@@ -126,7 +131,7 @@ impl MultiRaft {
         state.assessed_us = now_us;
         state.assessed_version = Some(topology.version);
         state.boot_wall_ms = Some(status.boot_wall_ms.load(Ordering::Relaxed)).filter(|ms| *ms != 0);
-        let report = NodeReport {
+        let report = Arc::new(NodeReport {
             versions: self.upgrade.own,
             wall_ms: state.wall_ms(now_us),
             election_timeout_ms: self.own_timing.as_ms(),
@@ -140,12 +145,14 @@ impl MultiRaft {
             is_loading: status.is_loading.load(Ordering::Relaxed),
             is_stopping: state.is_stopping,
             metrics_address: status.metrics_address.get().copied(),
-        };
+        });
         let is_due = now_us >= state.sent_us + REPORT_INTERVAL_US || has_role_changed(&state.sent, &report);
         if is_due && !self.is_forgotten {
             let others = topology.nodes.keys().filter(|id| **id != self.node_id);
-            ready.messages.extend(others.map(|id| (id.clone(), ClusterMessage::NodeReport(report.clone()))));
-            state.sent = report.clone();
+            ready
+                .messages
+                .extend(others.map(|id| (id.clone(), ClusterMessage::NodeReport(Arc::clone(&report)))));
+            state.sent = Arc::clone(&report);
             state.sent_us = now_us;
         }
         state.monitor.record(&self.node_id, report, now_us);

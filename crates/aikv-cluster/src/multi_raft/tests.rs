@@ -154,7 +154,7 @@ fn clock_skew_is_reported_but_a_delayed_report_is_not() {
             node.raft.tick(node.now_us, &mut ready);
             let wall_ms = Some(1 + node.now_us as i64 / 1000 + ahead_ms);
             let report = crate::health::NodeReport { wall_ms, ..Default::default() };
-            node.raft.handle_message(&"b".into(), ClusterMessage::NodeReport(report), &mut ready);
+            node.raft.handle_message(&"b".into(), ClusterMessage::NodeReport(report.into()), &mut ready);
             node.raft.publish_status(&status, &mut ready);
         }
         ready.log_warnings.retain(|line| line.starts_with("Clock skew"));

@@ -336,7 +336,11 @@ pub(super) fn shards(ctx: &mut ServerCtx<'_>) -> CmdResult {
         reply.array(nodes.len());
         for (name, node) in nodes {
             let role = if topology.is_primary(name) { "master" } else { "replica" };
-            let report = if name == cluster.my_id() { Some(&local) } else { health.nodes.get(name) };
+            let report = if name == cluster.my_id() {
+                Some(&local)
+            } else {
+                health.nodes.get(name).map(AsRef::as_ref)
+            };
             let address = ShownAddress::for_client(node, &ctx.client.conn);
             write_shard_node(&server.config, &address, name, node, role, report, reply);
         }
