@@ -18,6 +18,22 @@ pub(super) struct ReceivedReport {
     pub(crate) received_us: u64,
 }
 
+/// The members of one group that any node has reported, with their nodes.
+type ReportedMembers<'a> = BTreeMap<MemberId, &'a NodeId>;
+
+/// Sorts the reported members by group, so that assessing one group does not visit every report.
+pub(super) fn members_by_group(
+    reports: &BTreeMap<NodeId, ReceivedReport>,
+) -> BTreeMap<GroupId, ReportedMembers<'_>> {
+    let mut groups = BTreeMap::<GroupId, ReportedMembers<'_>>::new();
+    for (node_id, received) in reports {
+        for member in &received.report.members {
+            groups.entry(member.group_id).or_default().entry(member.member_id).or_insert(node_id);
+        }
+    }
+    groups
+}
+
 /// A member and its last report.
 struct Member<'a> {
     id: MemberId,
@@ -52,6 +68,7 @@ impl<'a> GroupView<'a> {
         topology: &'a Topology,
         group_id: GroupId,
         reports: &'a BTreeMap<NodeId, ReceivedReport>,
+        mut reported: ReportedMembers<'a>,
         is_recent: impl Fn(u64) -> bool,
     ) -> GroupView<'a> {
         let shard = group_id.shard_id().and_then(|id| topology.shards.get(&id));
@@ -81,12 +98,11 @@ impl<'a> GroupView<'a> {
         };
         // Include members that the topology no longer lists. Such a member may still vote until its group
         // removes it, and that removal needs a quorum.
-        for (node_id, received) in reports {
-            for report in received.report.members.iter().filter(|report| report.group_id == group_id) {
-                if members.iter().all(|listed| listed.id != report.member_id) {
-                    members.push(Member { is_listed: false, ..member((&report.member_id, node_id)) });
-                }
-            }
+        for listed in &members {
+            reported.remove(&listed.id);
+        }
+        for (id, node_id) in reported {
+            members.push(Member { is_listed: false, ..member((&id, node_id)) });
         }
         GroupView { topology, group_id, members }
     }
@@ -94,13 +110,13 @@ impl<'a> GroupView<'a> {
     /// Returns the time of the latest report that shows the group serving.
     pub(super) fn last_served_us(&self) -> Option<u64> {
         let shard = self.group_id.shard_id().and_then(|id| self.topology.shards.get(&id));
+        let silent = self.members.iter().filter(|member| member.received_us.is_none());
+        let silent = BTreeSet::from_iter(silent.map(|member| member.id));
         // The primary's reports may be missing only because its link to this node is broken. A follower that
         // is in contact with that primary therefore also counts as evidence that the group serves.
         let follows_silent_primary = |report: &MemberReport| {
-            let is_silent =
-                |id| self.members.iter().any(|member| member.id == id && member.received_us.is_none());
             let is_primary = |id| shard.is_none_or(|shard| shard.primary == id && shard.term == report.term);
-            report.leader.is_some_and(|id| is_silent(id) && is_primary(id))
+            report.leader.is_some_and(|id| silent.contains(&id) && is_primary(id))
         };
         let shows_serving = |member: &&Member<'_>| {
             member.recent_report().is_some_and(|report| report.is_serving || follows_silent_primary(report))

@@ -1,6 +1,6 @@
 //! Keeps the latest report of each node, and logs the changes in the health and in the topology.
 
-use super::assess::{GroupView, REPORT_TIMEOUT_US, ReceivedReport};
+use super::assess::{GroupView, REPORT_TIMEOUT_US, ReceivedReport, members_by_group};
 use super::{ClusterHealth, GroupHealth, NodeReport, group_name, node_name};
 use crate::ids::{GroupId, NodeId, Term};
 use crate::timing::Timing;
@@ -92,10 +92,12 @@ impl HealthMonitor {
         let meta_id = local.first().map_or(GroupId::INITIAL_META, |meta| meta.group_id);
         let my_shard = topology.nodes.get(my_id).map(|node| node.shard_id.group_id());
         let (mut groups, mut histories, mut is_meta_up) = (BTreeMap::new(), BTreeMap::new(), true);
+        let mut reported = members_by_group(&self.reports);
         for id in std::iter::once(meta_id).chain(topology.shards.keys().map(|shard| shard.group_id())) {
             let new = || GroupHistory { last_up_us: now_us, ..GroupHistory::default() };
             let mut history = self.groups.remove(&id).unwrap_or_else(new);
-            let view = GroupView::new(topology, id, &self.reports, is_recent);
+            let members = reported.remove(&id).unwrap_or_default();
+            let view = GroupView::new(topology, id, &self.reports, members, is_recent);
             history.last_served_us = history.last_served_us.max(view.last_served_us());
             let is_up = history.last_served_us.is_some_and(is_recent);
             is_meta_up &= is_up || !id.is_meta();

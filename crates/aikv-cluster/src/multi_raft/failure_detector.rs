@@ -208,9 +208,12 @@ impl MultiRaft {
                 return self.propose(None, &TopologyChange::SetFailed { node_id: node_id.clone(), failed });
             }
         }
-        if let Some(change) = topology.next_placement_change(MemberId::random(&mut self.rng)) {
+        let is_placed = self.placed_topology.as_ref().is_some_and(|placed| Arc::ptr_eq(placed, &topology));
+        let witness_id = MemberId::random(&mut self.rng);
+        if !is_placed && let Some(change) = topology.next_placement_change(witness_id) {
             return self.propose(None, &change);
         }
+        self.placed_topology = Some(Arc::clone(&topology));
         let others = topology.nodes.keys().filter(|node_id| **node_id != self.node_id);
         if self.detector.check_links(others, self.now_us) {
             self.transfer_meta_leadership(&topology);

@@ -152,6 +152,8 @@ pub struct MultiRaft {
     /// The node from which each member last sent a message. Used to reach members that are not in the
     /// topology.
     routes: BTreeMap<MemberId, NodeId>,
+    /// The last topology whose witnesses this node, as the metadata leader, has found to be in place.
+    placed_topology: Option<Arc<Topology>>,
     /// RDB files that no log has adopted as its snapshot yet.
     unclaimed_files: Vec<Bytes>,
     /// The highest term for which this node has proposed itself as primary.
@@ -227,6 +229,7 @@ impl MultiRaft {
             removed_data_member: None,
             may_have_keys: true,
             routes: BTreeMap::new(),
+            placed_topology: None,
             unclaimed_files: Vec::new(),
             announced_term: Term::default(),
             next_merge_request_us: 0,
@@ -697,9 +700,11 @@ impl MultiRaft {
         let topology = self.groups.meta().topology();
         let shard = group_id.shard_id().and_then(|shard_id| topology.shards.get(&shard_id));
         let node = if group_id.is_meta() {
-            topology
-                .nodes
-                .iter()
+            // The last route is tried first, because the leader would search all nodes for each heartbeat.
+            let last_route = self.routes.get(&envelope.to).and_then(|id| topology.nodes.get_key_value(id));
+            last_route
+                .into_iter()
+                .chain(&topology.nodes)
                 .find(|(_, node)| node.meta_member_id == envelope.to)
                 .map(|(node_id, _)| node_id)
         } else {

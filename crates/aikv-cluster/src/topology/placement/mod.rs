@@ -86,7 +86,7 @@ impl Topology {
     /// Returns the next automatic witness change, if one is needed. New witnesses are added before the ones
     /// that they replace are removed. `new_member_id` is the ID for a new witness.
     ///
-    /// This runs on the Raft thread four times per second, so it must be cheap.
+    /// Ranks all nodes for each shard, so the Raft thread calls this only after the topology has changed.
     pub(crate) fn next_placement_change(&self, new_member_id: MemberId) -> Option<TopologyChange> {
         let planner = WitnessPlanner::new(self);
         self.shards.iter().find_map(|(&shard_id, shard)| {
