@@ -1,5 +1,5 @@
-//! Runs one round of probes: resolves `cluster-seeds` and probes every address. Each lookup and each probe
-//! has its own thread, so that a round takes only as long as its slowest seed.
+//! Runs one round of probes: resolves `cluster-seeds` and probes every address. Several threads share the
+//! lookups and then the probes, so that the timeouts of unreachable seeds overlap.
 
 use super::connection::random_token;
 use super::meet::{Timeouts, run_exchange};
@@ -13,29 +13,23 @@ use aikv_sys::util::text::io_error_text;
 use aikv_tls::TlsContext;
 use mio::Waker;
 use std::collections::BTreeSet;
-use std::io;
 use std::net::{SocketAddr, ToSocketAddrs};
-use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 /// The timeouts are short, because a single address that never responds delays the whole round by the connect
 /// timeout.
 const TIMEOUTS: Timeouts = Timeouts { connect: Duration::from_secs(1), step: Duration::from_secs(2) };
 
+/// The number of seeds for which a round can wait at once.
+const MAX_THREADS: usize = 8;
+
 /// Starts rounds and collects their results.
 pub(crate) struct SeedProber {
     sender: Sender<Vec<SeedReply>>,
     results: Receiver<Vec<SeedReply>>,
     main_waker: Arc<Waker>,
-}
-
-/// The state that the threads of a round share. The round ends when the last clone of this value is dropped.
-#[derive(Clone)]
-struct Probe {
-    round: Arc<SeedRound>,
-    tls: Option<TlsContext>,
-    replies: Sender<SeedReply>,
 }
 
 impl SeedProber {
@@ -64,53 +58,74 @@ impl SeedProber {
 }
 
 fn run_round(round: SeedRound, tls: Option<TlsContext>) -> Vec<SeedReply> {
-    let (replies, collected) = channel();
-    let probe = Probe { round: Arc::new(round), tls, replies };
-    for seed in probe.round.seeds.clone() {
-        let port = seed.port.unwrap_or(probe.round.default_port);
-        probe.spawn(seed.host.clone(), port, move |probe| probe.resolve_and_send(&seed, port));
+    let (mut addresses, mut replies) = (Vec::new(), Vec::new());
+    let default_port = round.default_port;
+    for lookup in map_in_parallel(round.seeds.clone(), move |seed| resolve(seed, default_port)) {
+        match lookup {
+            Ok(found) => addresses.extend(found),
+            Err(failure) => replies.push(*failure),
+        }
     }
-    drop(probe);
-    collected.iter().collect()
+    replies.extend(map_in_parallel(addresses, move |address| probe(&round, tls.as_ref(), address)));
+    replies
 }
 
-impl Probe {
-    /// Runs `work` on a new thread. If the thread cannot start, reports a failure for the given address.
-    fn spawn(&self, host: String, port: u16, work: impl FnOnce(&Probe) + Send + 'static) {
-        let probe = self.clone();
-        if let Err(error) = background::spawn_thread("aikv-probe", move || work(&probe)) {
-            self.report_failure(host, port, &error);
+/// Calls `work` for each item on up to [`MAX_THREADS`] threads, and returns the results in any order.
+fn map_in_parallel<T: Send + 'static, R: Send + 'static>(
+    items: Vec<T>,
+    work: impl Fn(T) -> R + Send + Sync + 'static,
+) -> Vec<R> {
+    let (count, queue) = (items.len(), Mutex::new(items));
+    let (sender, results) = channel();
+    let take_item = move || queue.lock().ok()?.pop();
+    let drain_queue = Arc::new(move || {
+        while let Some(item) = take_item() {
+            sender.send(work(item)).expect("the caller waits for every result");
         }
+    });
+    for _ in 1..count.min(MAX_THREADS) {
+        let drain_queue = Arc::clone(&drain_queue);
+        // If a thread cannot start, the others do its share.
+        let _started = background::spawn_thread("aikv-probe", move || drain_queue());
     }
+    drain_queue();
+    results.iter().take(count).collect()
+}
 
-    fn report_failure(&self, host: String, port: u16, error: &io::Error) {
-        let result = Err(MeetError::Disconnected(io_error_text(error)));
-        let _gone = self.replies.send(SeedReply { host, port, result });
-    }
+fn resolve(seed: Seed, default_port: u16) -> Result<BTreeSet<SocketAddr>, Box<SeedReply>> {
+    let port = seed.port.unwrap_or(default_port);
+    (seed.host.as_str(), port).to_socket_addrs().map(BTreeSet::from_iter).map_err(|error| {
+        let result = Err(MeetError::Disconnected(io_error_text(&error)));
+        Box::new(SeedReply { host: seed.host, port, result })
+    })
+}
 
-    fn resolve_and_send(&self, seed: &Seed, port: u16) {
-        match (seed.host.as_str(), port).to_socket_addrs() {
-            Ok(addresses) => {
-                for address in addresses.collect::<BTreeSet<SocketAddr>>() {
-                    self.spawn(address.ip().to_string(), port, move |probe| probe.send(address));
-                }
-            }
-            Err(error) => self.report_failure(seed.host.clone(), port, &error),
-        }
-    }
+fn probe(round: &SeedRound, tls: Option<&TlsContext>, address: SocketAddr) -> SeedReply {
+    let (host, port) = (address.ip().to_canonical().to_string(), address.port());
+    let request = MeetRequest::Probe(Box::new(round.request.clone()));
+    let initiator = Initiator::new(round.credentials.clone(), random_token(), request);
+    let [connect, step] = [TIMEOUTS.connect, TIMEOUTS.step].map(|time| round.timing.scale_duration(time));
+    let result = match run_exchange(&host, port, Timeouts { connect, step }, tls, initiator) {
+        Ok(MeetResponse::Probed(response)) => Ok(*response),
+        Ok(_) => Err(MeetError::Rejected("unexpected response to a probe".to_owned())),
+        Err(error) => Err(error),
+    };
+    SeedReply { host, port, result }
+}
 
-    fn send(&self, address: SocketAddr) {
-        let (host, port) = (address.ip().to_canonical().to_string(), address.port());
-        let request = MeetRequest::Probe(Box::new(self.round.request.clone()));
-        let initiator = Initiator::new(self.round.credentials.clone(), random_token(), request);
-        let [connect, step] =
-            [TIMEOUTS.connect, TIMEOUTS.step].map(|time| self.round.timing.scale_duration(time));
-        let result = match run_exchange(&host, port, Timeouts { connect, step }, self.tls.as_ref(), initiator)
-        {
-            Ok(MeetResponse::Probed(response)) => Ok(*response),
-            Ok(_) => Err(MeetError::Rejected("unexpected response to a probe".to_owned())),
-            Err(error) => Err(error),
-        };
-        let _gone = self.replies.send(SeedReply { host, port, result });
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::collections::HashSet;
+
+    #[test]
+    fn many_seeds_share_a_few_threads_that_wait_together() {
+        let barrier = std::sync::Barrier::new(MAX_THREADS);
+        let threads = map_in_parallel(vec![(); 10 * MAX_THREADS], move |()| {
+            barrier.wait();
+            std::thread::current().id()
+        });
+        assert_eq!(threads.len(), 10 * MAX_THREADS);
+        assert_eq!(HashSet::<_>::from_iter(threads).len(), MAX_THREADS);
     }
 }
