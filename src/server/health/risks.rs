@@ -1,25 +1,40 @@
 //! The warnings about a cluster. CLUSTER RAFT prints the risks among them.
 
 use crate::cluster::state::ClusterState;
-use crate::server::commands::cluster::raft::group_label;
-use aikv_cluster::health::{GroupHealth, MemberState, node_name};
+use aikv_cluster::health::{GroupHealth, MemberState, group_name, node_name};
 use aikv_cluster::ids::GroupId;
 use aikv_cluster::topology::{FailureRisk, Topology};
 use aikv_metrics::health::{Warning, WarningKind};
 use std::collections::{BTreeMap, BTreeSet};
 
+/// A warning names this many Raft groups, and counts the others.
+const MAX_NAMED_GROUPS: usize = 3;
+
 /// Returns a warning for each zone or host whose loss would stop a group. Visits all hash slots.
 pub(crate) fn placement_risks(topology: &Topology) -> Vec<Warning> {
+    let shard_count = BTreeSet::from_iter(topology.slot_owners.iter().flatten()).len();
     let warn = |risk: FailureRisk| {
-        let meta = risk.stops_meta_group.then_some(GroupId::INITIAL_META);
-        let ids = meta.into_iter().chain(risk.shards.iter().map(|id| id.group_id()));
-        let groups = Vec::from_iter(ids.map(group_label)).join(", ");
+        let groups = describe_stopped_groups(&risk, shard_count);
         WarningKind::CriticalFailureDomain.warn(format!(
             "the loss of {} would stop {groups}; spread the nodes over at least three hosts and zones",
             risk.domain
         ))
     };
     topology.failure_risks().into_iter().map(warn).collect()
+}
+
+/// `shard_count` is the number of shards that have slots.
+fn describe_stopped_groups(risk: &FailureRisk, shard_count: usize) -> String {
+    if risk.shards.len() == shard_count {
+        return "the cluster".to_owned();
+    }
+    let meta = risk.stops_meta_group.then_some(GroupId::INITIAL_META);
+    let mut ids = meta.into_iter().chain(risk.shards.iter().map(|id| id.group_id()));
+    let names = Vec::from_iter(ids.by_ref().take(MAX_NAMED_GROUPS).map(group_name)).join(", ");
+    match ids.count() {
+        0 => names,
+        others => format!("{names} and {others} more"),
+    }
 }
 
 /// Returns a warning for each broken link, each unfit node, and each setting in which a node differs from
@@ -56,4 +71,20 @@ pub(super) fn impaired_nodes(node: &ClusterState) -> Vec<Warning> {
         .collect();
     let texts = impaired.iter().map(|(name, state)| format!("node {name} is {state}; see its server log"));
     texts.map(|text| WarningKind::NodeImpaired.warn(text)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use aikv_cluster::ids::ShardId;
+    use aikv_cluster::topology::FailureDomain;
+
+    #[test]
+    fn risk_names_the_cluster_or_a_few_shards() {
+        let shards = (0..30).map(|index| ShardId::new(2 * index + 1)).collect();
+        let risk =
+            FailureRisk { domain: FailureDomain::Zone("east".to_owned()), shards, stops_meta_group: true };
+        assert_eq!(describe_stopped_groups(&risk, 30), "the cluster");
+        assert_eq!(describe_stopped_groups(&risk, 40), "the metadata group, shard 1, shard 3 and 28 more");
+    }
 }

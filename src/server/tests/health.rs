@@ -131,8 +131,8 @@ fn failed_dial_of_the_relay_warns_for_a_minute() {
     let server = &mut node();
     let now = MonoMs::from_ms(server.time.clock.boot_time_us() / 1000);
     server.cluster.service().relay_status().report_dial_failure(now, "refused".to_owned());
-    assert_eq!(warnings_after(server, 0), "relay_failing critical_failure_domain");
-    assert_eq!(warnings_after(server, 60_000), "critical_failure_domain");
+    assert_eq!(warnings_after(server, 0), "relay_failing");
+    assert_eq!(warnings_after(server, 60_000), "");
 }
 
 #[test]

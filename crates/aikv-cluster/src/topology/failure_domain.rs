@@ -99,8 +99,9 @@ fn fatal_domains(
     let voters = || data_voters.iter().chain(witnesses);
     let zones =
         voters().filter(|node| !node.zone.is_empty()).map(|node| FailureDomain::Zone(node.zone.clone()));
-    let mut domains: BTreeSet<FailureDomain> =
-        zones.chain(voters().map(|node| FailureDomain::Host(node.address.host.clone()))).collect();
+    // A node learns its own address only from its first peer.
+    let hosts = voters().map(|node| node.address.host.clone()).filter(|host| !host.is_empty());
+    let mut domains: BTreeSet<FailureDomain> = zones.chain(hosts.map(FailureDomain::Host)).collect();
     domains.retain(|domain| {
         let lost = voters().filter(|node| domain.contains(node)).count();
         2 * lost >= voters().count() || data_voters.iter().all(|node| domain.contains(node))

@@ -22,7 +22,7 @@ fn groups(health: &ClusterHealth) -> impl Iterator<Item = (GroupId, &GroupHealth
     of_kind(true).chain(of_kind(false)).map(|(id, group)| (*id, group))
 }
 
-pub(crate) fn group_label(id: GroupId) -> String {
+fn group_label(id: GroupId) -> String {
     id.shard_id().map_or_else(|| "metadata".to_owned(), |shard_id| format!("{shard_id:x}"))
 }
 
