@@ -1,7 +1,7 @@
 //! Simulated clients. Each worker appends to and reads lists, and handles redirects and retries like a
 //! cluster client library.
 
-use crate::node::host;
+use crate::node::{host, original_index};
 use crate::world::{ConnOwner, SimEvent, World};
 use aikv_clients::client::PortKind;
 use aikv_cluster::linearizability::{Op, Reply};
@@ -235,6 +235,8 @@ impl World {
 
     /// Returns the index of the node with this IP address.
     pub fn node_at(&self, address: &str) -> Option<usize> {
-        (0..self.nodes.len()).find(|idx| host(*idx) == address)
+        let count = self.nodes.len();
+        let original = original_index(address).filter(|idx| *idx < count);
+        original.into_iter().chain(0..count).find(|idx| host(*idx) == address)
     }
 }

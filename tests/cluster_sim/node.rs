@@ -38,7 +38,14 @@ thread_local! {
 
 /// Returns the IP address of a node.
 pub fn host(idx: usize) -> String {
-    MOVED_HOSTS.with_borrow(|hosts| hosts.get(&idx).cloned()).unwrap_or_else(|| format!("10.0.0.{}", idx + 1))
+    let moved = MOVED_HOSTS.with_borrow(|hosts| hosts.get(&idx).cloned());
+    moved.unwrap_or_else(|| format!("10.{}.0.{}", idx / 250, idx % 250 + 1))
+}
+
+/// Returns the node that has `address` unless nodes have moved. That saves a large cluster a search.
+pub fn original_index(address: &str) -> Option<usize> {
+    let [_, high, _, low] = address.parse::<std::net::Ipv4Addr>().ok()?.octets().map(usize::from);
+    (high * 250 + low).checked_sub(1)
 }
 
 /// Gives a stopped node another IP address.

@@ -6,6 +6,7 @@
 
 pub mod disk;
 pub mod faults;
+mod founding;
 mod links;
 mod network;
 pub mod outages;
@@ -24,7 +25,7 @@ use aikv_cluster::linearizability::Op;
 use aikv_cluster::message::ClusterMessage;
 use aikv_cluster::multi_raft::{ClusterRequest, MemberBatch, MultiRaft, SharedRaftStatus};
 use aikv_cluster::raft_group::safety_rules::SafetyRules;
-use aikv_cluster::raft_group::{MemberKind, MemberLog, RaftMessage};
+use aikv_cluster::raft_group::{MemberKind, MemberLog, RaftConfig, RaftMessage};
 use aikv_cluster::version::PROTOCOL_VERSION;
 use aikv_cluster::wal::ResetMode;
 use aikv_db::keyspace::HashedKey;
@@ -205,12 +206,21 @@ pub struct SimNode {
     /// The `rename-command` directives that the node uses at its next start.
     pub renamed_commands: Vec<(String, String)>,
     pub free_bytes: u64,
+    /// `None` unless the scenario counts the messages.
+    pub sent: Option<Traffic>,
     /// The machine does not boot.
     is_absent: bool,
     /// The machine lost power and has not restarted since.
     lost_power: bool,
     /// Consecutive iterations without sleeping.
     busy_iterations: u64,
+}
+
+/// The messages that a node has sent to other nodes, and their encoded size.
+#[derive(Clone, Copy, Default)]
+pub struct Traffic {
+    pub messages: usize,
+    pub bytes: usize,
 }
 
 /// The current network faults: directed links that are cut, and rates per thousand messages.
@@ -279,6 +289,8 @@ pub struct World {
     /// Further options with which all nodes start.
     pub options: Vec<(&'static str, &'static str)>,
     pub rules: SafetyRules,
+    /// Replaces the small limits and the coarse timing with which the nodes start.
+    pub raft_config: Option<RaftConfig>,
     dir: PathBuf,
     file_count: u64,
     pub nodes: Vec<SimNode>,
@@ -389,6 +401,7 @@ impl World {
             replica: None,
             options: Vec::new(),
             rules: SafetyRules::default(),
+            raft_config: None,
             dir,
             file_count: 0,
             nodes: Vec::new(),
@@ -497,7 +510,8 @@ impl World {
                 self.nodes[idx].tick_due = true;
                 self.reconcile_addresses(idx);
                 self.wake_raft_thread(idx, 0);
-                let after = TICK_US * 1000 / self.nodes[idx].clock_rate;
+                let tick_us = self.raft_config.as_ref().map_or(TICK_US, |config| config.tick_us);
+                let after = tick_us * 1000 / self.nodes[idx].clock_rate;
                 self.schedule(after, SimEvent::Tick(idx, incarnation));
             }
             SimEvent::DiskDone(idx, _) => {
@@ -577,6 +591,7 @@ impl SimNode {
             release: PROTOCOL_VERSION,
             renamed_commands: Vec::new(),
             free_bytes: outages::DISK_BYTES,
+            sent: None,
             is_absent: false,
             lost_power: false,
             busy_iterations: 0,

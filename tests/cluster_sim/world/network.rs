@@ -15,6 +15,10 @@ impl World {
     }
 
     pub(super) fn send(&mut self, idx: usize, node_id: &NodeId, mut message: ClusterMessage) {
+        if let Some(sent) = &mut self.nodes[idx].sent {
+            sent.messages += 1;
+            sent.bytes += message.encode().to_vec().len();
+        }
         let to = self.link_to(idx, node_id).filter(|to| !self.network.cut_links.contains(&(idx, *to)));
         let to = to.filter(|_| self.rng.below(1000) >= self.network.loss_rate);
         let mut after = self.distance_us + 80 + self.rng.below(150);

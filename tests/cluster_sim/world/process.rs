@@ -98,7 +98,7 @@ impl World {
             recovered: members,
             format: claim_node_dir(&node_dir, node.release).expect("the release runs on the directory"),
             dir: node_dir,
-            raft_config: config,
+            raft_config: self.raft_config.unwrap_or(config),
             rules: self.rules,
             seed,
         };

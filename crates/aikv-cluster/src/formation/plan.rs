@@ -85,7 +85,7 @@ impl Plan {
     }
 
     /// Returns the cluster's first topology, with all slots, replicas and witnesses assigned.
-    pub(crate) fn topology(&self) -> Topology {
+    pub fn topology(&self) -> Topology {
         let mut rng = Rng::from_seed(self.cluster_id.0);
         // Assign member IDs in ascending order, so that the intended primary has the lowest ID in its shard.
         // The voter with the lowest ID tends to win the first election.
@@ -132,7 +132,11 @@ impl Plan {
     /// # Panics
     /// Panics if the node is not a founder.
     pub fn members(&self, node_id: &NodeId, rdb_path: Bytes) -> Vec<RecoveredMember> {
-        let topology = self.topology();
+        self.members_in(&self.topology(), node_id, rdb_path)
+    }
+
+    /// Like [`Plan::members`], for a caller that already has the plan's topology.
+    pub fn members_in(&self, topology: &Topology, node_id: &NodeId, rdb_path: Bytes) -> Vec<RecoveredMember> {
         let voters = topology.meta_voters();
         let all = topology.nodes.values().map(|node| node.meta_member_id);
         let mut log = first_log(&voters, topology.encode().into());
