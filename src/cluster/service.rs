@@ -318,8 +318,10 @@ pub(super) fn log_node_port_write(config: &Config, client: &Client) {
         0 => "Set service-port, and connect applications to that port".to_owned(),
         port => format!("Connect applications to the service port, {port}"),
     };
-    let address = &client.conn.addr;
-    log::warn!("Client {address} writes to the node port, which works only while this node leads. {advice}");
+    let label = client.log_label();
+    log::warn!(
+        "A client ({label}) writes to the node port, which works only while this node leads. {advice}"
+    );
 }
 
 /// Returns the mode that the configuration selects.

@@ -4,17 +4,9 @@
 use super::cron::history;
 use super::{Server, ServerCtx};
 use aikv_clients::client::{Client, ClientRole};
-use aikv_db::command::error::clip;
 use aikv_db::command::spec::Flags;
 use aikv_db::command::table::Command;
 use aikv_sys::log;
-
-const USER_NAME_MAX_BYTES: usize = 128;
-
-/// Formats the name of an existing user. Any other name could be a mistyped password.
-pub(crate) fn quoted_user(name: &[u8]) -> String {
-    format!("'{}'", clip(name, USER_NAME_MAX_BYTES).escape_ascii())
-}
 
 /// The only writes that are logged are flushes.
 const UNDO_ADVICE: &str = ". To undo it, see \"Keys were deleted by mistake\" in docs/TROUBLESHOOTING.md";
@@ -23,12 +15,13 @@ const UNDO_ADVICE: &str = ". To undo it, see \"Keys were deleted by mistake\" in
 /// commands of a primary or the AOF were logged when they first ran.
 #[cold]
 fn log_change(client: &Client, command: &Command, subjects: &[&str]) {
-    let Some(user) = client.user().filter(|_| client.role != ClientRole::Primary) else { return };
+    if client.user().is_none() || client.role == ClientRole::Primary {
+        return;
+    }
     let title = command.spec.name.replace('|', " ").to_ascii_uppercase();
     let advice = if command.has_flag(Flags::WRITE) { UNDO_ADVICE } else { "" };
     let action = || [&[title.as_str()], subjects].concat().join(" ");
-    let address = &client.conn.addr;
-    log::limited!(Warn, &title, "{} by user {} from {address}{advice}", action(), quoted_user(&user.name));
+    log::limited!(Warn, &title, "{} by {}{advice}", action(), client.log_label());
 }
 
 impl Server {

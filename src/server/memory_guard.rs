@@ -234,10 +234,10 @@ impl Guard<'_> {
         log::limited!(
             Warn,
             "unfinished requests",
-            "Closing client id={} addr={}: its {bytes} bytes of unfinished requests do not fit in the \
+            "Closing client id={} ({}): its {bytes} bytes of unfinished requests do not fit in the \
              container. Send less at a time, lower maxmemory, or add memory",
             client.id,
-            client.conn.addr
+            client.log_label()
         );
         self.measure();
     }

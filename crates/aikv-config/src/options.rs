@@ -298,7 +298,7 @@ options_with_ignored! {
         "syslog-socket" syslog_socket: String = "/dev/log".to_owned(), TEXT, IMMUTABLE | ALLOW_SAME_VALUE;
         /// Log a stack trace, the running command and a recent INFO when the process crashes.
         "crash-log-enabled" crash_log_enabled: bool = true, YesNo, MODIFIABLE, apply: ApplyHook::CrashLog;
-        /// Omit key names and patterns from the server log. Values are never logged.
+        /// Omit key names, patterns and client names from the server log. Values are never logged.
         "hide-user-data-from-log" hide_user_data_from_log: bool = false, YesNo, MODIFIABLE,
             apply: ApplyHook::CrashLog, scope: Scope::Cluster;
         /// Check internal invariants after every event loop iteration. For tests.

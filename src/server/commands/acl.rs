@@ -1,11 +1,11 @@
 //! The ACL command. The `acl` module implements the rules, and `server::exec::auth` applies them to clients.
 
-use crate::server::audit::quoted_user;
 use crate::server::exec::auth::{DenialDetail, denial_message};
 use crate::server::search::IndexAccess;
 use crate::server::users::read_acl_file;
 use crate::server::{ServerCtx, ServerHandler};
 use aikv_clients::acl::{AclLog, CommandCatalog, DEFAULT_USER, RuleListError, Selector, has_spaces};
+use aikv_clients::client::info::quoted_name;
 use aikv_db::command::Outcome;
 use aikv_db::command::args::{int, is_keyword};
 use aikv_db::command::error::{self, CmdError, CmdResult, wrong_arity};
@@ -210,7 +210,7 @@ fn setuser(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let rules: Vec<&[u8]> = ctx.args.iter().skip(3).collect();
     let all_channels = ctx.server.config.new_users_have_all_channels();
     let user = ctx.server.acl.user_with_rules(name, &rules, all_channels).map_err(rules_error)?;
-    ctx.log_change(&[&quoted_user(name)]);
+    ctx.log_change(&[&quoted_name(name)]);
     ctx.server.with_users(|users| {
         users.change_user(user, Some(ctx.client));
         users.replicate_user(ctx.client, name);
@@ -238,7 +238,7 @@ fn deluser(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let args = ctx.args;
     for name in args.iter().skip(2) {
         if ctx.server.acl.user(name).is_some() {
-            ctx.log_change(&[&quoted_user(name)]);
+            ctx.log_change(&[&quoted_name(name)]);
         }
     }
     let removed = ctx.server.with_users(|users| {

@@ -3,9 +3,9 @@
 
 use crate::rejection::Rejection;
 use crate::server::Server;
-use crate::server::audit::quoted_user;
 use crate::server::search::IndexAccess;
 use aikv_clients::acl::{Acl, AclRequest, Denial, DenialContext, DenialEvent, DenialReason, User};
+use aikv_clients::client::info::quoted_name;
 use aikv_clients::client::info::{ClientInfoCtx, RunningCommand, flags, push_line};
 use aikv_clients::client::{BlockedClients, Client, ClientRole, Clients};
 use aikv_clients::tracking::Tracking;
@@ -300,7 +300,7 @@ impl Auth<'_> {
 
     fn log_failed_login(&self, client: &Client, name: &[u8]) {
         let user = match self.acl.user(name) {
-            Some(user) => format!("user {}", quoted_user(&user.name)),
+            Some(user) => format!("user {}", quoted_name(&user.name)),
             None => "an unknown user".to_owned(),
         };
         log::limited!(Warn, "failed logins", "Failed login as {user} from {}", client.conn.addr);

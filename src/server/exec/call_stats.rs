@@ -98,7 +98,7 @@ impl CallStats<'_> {
             if let Some(bytes) = argument {
                 text += &format!(" {}", bytes[..bytes.len().min(LOGGED_KEY_BYTES)].escape_ascii());
             }
-            log::warn!("Slow command: {text} took {ms}ms");
+            log::warn!("Slow command: {text} took {ms}ms ({})", client.log_label());
         }
         self.stats.counters.slow_calls.record(us);
         self.stats.commands.record_slow_call(command.id, us);

@@ -277,7 +277,7 @@ impl Limits<'_> {
             self.make_room(headroom::Request::running(), bytes + GUARANTEED_BYTES);
             left = self.memory_left_for(client);
         }
-        if left > bytes { Ok(left) } else { Err(self.stop_unit(Exceeded::Memory)) }
+        if left > bytes { Ok(left) } else { Err(self.stop_unit(client, Exceeded::Memory)) }
     }
 
     /// Returns by how much the transaction or script has increased the used memory.
@@ -360,19 +360,19 @@ impl Limits<'_> {
     /// Fails all later commands of the running transaction or script, if any, and returns `limit`. The errors
     /// of `maxmemory` fail only one command, as in Redis.
     #[cold]
-    pub(crate) fn stop_unit(&mut self, limit: Exceeded) -> Exceeded {
+    pub(crate) fn stop_unit(&mut self, client: &Client, limit: Exceeded) -> Exceeded {
         if let Some(usage) = self.unit.usage.as_mut().filter(|usage| usage.stopped_by.is_none())
             && limit != Exceeded::Maxmemory
         {
             usage.stopped_by = Some(limit);
             if self.has_written() {
-                self.report_partial_unit(limit);
+                self.report_partial_unit(client, limit);
             }
         }
         limit
     }
 
-    fn report_partial_unit(&mut self, limit: Exceeded) {
+    fn report_partial_unit(&mut self, client: &Client, limit: Exceeded) {
         self.stats.counters.interrupted_transactions += 1;
         let cause = match self.budget.configured_memory_limit() {
             _ if limit == Exceeded::Work => "it reached request-work-limit. Raise the limit",
@@ -383,9 +383,10 @@ impl Limits<'_> {
             None => "it would have exhausted the memory of this machine or container. Add memory",
         };
         log::warn!(
-            "A transaction or script of client id={} was applied only in part, because {cause}, or split the \
-             request.",
-            self.unit.client_id
+            "A transaction or script of client id={} ({}) was applied only in part, because {cause}, or \
+             split the request.",
+            self.unit.client_id,
+            client.log_label()
         );
     }
 
@@ -431,9 +432,9 @@ impl Limits<'_> {
         };
         if let Some(limit) = exceeded.filter(|_| !has_effects || result.is_err()) {
             // Unlike the error of the handler, this one names the option.
-            *result = Err(self.stop_unit(limit).into());
+            *result = Err(self.stop_unit(client, limit).into());
         } else if result.is_err() && client.reply.is_full() {
-            self.stop_unit(Exceeded::Memory);
+            self.stop_unit(client, Exceeded::Memory);
         } else if result.is_ok() && (client.reply.is_full() || shared_bytes > max_bytes) {
             let error = self.drop_reply(client, max_bytes);
             *result = Err(if has_effects { REPLY_DROPPED } else { error });
@@ -449,7 +450,7 @@ impl Limits<'_> {
     #[cold]
     pub(crate) fn drop_reply(&mut self, client: &mut Client, max_bytes: usize) -> CmdError {
         if client.output_max(&self.clients.limits.output) >= max_bytes {
-            self.stop_unit(Exceeded::Memory);
+            self.stop_unit(client, Exceeded::Memory);
         }
         self.drop_deferred_reply(client, max_bytes)
     }

@@ -165,9 +165,9 @@ impl Notifier<'_> {
         };
         let Some(pushes) = self.clients.take_pending_pushes(client.index) else {
             log::warn!(
-                "Client id={} addr={} closed: pushes caused by its own command exceeded the output limit",
+                "Client id={} ({}) closed: pushes caused by its own command exceeded the output limit",
                 client.id,
-                client.conn.addr
+                client.log_label()
             );
             self.clients.limit_stats.output_limit_disconnects += 1;
             return client.close_now();

@@ -255,8 +255,9 @@ impl Server {
             let name = self.scripting.scripts.running_name();
             log::warn!(
                 "Slow script detected: still in execution after {ms} milliseconds. You can try killing the \
-                 script using the {kill_command} command. Script name is: {}.",
-                String::from_utf8_lossy(&name)
+                 script using the {kill_command} command. Script name is: {}. Its caller is {}",
+                String::from_utf8_lossy(&name),
+                self.scripting.client.as_ref().expect("no command of the script is running").log_label()
             );
         }
         self.refresh_derived_state();
@@ -301,7 +302,7 @@ impl Server {
         let bytes = self.scripting.scripts.vm().args().map(len).sum::<usize>();
         if self.scripting.scripts.vm().has_reached_limit() {
             // The script has caught that error, and would continue without what it could not compute.
-            return Err(self.limits().stop_unit(Exceeded::Memory));
+            return Err(self.limits().stop_unit(client, Exceeded::Memory));
         }
         self.limits().reserve_script_args(client, bytes)?;
         for arg in self.scripting.scripts.vm().args() {
@@ -458,10 +459,10 @@ impl Server {
             }
             match result {
                 _ if is_full => break Err(self.limits().drop_reply(client, max_bytes)),
-                _ if is_too_slow => break Err(self.limits().stop_unit(Exceeded::Work).into()),
+                _ if is_too_slow => break Err(self.limits().stop_unit(client, Exceeded::Work).into()),
                 Some(Ok(())) => break Ok(Outcome::Done),
                 Some(Err(failure)) if has_reached_limit && !failure.counted => {
-                    break Err(self.heap_limit_error(failure));
+                    break Err(self.heap_limit_error(client, failure));
                 }
                 Some(Err(failure)) if failure.counted => break Err(CmdError::counted(failure.text)),
                 Some(Err(failure)) => break Err(CmdError::text(failure.text)),
@@ -479,8 +480,8 @@ impl Server {
 
     /// Adds the name of the option to Lua's own error.
     #[cold]
-    fn heap_limit_error(&mut self, failure: ScriptError) -> CmdError {
-        self.limits().stop_unit(Exceeded::Memory);
+    fn heap_limit_error(&mut self, client: &Client, failure: ScriptError) -> CmdError {
+        self.limits().stop_unit(client, Exceeded::Memory);
         let option =
             if self.scripting.is_limited_by_budget { "request-memory-limit" } else { "lua-memory-limit" };
         CmdError::text([&failure.text, format!(" The Lua heap has reached {option}.").as_bytes()].concat())

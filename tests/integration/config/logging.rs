@@ -80,6 +80,35 @@ fn log_names_the_user_and_address_of_changes_but_no_secret() {
 }
 
 #[test]
+fn log_names_the_client_behind_an_incident_unless_its_name_is_hidden() {
+    let dir = dir_with(&[]);
+    let server = start_command(dir.path(), aikv(&["--busy-reply-threshold", "1"], &[]));
+    let (mut client, mut admin) = (server.connect(), server.connect());
+    let unnamed = format!("user 'default' from {}", client.stream().local_addr().unwrap());
+    client.call(&[b"CLIENT", b"SETNAME", b"it's-me"]);
+    for line in ["DEBUG SLEEP 0.02", "CLIENT PAUSE 1 WRITE", "CLIENT UNPAUSE"] {
+        run_ok(&mut client, line);
+    }
+    client.send(&[b"EVAL", b"while true do end", b"0"]);
+    wait_until("the busy script", || server.log().contains("Slow script"));
+    run_ok(&mut admin, "SCRIPT KILL");
+    client.read_frame().unwrap();
+    run_ok(&mut client, "CONFIG SET hide-user-data-from-log yes");
+    run_ok(&mut client, "CONFIG SET hz 11");
+    run_ok(&mut admin, "CONFIG SET hide-user-data-from-log no");
+    admin.call(&[b"CONFIG", b"SET", b"client-output-buffer-limit", b"normal 9000 0 0"]);
+    client.send(&[b"COMMAND"]);
+    wait_until("the disconnection", || server.log().contains("output buffer limits"));
+    let (log, named) = (server.log(), format!(r"{unnamed} named 'it\'s-me'"));
+    for event in
+        ["Slow command: DEBUG", "PAUSE 1 WRITE by", "UNPAUSE by", "Slow script", "output buffer limits"]
+    {
+        assert!(log.lines().any(|line| line.contains(event) && line.contains(&named)), "{event}: {log}");
+    }
+    assert!(log.contains(&format!("CONFIG SET hz by {unnamed}\n")), "{log}");
+}
+
+#[test]
 fn client_without_a_password_cannot_flood_the_log() {
     const ROUNDS: usize = 100;
     let dir = dir_with(&[]);

@@ -236,10 +236,10 @@ impl Clients {
                 log::limited!(
                     Warn,
                     "unsent output",
-                    "Closing client id={} addr={}: its {bytes} bytes of unsent output would exhaust the \
+                    "Closing client id={} ({}): its {bytes} bytes of unsent output would exhaust the \
                      memory of this machine or container. Make the client read its replies sooner.",
                     client.id,
-                    client.conn.addr
+                    client.log_label()
                 );
                 self.limit_stats.evicted += 1;
                 released.push(index);

@@ -1,19 +1,44 @@
 //! Formats the lines of CLIENT LIST and CLIENT INFO. Monitoring tools parse them, so field names, order and
-//! meaning follow Redis 8.8, without `omem-shared` and `omem-unshared`.
+//! meaning follow Redis 8.8, without `omem-shared` and `omem-unshared`. Also names a client in the server log.
 
 use super::blocked::WatchedKeys;
 use super::{BlockReason, Client, ClientRole, CloseMode};
 use crate::pubsub::SubscriptionKind;
 use crate::tracking::{Tracker, TrackingMode};
 use aikv_db::command::args::is_keyword;
-use aikv_db::command::error::CmdError;
+use aikv_db::command::error::{CmdError, clip};
 use aikv_sys::clock::MonoMs;
+use aikv_sys::crash::is_user_data_hidden;
 use aikv_sys::util::num::push_u64;
 
 /// CLIENT LIST splits pending output into the two parts that Redis has. The first bytes, up to this size,
 /// count as the fixed buffer (`obl`). The remaining bytes count as reply blocks (`oll`, `omem`). AiKv
 /// actually has a single growing buffer, but reports the split because tools use `omem` to find slow readers.
 const FIXED_BUFFER_BYTES: usize = 16 * 1024;
+
+const LOGGED_NAME_MAX_BYTES: usize = 128;
+
+/// Formats the name of a client or of an existing user for the server log. Never log an unknown user's name,
+/// which could be a mistyped password.
+pub fn quoted_name(name: &[u8]) -> String {
+    format!("'{}'", clip(name, LOGGED_NAME_MAX_BYTES).escape_ascii())
+}
+
+impl Client {
+    /// Identifies the client in the server log, as in `user 'app' from 10.0.0.7:4711 named 'worker'`.
+    #[cold]
+    pub fn log_label(&self) -> String {
+        let mut label = match self.user() {
+            Some(user) => format!("user {} from {}", quoted_name(&user.name), self.conn.addr),
+            None if self.conn.addr.is_empty() => "an internal client".to_owned(),
+            None => format!("no user from {}", self.conn.addr),
+        };
+        if !self.info.name.is_empty() && !is_user_data_hidden() {
+            label += &format!(" named {}", quoted_name(&self.info.name));
+        }
+        label
+    }
+}
 
 /// The client types of CLIENT LIST TYPE and CLIENT KILL TYPE.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -235,9 +235,9 @@ impl Clients {
             log::limited!(
                 Warn,
                 "output buffer limits",
-                "Client id={} addr={} closed for overcoming of output buffer limits.",
+                "Client id={} ({}) closed for overcoming of output buffer limits.",
                 client.id,
-                client.conn.addr
+                client.log_label()
             );
             self.limit_stats.output_limit_disconnects += 1;
             client.close_now();
@@ -289,11 +289,11 @@ impl Clients {
             return;
         }
         if let Some(mut client) = self.check_out(index) {
-            let addr = &client.conn.addr;
             log::limited!(
                 Warn,
                 "query buffer limits",
-                "Closing client {addr} that reached max query buffer length"
+                "Closing client that reached max query buffer length: {}",
+                client.log_label()
             );
             self.limit_stats.query_limit_disconnects += 1;
             client.close_now();
@@ -326,7 +326,7 @@ impl Clients {
                 self.set_backpressure(&mut client, Backpressure::Ended);
                 client.wake();
             } else if is_timed_out {
-                log::limited!(Debug, "idle clients", "Closing idle client {}", client.conn.addr);
+                log::limited!(Debug, "idle clients", "Closing idle client: {}", client.log_label());
                 client.close_now();
             }
             self.peaks.record(client.query_buf.pending_bytes(), client.reply.pending_bytes());
@@ -426,6 +426,13 @@ impl Clients {
         {
             total -= bytes as u64;
             self.limit_stats.evicted += 1;
+            let client = self.get(index).expect("the client was listed above");
+            log::limited!(
+                Warn,
+                "evicted clients",
+                "Evicting client: {}. Its {bytes} bytes do not fit in maxmemory-clients",
+                client.log_label()
+            );
             largest.push(index);
         }
         largest

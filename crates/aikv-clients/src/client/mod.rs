@@ -620,6 +620,7 @@ impl Client {
         self.write_offset = caller.write_offset;
         // The server log must name the calling client.
         self.conn.addr.clone_from(&caller.conn.addr);
+        self.info.name.clone_from(&caller.info.name);
         self.conn.port = caller.conn.port;
         let is_restricted = caller.active_checks.contains(AdmissionFlags::ACL);
         if is_restricted || self.active_checks.contains(AdmissionFlags::ACL) {
@@ -627,7 +628,6 @@ impl Client {
             // ACL LOG entries must identify the calling client.
             self.conn = caller.conn.clone();
             self.id = caller.id;
-            self.info.name = caller.info.name.clone();
             self.last_command = caller.last_command;
         }
         if self.user.as_ref().map(Arc::as_ptr) != caller.user.as_ref().map(Arc::as_ptr) {

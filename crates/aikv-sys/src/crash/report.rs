@@ -34,6 +34,12 @@ pub fn hide_user_data(is_hidden: bool) {
     HIDES_USER_DATA.store(is_hidden, Ordering::Relaxed);
 }
 
+/// Returns the value of `hide-user-data-from-log`, for code that has no access to the options.
+#[inline]
+pub fn is_user_data_hidden() -> bool {
+    HIDES_USER_DATA.load(Ordering::Relaxed)
+}
+
 /// A copy of the start of a name or value. An activity uses this for data that it cannot keep borrowed.
 /// `Display` quotes and escapes the bytes.
 #[derive(Debug)]
@@ -53,7 +59,7 @@ impl Excerpt {
 
     /// Like [`Excerpt::new`], but returns `None` if `hide-user-data-from-log` is set.
     pub fn unless_hidden(bytes: &[u8]) -> Option<Excerpt> {
-        (!HIDES_USER_DATA.load(Ordering::Relaxed)).then(|| Excerpt::new(bytes))
+        (!is_user_data_hidden()).then(|| Excerpt::new(bytes))
     }
 }
 
@@ -84,7 +90,7 @@ impl Report {
 
     /// Adds a line with the start of a key or value, unless `hide-user-data-from-log` is set.
     pub fn user_data(&self, label: impl Display, bytes: &[u8]) {
-        if HIDES_USER_DATA.load(Ordering::Relaxed) {
+        if is_user_data_hidden() {
             self.line(format_args!("{label}: (redacted)"));
         } else {
             self.line(format_args!("{label}: {}", Excerpt::new(bytes)));
