@@ -11,7 +11,8 @@ use aikv_db::command::table::CommandTable;
 use aikv_db::stats::histogram::Durations;
 use aikv_db::stats::latency::LatencySeries;
 use aikv_db::stats::slowlog::SlowLogEntry;
-use aikv_metrics::dashboard::{ClientRow, ClusterSnapshot, DashboardSnapshot};
+use aikv_metrics::dashboard::{ClientRow, ClusterSnapshot, DashboardSnapshot, busiest_hosts};
+use aikv_metrics::health::WarningKind;
 use aikv_metrics::{CommandMetrics, EXPORTED_OPTIONS, HttpAccess, MetricsSnapshot, RaftDurations};
 use aikv_sys::clock::{MonoMs, UnixMs};
 use std::sync::Arc;
@@ -101,7 +102,10 @@ impl Server {
             health: cluster.raft_status.health(),
         });
         let memory = self.memory.big_keys.last_pass().map(|pass| pass.report(now, access));
-        DashboardSnapshot { clients, cluster, memory, appendfsync: self.config.appendfsync.name() }
+        let shows_hosts =
+            dashboard_open && access.show_keys && self.warnings.has(WarningKind::ClientsNearLimit);
+        let hosts = if shows_hosts { busiest_hosts(&self.clients) } else { Vec::new() };
+        DashboardSnapshot { clients, hosts, cluster, memory, appendfsync: self.config.appendfsync.name() }
     }
 }
 

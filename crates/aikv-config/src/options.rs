@@ -247,6 +247,9 @@ options_with_ignored! {
             scope: Scope::Node;
         /// Number of seconds for which the history keeps an AOF or Raft log after its replacement.
         "history-max-age" history_max_age: u32 = 86400, int(1, INT_MAX), MODIFIABLE, scope: Scope::Node;
+        /// Age of the last backup, in hours, at which the server warns. 0 disables the warning.
+        /// The default suits a daily backup. The alert `AiKvBackupOverdue` has its own limit.
+        "backup-warning-hours" backup_warning_hours: u32 = 26, int(0, INT_MAX), MODIFIABLE;
         /// Write checksums to the AOF and verify them when loading.
         /// This detects corruption in the middle of a file. Redis ignores the `#CRC:...` annotations.
         "aof-checksum" aof_checksum: bool = true, YesNo, MODIFIABLE;

@@ -53,6 +53,10 @@ pub struct Warning {
 pub enum WarningKind {
     /// Clients got errors because memory was full, the disk failed or too few replicas were online.
     WritesRefused,
+    /// A long CLIENT PAUSE is in effect.
+    ClientsPaused,
+    /// `import-mode` has suspended expiry and eviction.
+    ImportMode,
     /// The disk of the data directory is nearly full.
     DiskFilling,
     /// The process nearly fills its machine or container.
@@ -84,10 +88,32 @@ pub enum WarningKind {
 }
 
 impl WarningKind {
+    pub(crate) const ALL: [WarningKind; 17] = [
+        Self::WritesRefused,
+        Self::ClientsPaused,
+        Self::ImportMode,
+        Self::DiskFilling,
+        Self::MemoryNearLimit,
+        Self::MaxmemoryNearLimit,
+        Self::ClientsNearLimit,
+        Self::SlowFsync,
+        Self::CertificateExpiring,
+        Self::BackupOverdue,
+        Self::RelayFailing,
+        Self::ReaderPortClosed,
+        Self::NodeImpaired,
+        Self::CriticalFailureDomain,
+        Self::BrokenLink,
+        Self::UnfitNode,
+        Self::SettingDiffers,
+    ];
+
     /// Returns the name that operators see. Scripts match it, so it must not change.
     pub fn name(self) -> &'static str {
         match self {
             WarningKind::WritesRefused => "writes_refused",
+            WarningKind::ClientsPaused => "clients_paused",
+            WarningKind::ImportMode => "import_mode",
             WarningKind::DiskFilling => "disk_filling",
             WarningKind::MemoryNearLimit => "memory_near_limit",
             WarningKind::MaxmemoryNearLimit => "maxmemory_near_limit",
@@ -107,6 +133,7 @@ impl WarningKind {
 
     /// Creates a warning of this kind.
     pub fn warn(self, text: String) -> Warning {
+        debug_assert!(Self::ALL.contains(&self), "each kind has a metric");
         Warning { kind: self, text }
     }
 }

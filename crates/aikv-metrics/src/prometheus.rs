@@ -1,6 +1,7 @@
 //! Renders `/metrics` in the Prometheus text format. INFO fields use the metric names of redis_exporter.
 //! Metrics that only AiKv has use the prefix `aikv_`.
 
+use super::health::WarningKind;
 use super::history::{MetricsHistory, REFUSAL_CODES};
 use super::info::{Info, InfoField, InfoValue};
 use super::info_metrics::INFO_METRICS;
@@ -618,6 +619,11 @@ fn add_health(text: &mut MetricsWriter, snapshot: &MetricsSnapshot, now_ns: u64)
     text.add("redis_exporter_last_scrape_error", MetricType::Gauge, help, &[("err", "")], u8::from(!is_up));
     let is_healthy = snapshot.health_failure(now_ns).is_none();
     text.gauge("aikv_ready", "1 if /health reports the server as ready, otherwise 0.", u8::from(is_healthy));
+    for kind in WarningKind::ALL {
+        let count = snapshot.health.warnings.iter().filter(|warning| warning.kind == kind).count();
+        let help = "Number of current warnings per kind, as in INFO health.";
+        text.add("aikv_warnings", MetricType::Gauge, help, &[("kind", kind.name())], count);
+    }
     let age_s = now_ns.saturating_sub(snapshot.mono_ns) as f64 / 1e9;
     let help = "Time since the main thread collected these metrics, in seconds.";
     text.gauge("aikv_metrics_age_seconds", help, age_s);

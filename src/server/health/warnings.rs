@@ -1,18 +1,20 @@
 //! The list of warnings. A periodic job derives it from statistics that the server keeps anyway, so a request
-//! pays nothing for it. The thresholds equal those of the alerts in `packaging/prometheus/alerts.yaml`.
+//! pays nothing for it. Several alerts in `packaging/prometheus/alerts.yaml` fire on these warnings.
 
 use super::risks::{impaired_nodes, node_risks, placement_risks};
+use crate::lifecycle::PauseReason;
 use crate::memory::cache_limit::can_evict;
 use crate::memory::eviction::unevictable_percent;
 use crate::server::Server;
 use crate::server::connections::client_limit;
-use aikv_clients::client::ConnInfo;
+use aikv_clients::client::{Clients, ConnInfo};
 use aikv_cluster::multi_raft::disk_reserve_bytes;
 use aikv_cluster::topology::Topology;
 use aikv_config::Config;
 use aikv_db::keyspace::Keyspace;
 use aikv_db::stats::ErrorStats;
 use aikv_db::stats::histogram::Durations;
+use aikv_metrics::dashboard::busiest_hosts;
 use aikv_metrics::health::{Warning, WarningKind};
 use aikv_sys::alloc::thresholds::WARNING_PERCENT;
 use aikv_sys::clock::{MonoMs, UnixMs};
@@ -30,8 +32,13 @@ const MAX_CLIENTS_PERCENT: usize = 80;
 const MAX_MEAN_FSYNC_MS: u64 = 250;
 const MAX_RUNNING_FSYNC_MS: u64 = 2000;
 const MIN_CERTIFICATE_DAYS: i64 = 14;
-/// Suits a daily backup.
-const MAX_BACKUP_AGE_HOURS: i64 = 26;
+/// A CLIENT PAUSE up to this length is probably part of a manual failover.
+const MAX_SHORT_PAUSE_MS: u64 = 30_000;
+
+const PAUSED: &str = "a long CLIENT PAUSE blocks writes; if this server is the source of a finished cutover, \
+    stop it and do not unpause it, and otherwise run CLIENT UNPAUSE";
+const IMPORTING: &str = "import-mode is on, so no keys expire or are evicted; unless an import is running, \
+    run CONFIG SET import-mode no";
 
 /// An error code with which the server refuses a valid write.
 struct Refusal {
@@ -77,22 +84,35 @@ pub(in crate::server) struct Warnings {
     placement: Option<Placement>,
     /// The start of the period in which every estimate has found `maxmemory` nearly full.
     full_since: Option<MonoMs>,
+    /// The latest CLIENT PAUSE, or one that it overlaps, has asked for over [`MAX_SHORT_PAUSE_MS`].
+    is_pause_long: bool,
 }
 
 impl Server {
+    /// Must run before the pause begins.
+    pub(in crate::server) fn record_client_pause(&mut self, length_ms: u64) {
+        self.warnings.is_pause_long = self.has_long_pause() || length_ms > MAX_SHORT_PAUSE_MS;
+    }
+
+    fn has_long_pause(&self) -> bool {
+        self.warnings.is_pause_long && self.lifecycle.is_paused_for(PauseReason::Client)
+    }
+
     /// Replaces the list of warnings. Runs once per second.
     pub(in crate::server) fn update_warnings(&mut self) {
         let (now, node, service) = (self.time.now, self.cluster.node(), self.cluster.service());
         let fsyncs = node.map_or(&self.persistence.aof.stats.fsync_durations, |node| &node.stats.wal_fsyncs);
         let running_fsync_ms = self.running_fsync_us() / 1000;
         let mut found = self.warnings.check_refusals(&self.stats.errors, now.mono());
+        found.extend(self.has_long_pause().then(|| WarningKind::ClientsPaused.warn(PAUSED.to_owned())));
+        found.extend(self.config.import_mode.then(|| WarningKind::ImportMode.warn(IMPORTING.to_owned())));
         found.extend(self.resources.disk_space().and_then(|space| check_disk(space, &self.config)));
         found.extend(check_resident_memory(self.stats.memory.rss, self.resources.memory_limit_bytes()));
         found.extend(self.warnings.check_maxmemory(&mut self.keyspace, &self.config, now.mono()));
         found.extend(check_clients(self.clients.len() + service.relay_connections(), &self.config));
         found.extend(self.warnings.check_fsyncs(fsyncs, running_fsync_ms, now.mono()));
         found.extend(self.env.tls_expiries.iter().filter_map(|expiry| check_certificate(expiry, now.unix())));
-        found.extend(self.persistence.last_backup.time().and_then(|time| check_backup(time, now.unix())));
+        found.extend(check_backup(self.persistence.last_backup.time(), &self.config, now.unix()));
         if let Some(node) = node.filter(|_| !self.cluster.is_waiting_for_cluster()) {
             let boot_time = MonoMs::from_ms(self.time.clock.boot_time_us() / 1000);
             let relay_failure = service.relay_status().warning(boot_time);
@@ -106,7 +126,7 @@ impl Server {
                 WarningKind::ReaderPortClosed.warn(format!("the reader port is closed, because {reason}")),
             );
         }
-        self.warnings.replace(found, &self.config, now.mono());
+        self.warnings.replace(found, &self.config, &self.clients, now.mono());
     }
 }
 
@@ -115,11 +135,18 @@ impl Warnings {
         &self.current
     }
 
-    fn replace(&mut self, found: Vec<Warning>, config: &Config, now: MonoMs) {
+    pub(in crate::server) fn has(&self, kind: WarningKind) -> bool {
+        self.current.iter().any(|warning| warning.kind == kind)
+    }
+
+    fn replace(&mut self, found: Vec<Warning>, config: &Config, clients: &Clients, now: MonoMs) {
         self.last_seen.retain(|_, seen| now.ms_since(*seen) < RECENT_MS);
         for Warning { kind, text } in &found {
             if !self.last_seen.contains_key(kind) && !has_own_log_line(*kind, config) {
                 log::warn!("Warning {}: {text}", kind.name());
+                if *kind == WarningKind::ClientsNearLimit {
+                    log_busiest_hosts(clients);
+                }
             }
         }
         self.last_seen.extend(found.iter().map(|warning| (warning.kind, now)));
@@ -189,6 +216,14 @@ fn has_own_log_line(kind: WarningKind, config: &Config) -> bool {
         || (kind == SlowFsync && config.cluster_enabled)
 }
 
+/// The warning itself has no addresses, because it is shown to those who may not see the clients.
+fn log_busiest_hosts(clients: &Clients) {
+    let hosts = busiest_hosts(clients).into_iter().map(|row| format!("{} ({})", row.host, row.connections));
+    if hosts.len() > 0 {
+        log::warn!("The hosts with the most connections are {}", Vec::from_iter(hosts).join(", "));
+    }
+}
+
 fn check_disk(DiskSpace { available_bytes, total_bytes }: DiskSpace, config: &Config) -> Option<Warning> {
     let mut min_bytes = total_bytes / 100 * MIN_FREE_DISK_PERCENT;
     if config.cluster_enabled {
@@ -215,7 +250,8 @@ fn check_clients(count: usize, config: &Config) -> Option<Warning> {
     let limit = client_limit(config, &ConnInfo::default());
     (count * 100 > limit * MAX_CLIENTS_PERCENT).then(|| {
         WarningKind::ClientsNearLimit.warn(format!(
-            "{count} of {limit} connections are in use; look for leaks with CLIENT LIST, or raise maxclients"
+            "{count} of {limit} connections are in use; look for a leak on the hosts that the server log \
+             names, or raise maxclients"
         ))
     })
 }
@@ -231,9 +267,11 @@ fn check_certificate(expiry: &CertificateExpiry, now: UnixMs) -> Option<Warning>
     Some(WarningKind::CertificateExpiring.warn(text))
 }
 
-fn check_backup(last: UnixMs, now: UnixMs) -> Option<Warning> {
-    let hours = now.ms_since(last) / 3_600_000;
-    (hours >= MAX_BACKUP_AGE_HOURS).then(|| {
-        WarningKind::BackupOverdue.warn(format!("the last backup is {hours} hours old; check the backup job"))
+fn check_backup(last: Option<UnixMs>, config: &Config, now: UnixMs) -> Option<Warning> {
+    let hours = now.ms_since(last?) / 3_600_000;
+    (1..=hours).contains(&config.backup_warning_hours.into()).then(|| {
+        WarningKind::BackupOverdue.warn(format!(
+            "the last backup is {hours} hours old; check the backup job, or change backup-warning-hours"
+        ))
     })
 }

@@ -6,6 +6,7 @@ use super::metrics::http_get;
 use super::routing::node;
 use crate::cluster::Cluster;
 use crate::testing::{START_MS, TestServer, config_with};
+use aikv_clients::client::ConnInfo;
 use aikv_metrics::routes::Router;
 use aikv_sys::clock::MonoMs;
 use aikv_sys::file::DiskSpace;
@@ -40,9 +41,14 @@ fn overdue_backup_warns_only_after_a_first_one_and_fails_no_check() {
     assert_eq!(warnings_after(server, 25 * HOUR_MS), "");
     assert_eq!(warnings_after(server, 2 * HOUR_MS), "backup_overdue");
     let section = "# Health\r\nhealth_status:ok\r\nhealth_ready:1\r\nhealth_warnings:1\r\n\
-        health_warning0:backup_overdue the last backup is 27 hours old; check the backup job\r\n";
+        health_warning0:backup_overdue the last backup is 27 hours old; check the backup job, or change \
+        backup-warning-hours\r\n";
     assert!(query(server, "INFO health").contains(section));
     assert!(http_get(server.metrics_snapshot(false), "/health").ends_with("\r\nready\n"));
+    for (hours, expected) in [(0, ""), (170, ""), (27, "backup_overdue")] {
+        query(server, &format!("CONFIG SET backup-warning-hours {hours}"));
+        assert_eq!(warnings_after(server, 0), expected);
+    }
     query(server, "BACKUP RECORD");
     assert_eq!(warnings_after(server, 0), "");
 }
@@ -114,6 +120,38 @@ fn clients_warn_near_maxclients() {
     }
     server.config.maxclients = 20;
     assert_eq!(warnings_after(server, 0), "");
+}
+
+#[test]
+fn long_pause_and_import_mode_warn_until_they_end() {
+    let server = &mut TestServer::new(config_with(&[]));
+    for (request, expected) in [
+        ("CLIENT PAUSE 30001 WRITE", "clients_paused"),
+        ("CLIENT PAUSE 1 WRITE", "clients_paused"),
+        ("CLIENT UNPAUSE\r\nCLIENT PAUSE 30000 WRITE", ""),
+        ("CONFIG SET import-mode yes", "import_mode"),
+        ("CONFIG SET import-mode no", ""),
+    ] {
+        query(server, request);
+        assert_eq!(warnings_after(server, 1000), expected, "{request}");
+        let gauge = metric(server, "aikv_warnings{kind=\"clients_paused\"}");
+        assert_eq!(gauge, f64::from(expected == "clients_paused"));
+    }
+}
+
+#[test]
+fn dashboard_names_the_host_of_a_leak_to_those_who_may_see_clients() {
+    let server = &mut TestServer::new(config_with(&[("maxclients", "10"), ("requirepass", "secret")]));
+    for port in 0..9 {
+        let addr = format!("10.0.0.{}:{port}", if port < 2 { 1 } else { 66 });
+        server.accept(ConnInfo { addr, ..ConnInfo::default() }).unwrap();
+    }
+    assert_eq!(warnings_after(server, 0), "clients_near_limit");
+    assert!(server.metrics_snapshot(true).dashboard.hosts.is_empty());
+    server.config.set(&[(&b"metrics-password"[..], &b"other"[..])]).unwrap();
+    let hosts = server.metrics_snapshot(true).dashboard.hosts;
+    let counts = Vec::from_iter(hosts.iter().map(|row| (&*row.host, row.connections)));
+    assert_eq!(counts, [("10.0.0.66", 7), ("10.0.0.1", 2)]);
 }
 
 #[test]

@@ -109,6 +109,14 @@ fn log_names_the_client_behind_an_incident_unless_its_name_is_hidden() {
 }
 
 #[test]
+fn log_names_the_host_that_leaks_connections() {
+    let dir = dir_with(&[]);
+    let server = start_command(dir.path(), aikv(&["--maxclients", "20"], &[]));
+    let _leaked = Vec::from_iter((0..17).map(|_| server.connect()));
+    wait_until("the hosts", || server.log().contains("most connections are 127.0.0.1 (1"));
+}
+
+#[test]
 fn client_without_a_password_cannot_flood_the_log() {
     const ROUNDS: usize = 100;
     let dir = dir_with(&[]);

@@ -1,12 +1,37 @@
-//! The rows of the dashboard's client list.
+//! The rows of the dashboard's lists of clients and hosts.
 
 use crate::HttpAccess;
-use aikv_clients::client::{Client, ClientRole};
+use aikv_clients::client::{Client, ClientRole, Clients};
 use aikv_sys::clock::MonoMs;
+use aikv_sys::util::sort::DynSort;
 use serde::Serialize;
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
 
 /// Client, user and library names are truncated to this length, because they can be arbitrarily long.
 const TEXT_MAX_BYTES: usize = 64;
+const MAX_LISTED_HOSTS: usize = 5;
+
+/// The connections from one host.
+#[derive(Serialize)]
+pub struct HostRow {
+    /// An IP address, or the path of the Unix socket.
+    pub host: String,
+    /// Includes the connections that followers relay to this node, but not those that this node relays.
+    pub connections: usize,
+}
+
+/// Returns the hosts with the most connections, in descending order. Visits all clients.
+pub fn busiest_hosts(clients: &Clients) -> Vec<HostRow> {
+    let mut counts = BTreeMap::<&str, usize>::new();
+    for (host, _port) in clients.iter().filter_map(|client| client.conn.addr.rsplit_once(':')) {
+        *counts.entry(host).or_default() += 1;
+    }
+    let mut counts = Vec::from_iter(counts);
+    counts.dyn_sort_by_key(|(_, connections)| Reverse(*connections));
+    counts.truncate(MAX_LISTED_HOSTS);
+    counts.into_iter().map(|(host, connections)| HostRow { host: host.to_owned(), connections }).collect()
+}
 
 /// One row of the table of clients.
 #[derive(Serialize)]

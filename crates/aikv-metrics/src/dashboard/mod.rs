@@ -5,7 +5,7 @@ mod cluster;
 mod memory;
 mod status;
 
-pub use clients::ClientRow;
+pub use clients::{ClientRow, HostRow, busiest_hosts};
 pub use cluster::ClusterSnapshot;
 pub use memory::{KeyGroup, KeyUsage, MemoryBreakdown, UsageRow, UsageTable};
 
@@ -37,6 +37,8 @@ pub(super) const HTML: &str = concat!(
 pub struct DashboardSnapshot {
     /// `None` while no dashboard is open.
     pub clients: Option<Vec<ClientRow>>,
+    /// Empty unless the connections are near their limit, and the dashboard may show addresses.
+    pub hosts: Vec<HostRow>,
     /// `None` on a standalone server.
     pub cluster: Option<ClusterSnapshot>,
     /// `None` until the background scan has completed a pass.
@@ -59,6 +61,7 @@ struct DashboardData<'a> {
     warnings: &'a [Warning],
     cluster: Option<ClusterView<'a>>,
     clients: Option<&'a [ClientRow]>,
+    hosts: &'a [HostRow],
     memory: Option<&'a MemoryBreakdown>,
     appendfsync: &'static str,
     slowlog: Vec<SlowCommand<'a>>,
@@ -120,6 +123,7 @@ pub(super) fn render_data(
         warnings: &snapshot.health.warnings,
         cluster,
         clients: snapshot.dashboard.clients.as_deref(),
+        hosts: &snapshot.dashboard.hosts,
         memory: snapshot.dashboard.memory.as_ref(),
         appendfsync: snapshot.dashboard.appendfsync,
         slowlog: snapshot.slowlog.iter().map(SlowCommand::new).collect(),

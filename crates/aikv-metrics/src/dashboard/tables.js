@@ -65,6 +65,14 @@ function errorRows() {
   return errors.slice(0, 10).map(error => [error.name, rate(error.recent), count(+error.count)]);
 }
 
+function waitRows() {
+  const now = { ...subfields(info.waiting_requests_by_cause), durability: info.held_replies };
+  const totals = subfields(info.total_waits_by_cause), totalUs = subfields(info.total_wait_usec_by_cause);
+  const causes = Object.keys(totals).filter(cause => +totals[cause] || +now[cause]);
+  causes.sort((a, b) => now[b] - now[a] || totalUs[b] - totalUs[a]);
+  return causes.map(cause => [cause, count(+now[cause]), count(+totals[cause]), duration(+totalUs[cause])]);
+}
+
 function clientRow(client) {
   const { name, address, user, library } = client.identity || {}, counter = "client " + client.id;
   const detail = [name && address, user !== "default" && user, library, client.state];
@@ -162,6 +170,10 @@ const TYPE_NAMES = { "zset": "sorted set", "ReJSON-RL": "JSON", "TSDB-TYPE": "ti
 
 const FACTS = [["", "label"], ["", "text"]];
 const TABLES = [
+  { id: "hosts", title: "Connections by host", note: "while near maxclients",
+    columns: [["Host", "key"], ["Connections", "number"]],
+    rows: data => data.hosts.map(({ host, connections }) =>
+      [{ text: host, share: 100 * connections / info.connected_clients }, count(connections)]) },
   { id: "persistence", title: "Persistence", columns: FACTS, rows: persistenceRows },
   { id: "resources", title: "Resources", note: "of the machine or container", columns: FACTS,
     rows: resourceRows },
@@ -173,6 +185,8 @@ const TABLES = [
     ] },
   { id: "errors", title: "Error replies", note: "by error code", empty: "No errors so far.",
     columns: [["Code", "key"], ["Per second", "number"], ["Total", "number"]], rows: errorRows },
+  { id: "waits", title: "Waiting requests", note: "by cause", rows: waitRows,
+    columns: [["Cause", "key"], ["Now", "number"], ["Total", "number"], ["Time waited", "number"]] },
   { id: "replicas", title: "Replicas", note: "replication lag",
     columns: [["Address", "key"], ["State", "word"], ["Lag", "number"], ["Delay", "number"]],
     rows: data => data.cluster ? [] : numbered("slave").map(r =>

@@ -451,6 +451,7 @@ fn pause(ctx: &mut ServerCtx<'_>) -> CmdResult {
     }
     ctx.server.time.now.wall_ms.checked_add(ms).ok_or(error::TIMEOUT_OUT_OF_RANGE)?;
     let until = ctx.server.time.now.mono().plus_ms(ms.unsigned_abs());
+    ctx.server.record_client_pause(ms.unsigned_abs());
     ctx.server.begin_pause(PauseReason::Client, Pause { all, until });
     ctx.log_change(&[&ms.to_string(), if all { "ALL" } else { "WRITE" }]);
     ctx.client.reply.ok();
