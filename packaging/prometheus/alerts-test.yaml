@@ -43,35 +43,13 @@ tests:
 
   - interval: 1m
     input_series:
-      - {series: 'aikv_ready{job="aikv",instance="bad"}', values: 1x30}
-      - {series: 'aikv_ready{job="aikv",instance="good"}', values: 1x30}
-      - {series: 'redis_memory_used_bytes{job="aikv",instance="bad"}', values: 95x30}
-      - {series: 'redis_memory_max_bytes{job="aikv",instance="bad"}', values: 100x30}
-      - {series: 'redis_memory_used_bytes{job="aikv",instance="good"}', values: 95x30}
-      - {series: 'redis_memory_max_bytes{job="aikv",instance="good"}', values: 0x30}
-      - {series: 'aikv_ready{job="aikv",instance="cache"}', values: 1x30}
-      - {series: 'redis_memory_used_bytes{job="aikv",instance="cache"}', values: 95x30}
+      - {series: 'aikv_warnings{job="aikv",instance="bad",kind="maxmemory_near_limit"}', values: 1x30}
+      - {series: 'aikv_warnings{job="aikv",instance="good",kind="maxmemory_near_limit"}', values: 0x17 1x12}
+      - {series: 'aikv_warnings{job="aikv",instance="good",kind="import_mode"}', values: 1x30}
       - {series: 'redis_memory_max_bytes{job="aikv",instance="cache"}', values: 100x30}
-      - {series: 'redis_evicted_keys_total{job="aikv",instance="cache"}', values: 0+5x30}
-      - {series: 'redis_mem_not_counted_for_eviction_bytes{job="aikv",instance="bad"}', values: 0x30}
-      - {series: 'redis_mem_not_counted_for_eviction_bytes{job="aikv",instance="good"}', values: 0x30}
-      - {series: 'redis_mem_not_counted_for_eviction_bytes{job="aikv",instance="cache"}', values: 0x30}
-      - {series: 'aikv_ready{job="aikv",instance="replica"}', values: 1x30}
-      - {series: 'redis_memory_used_bytes{job="aikv",instance="replica"}', values: 95x30}
-      - {series: 'redis_memory_max_bytes{job="aikv",instance="replica"}', values: 100x30}
-      - {series: 'redis_mem_not_counted_for_eviction_bytes{job="aikv",instance="replica"}', values: 0x30}
-      - {series: 'aikv_ready{job="aikv",instance="idle-cache"}', values: 1x30}
-      - {series: 'redis_memory_used_bytes{job="aikv",instance="idle-cache"}', values: 95x30}
-      - {series: 'redis_memory_max_bytes{job="aikv",instance="idle-cache"}', values: 100x30}
-      - {series: 'redis_mem_not_counted_for_eviction_bytes{job="aikv",instance="idle-cache"}', values: 0x30}
-      - {series: 'aikv_ready{job="aikv",instance="buffers"}', values: 1x30}
-      - {series: 'redis_memory_used_bytes{job="aikv",instance="buffers"}', values: 95x30}
-      - {series: 'redis_memory_max_bytes{job="aikv",instance="buffers"}', values: 100x30}
-      - {series: 'redis_mem_not_counted_for_eviction_bytes{job="aikv",instance="buffers"}', values: 20x30}
-      - {series: 'redis_instance_info{job="aikv",instance="replica",role="slave"}', values: 1x30}
-      - {series: 'redis_instance_info{job="aikv",instance="idle-cache",maxmemory_policy="allkeys-lru"}', values: 1x30}
       - {series: 'redis_mem_exempt_bytes{job="aikv",instance="cache"}', values: 92x30}
-      - {series: 'redis_mem_exempt_bytes{job="aikv",instance="idle-cache"}', values: 80x30}
+      - {series: 'redis_memory_max_bytes{job="aikv",instance="good"}', values: 100x30}
+      - {series: 'redis_mem_exempt_bytes{job="aikv",instance="good"}', values: 80x30}
     alert_rule_test:
       - alertname: AiKvExemptDataNearLimit
         eval_time: 20m
@@ -82,9 +60,9 @@ tests:
       - alertname: AiKvMemoryNearLimit
         eval_time: 20m
         exp_alerts:
-          - exp_labels: {severity: warning, job: aikv, instance: bad}
+          - exp_labels: {severity: warning, job: aikv, instance: bad, kind: maxmemory_near_limit}
             exp_annotations:
-              summary: "bad uses over 90% of maxmemory and evicts no keys."
+              summary: "bad has filled 90% of maxmemory with data that it cannot evict."
 
   - interval: 1m
     input_series:
@@ -139,13 +117,14 @@ tests:
 
   - interval: 1m
     input_series:
-      - {series: 'aikv_tls_certificate_expiry_timestamp_seconds{job="aikv",instance="bad"}', values: 86400x30}
-      - {series: 'aikv_tls_certificate_expiry_timestamp_seconds{job="aikv",instance="good"}', values: 8640000x30}
+      - {series: 'aikv_warnings{job="aikv",instance="bad",kind="certificate_expiring"}', values: 1x30}
+      - {series: 'aikv_warnings{job="aikv",instance="good",kind="certificate_expiring"}', values: 0x30}
+      - {series: 'aikv_warnings{job="aikv",instance="good",kind="import_mode"}', values: 1x30}
     alert_rule_test:
       - alertname: AiKvCertificateExpiring
         eval_time: 20m
         exp_alerts:
-          - exp_labels: {severity: warning, job: aikv, instance: bad}
+          - exp_labels: {severity: warning, job: aikv, instance: bad, kind: certificate_expiring}
             exp_annotations:
               summary: "A TLS certificate of bad expires within 14 days."
 
@@ -218,14 +197,14 @@ tests:
   - interval: 1m
     input_series:
       - {series: 'aikv_raft_leader_changes_seen_total{job="aikv",instance="bad"}', values: 0+1x30}
-      - {series: 'aikv_raft_leader_changes_seen_total{job="aikv",instance="good"}', values: 1x10 2 3 4x17}
+      - {series: 'aikv_raft_leader_changes_seen_total{job="aikv",instance="good"}', values: 1x10 2 3 4 5 6x15}
     alert_rule_test:
       - alertname: AiKvFrequentElections
         eval_time: 20m
         exp_alerts:
           - exp_labels: {severity: warning, job: aikv, instance: bad}
             exp_annotations:
-              summary: "bad has seen more than four leaders in 15 minutes. Check the network and CPU."
+              summary: "bad has seen more than five leaders in 15 minutes. Check the network and CPU."
 
   - interval: 1m
     input_series:
@@ -401,8 +380,8 @@ tests:
     input_series:
       - {series: 'aikv_ready{job="aikv",instance="bad"}', values: 1x30}
       - {series: 'aikv_ready{job="aikv",instance="good"}', values: 1x30}
-      - {series: 'redis_uptime_in_seconds{job="aikv",instance="bad"}', values: 0+60x10 0+60x4 0+60x14}
-      - {series: 'redis_uptime_in_seconds{job="aikv",instance="good"}', values: 0+60x10 0+60x19}
+      - {series: 'redis_uptime_in_seconds{job="aikv",instance="bad"}', values: 0+60x10 0+60x2 0+60x2 0+60x13}
+      - {series: 'redis_uptime_in_seconds{job="aikv",instance="good"}', values: 0+60x10 0+60x4 0+60x14}
     alert_rule_test:
       - alertname: AiKvRestarting
         eval_time: 20m
@@ -430,49 +409,97 @@ tests:
 
   - interval: 1m
     input_series:
-      - {series: 'aikv_data_dir_free_bytes{job="aikv",instance="bad"}', values: 9x30}
-      - {series: 'aikv_data_dir_free_bytes{job="aikv",instance="good"}', values: 11x30}
-      - {series: 'aikv_data_dir_total_bytes{job="aikv",instance="bad"}', values: 100x30}
-      - {series: 'aikv_data_dir_total_bytes{job="aikv",instance="good"}', values: 100x30}
+      - {series: 'aikv_warnings{job="aikv",instance="bad",kind="disk_filling"}', values: 1x30}
+      - {series: 'aikv_warnings{job="aikv",instance="good",kind="disk_filling"}', values: 0x30}
+      - {series: 'aikv_warnings{job="aikv",instance="good",kind="import_mode"}', values: 1x30}
     alert_rule_test:
       - alertname: AiKvDiskFilling
         eval_time: 20m
         exp_alerts:
-          - exp_labels: {severity: warning, job: aikv, instance: bad}
+          - exp_labels: {severity: warning, job: aikv, instance: bad, kind: disk_filling}
             exp_annotations:
-              summary: "The disk of bad is over 90% full. Free some space, or enlarge it."
+              summary: "The disk of bad is nearly full. Free some space, or enlarge it."
+
+  - interval: 1m
+    input_series:
+      - {series: 'aikv_warnings{job="aikv",instance="bad",kind="clients_near_limit"}', values: 1x30}
+      - {series: 'aikv_warnings{job="aikv",instance="good",kind="clients_near_limit"}', values: 0x30}
+      - {series: 'aikv_warnings{job="aikv",instance="good",kind="import_mode"}', values: 1x30}
+    alert_rule_test:
+      - alertname: AiKvClientsNearLimit
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: aikv, instance: bad, kind: clients_near_limit}
+            exp_annotations:
+              summary: "bad uses over 80% of maxclients. Its log names the hosts with the most connections."
+
+  - interval: 1m
+    input_series:
+      - {series: 'aikv_warnings{job="aikv",instance="bad",kind="slow_fsync"}', values: 0x17 1 0x11}
+      - {series: 'aikv_warnings{job="aikv",instance="good",kind="slow_fsync"}', values: 0x30}
+      - {series: 'aikv_warnings{job="aikv",instance="good",kind="import_mode"}', values: 1x30}
+    alert_rule_test:
+      - alertname: AiKvSlowAof
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: aikv, instance: bad, kind: slow_fsync}
+            exp_annotations:
+              summary: "Fsyncs on bad are slow. Check the disk's load and its IOPS limit."
 
   - interval: 1m
     input_series:
       - {series: 'aikv_ready{job="aikv",instance="bad"}', values: 1x30}
       - {series: 'aikv_ready{job="aikv",instance="good"}', values: 1x30}
-      - {series: 'redis_connected_clients{job="aikv",instance="bad"}', values: 81x30}
-      - {series: 'redis_connected_clients{job="aikv",instance="good"}', values: 79x30}
-      - {series: 'redis_max_clients{job="aikv",instance="bad"}', values: 100x30}
-      - {series: 'redis_max_clients{job="aikv",instance="good"}', values: 100x30}
+      - {series: 'redis_errors_total{job="aikv",instance="bad",err="READONLY"}', values: 0+600x30}
+      - {series: 'redis_errors_total{job="aikv",instance="good",err="READONLY"}', values: 0x18 50x11}
+      - {series: 'redis_replica_resyncs_full{job="aikv",instance="bad"}', values: 0+2x30}
+      - {series: 'redis_replica_resyncs_full{job="aikv",instance="good"}', values: 0x10 3x19}
+      - {series: 'redis_eventloop_duration_sum_usec_total{job="aikv",instance="bad"}', values: 0+58000000x30}
+      - {series: 'redis_eventloop_duration_sum_usec_total{job="aikv",instance="good"}', values: 0+45000000x30}
     alert_rule_test:
-      - alertname: AiKvClientsNearLimit
+      - alertname: AiKvWritesToReplica
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: aikv, instance: bad, err: READONLY}
+            exp_annotations:
+              summary: "An application keeps writing to the replica bad."
+      - alertname: AiKvResyncLoop
         eval_time: 20m
         exp_alerts:
           - exp_labels: {severity: warning, job: aikv, instance: bad}
             exp_annotations:
-              summary: "bad uses over 80% of maxclients. Look for leaks with CLIENT LIST."
+              summary: "A replica of bad repeats its full resync. The primary's log has the reason."
+      - alertname: AiKvSaturated
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: aikv, instance: bad}
+            exp_annotations:
+              summary: "The main thread of bad is always busy. See the top commands on its dashboard."
 
+  - interval: 15s
+    input_series:
+      - {series: 'aikv_wait_seconds_total{job="aikv",instance="bad",cause="pause"}', values: 0+15x90}
+      - {series: 'aikv_wait_seconds_total{job="aikv",instance="good",cause="pause"}', values: 0x78 500x11}
+      - {series: 'aikv_wait_seconds_total{job="aikv",instance="good",cause="durability"}', values: 0+15x90}
+    alert_rule_test:
+      - alertname: AiKvPaused
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: aikv, instance: bad, cause: pause}
+            exp_annotations:
+              summary: >-
+                Clients of bad are paused. If it is the source of a finished cutover, stop it, and do
+                not unpause it. Otherwise run CLIENT UNPAUSE.
+
+  # A crash loop with the longest back-off of Kubernetes has too few restarts for AiKvRestarting.
   - interval: 1m
     input_series:
-      - {series: 'aikv_fsync_seconds_sum{job="aikv",instance="bad"}', values: 0+20x30}
-      - {series: 'aikv_fsync_seconds_sum{job="aikv",instance="good"}', values: 0+1x30}
-      - {series: 'aikv_fsync_seconds_count{job="aikv",instance="bad"}', values: 0+60x30}
-      - {series: 'aikv_fsync_seconds_count{job="aikv",instance="good"}', values: 0+60x30}
-      - {series: 'aikv_current_fsync_seconds{job="aikv",instance="hung"}', values: 0+60x30}
-      - {series: 'aikv_current_fsync_seconds{job="aikv",instance="good"}', values: 0.1x30}
+      - {series: 'up{job="aikv",instance="bad"}', values: 1 0x4 1 0x4 1 0x4 1 0x4}
+      - {series: 'up{job="aikv",instance="good"}', values: 1x30}
     alert_rule_test:
-      - alertname: AiKvSlowAof
-        eval_time: 20m
+      - alertname: AiKvDown
+        eval_time: 22m
         exp_alerts:
           - exp_labels: {severity: warning, job: aikv, instance: bad}
             exp_annotations:
-              summary: "Fsyncs on bad are slow. Check the disk's load and its IOPS limit."
-          - exp_labels: {severity: warning, job: aikv, instance: hung}
-            exp_annotations:
-              summary: "Fsyncs on hung are slow. Check the disk's load and its IOPS limit."
+              summary: "Prometheus cannot reach bad. Check the process and its log."

@@ -12,8 +12,9 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} refuses requests with {{ $labels.err }}. Check INFO health."
 
+      # An upgrade with a rollback restarts a server twice. A slower crash loop raises AiKvDown.
       - alert: AiKvRestarting
-        expr: resets(redis_uptime_in_seconds[15m]) > 1 and on (job, instance) aikv_ready
+        expr: resets(redis_uptime_in_seconds[15m]) > 2 and on (job, instance) aikv_ready
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} keeps restarting. Check its log, and whether the kernel kills it."
@@ -28,22 +29,19 @@ groups:
           summary: "All clients of {{ $labels.instance }} have waited for seconds. Check SLOWLOG GET."
 
       - alert: AiKvDiskFilling
-        expr: aikv_data_dir_free_bytes / aikv_data_dir_total_bytes < 0.1
+        expr: aikv_warnings{kind="disk_filling"} > 0
         labels: {severity: warning}
         annotations:
-          summary: "The disk of {{ $labels.instance }} is over 90% full. Free some space, or enlarge it."
+          summary: "The disk of {{ $labels.instance }} is nearly full. Free some space, or enlarge it."
 
       - alert: AiKvClientsNearLimit
-        expr: redis_connected_clients / redis_max_clients > 0.8 and on (job, instance) aikv_ready
+        expr: aikv_warnings{kind="clients_near_limit"} > 0
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} uses over 80% of maxclients. Look for leaks with CLIENT LIST."
+          summary: "{{ $labels.instance }} uses over 80% of maxclients. Its log names the hosts with the most connections."
 
       - alert: AiKvSlowAof
-        expr: |
-          rate(aikv_fsync_seconds_sum[5m]) / rate(aikv_fsync_seconds_count[5m]) > 0.25
-          # An fsync that hangs is in no histogram.
-          or max_over_time(aikv_current_fsync_seconds[5m]) > 2
+        expr: max_over_time(aikv_warnings{kind="slow_fsync"}[5m]) > 0
         labels: {severity: warning}
         annotations:
           summary: "Fsyncs on {{ $labels.instance }} are slow. Check the disk's load and its IOPS limit."
@@ -71,22 +69,42 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} fails its health check. Its /health page gives the reason."
 
+      # A failover causes a few of these errors, so they must last.
+      - alert: AiKvWritesToReplica
+        expr: rate(redis_errors_total{err="READONLY"}[2m]) > 0 and on (job, instance) aikv_ready
+        for: 3m
+        labels: {severity: critical}
+        annotations:
+          summary: "An application keeps writing to the replica {{ $labels.instance }}."
+
+      - alert: AiKvResyncLoop
+        expr: increase(redis_replica_resyncs_full[15m]) > 5 and on (job, instance) aikv_ready
+        labels: {severity: warning}
+        annotations:
+          summary: "A replica of {{ $labels.instance }} repeats its full resync. The primary's log has the reason."
+
+      - alert: AiKvSaturated
+        expr: rate(redis_eventloop_duration_sum_usec_total[2m]) > 0.9e6 and on (job, instance) aikv_ready
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "The main thread of {{ $labels.instance }} is always busy. See the top commands on its dashboard."
+
+      - alert: AiKvPaused
+        expr: rate(aikv_wait_seconds_total{cause="pause"}[1m]) > 0.5
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: >-
+            Clients of {{ $labels.instance }} are paused. If it is the source of a finished cutover, stop it, and do
+            not unpause it. Otherwise run CLIENT UNPAUSE.
+
       - alert: AiKvMemoryNearLimit
-        expr: |
-          (redis_memory_used_bytes - redis_mem_not_counted_for_eviction_bytes) / (redis_memory_max_bytes > 0) > 0.9
-          # A cache is meant to be full, and a replica leaves eviction to its primary.
-          unless on (job, instance) redis_instance_info{maxmemory_policy=~"allkeys-.*"}
-          unless on (job, instance) redis_instance_info{role="slave"}
-          unless on (job, instance) increase(redis_evicted_keys_total[1h]) > 0
-          # With cold values, memory stays at 90% as long as there is room.
-          unless on (job, instance)
-            (redis_memory_used_bytes - redis_mem_not_counted_for_eviction_bytes < 0.95 * redis_memory_max_bytes
-              and redis_cold_keys > 0)
-          and on (job, instance) aikv_ready
+        expr: aikv_warnings{kind="maxmemory_near_limit"} > 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} uses over 90% of maxmemory and evicts no keys."
+          summary: "{{ $labels.instance }} has filled 90% of maxmemory with data that it cannot evict."
 
       - alert: AiKvExemptDataNearLimit
         expr: redis_mem_exempt_bytes / (redis_memory_max_bytes > 0) > 0.9
@@ -144,7 +162,7 @@ groups:
           summary: "{{ $labels.instance }} has no recorded backup. Schedule aikv backup."
 
       - alert: AiKvCertificateExpiring
-        expr: aikv_tls_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+        expr: aikv_warnings{kind="certificate_expiring"} > 0
         labels: {severity: warning}
         annotations:
           summary: "A TLS certificate of {{ $labels.instance }} expires within 14 days."
@@ -212,11 +230,12 @@ groups:
         annotations:
           summary: "The nodes of {{ $labels.job }} differ in {{ $labels.setting }}. CLUSTER RAFT names them."
 
+      # Two FAILOVERs and a rolling restart make up to five changes, which `increase` extrapolates to more.
       - alert: AiKvFrequentElections
-        expr: increase(aikv_raft_leader_changes_seen_total[15m]) > 4
+        expr: round(increase(aikv_raft_leader_changes_seen_total[15m])) > 5
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} has seen more than four leaders in 15 minutes. Check the network and CPU."
+          summary: "{{ $labels.instance }} has seen more than five leaders in 15 minutes. Check the network and CPU."
 
       - alert: AiKvSlowCommits
         expr: histogram_quantile(0.99, rate(aikv_raft_commit_duration_seconds_bucket[5m])) > 0.1
