@@ -14,7 +14,7 @@ use aikv_cluster::wal::ResetMode;
 use aikv_config::{Config, Seed};
 use aikv_db::client_id::ClientIndex;
 use aikv_persistence::history::History;
-use aikv_sys::clock::{MonoMs, UnixMs};
+use aikv_sys::clock::UnixMs;
 use aikv_tls::{CertWatcher, TlsContext};
 use migrate_conn::{Dial, MigrateConnCache, no_network};
 use std::net::{IpAddr, SocketAddr};
@@ -163,8 +163,6 @@ pub struct ProcessInfo {
     pub metrics_address: Option<SocketAddr>,
     /// Start time on the wall clock.
     pub started_unix: UnixMs,
-    /// Start time on the monotonic clock.
-    pub started_mono: MonoMs,
     /// Descriptions of the listeners for INFO.
     pub listeners: Vec<String>,
     /// The bound TCP addresses.

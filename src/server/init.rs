@@ -92,7 +92,6 @@ impl Server {
         self.repl_stream.set_repl_ids(ReplIds { replid, previous: None }, ReplOffset::default());
         self.lifecycle.set_replica(self.config.replicaof.is_some());
         self.env.process.started_unix = self.time.now.unix();
-        self.env.process.started_mono = self.time.now.mono();
         self.apply_all();
         self.with_users(|users| users.load_users())?;
         self.cluster.options_mut().set_configured(&self.config);

@@ -260,3 +260,15 @@ fn backup_counts_as_a_save_only_in_info_on_a_node_and_not_during_a_bgsave() {
         assert_eq!(query(&mut server, "LASTSAVE"), ":0\r\n");
     }
 }
+
+#[test]
+fn server_time_minus_uptime_is_constant() {
+    let server = &mut TestServer::new(config_with(&[]));
+    server.time.clock.jump_wall_ms(500);
+    for _ in 0..4 {
+        server.advance_ms(300);
+        let [now_us, up_s] =
+            ["server_time_usec", "uptime_in_seconds"].map(|name| field(server, name).parse::<i64>().unwrap());
+        assert_eq!(now_us / 1_000_000 - up_s, START_MS / 1000);
+    }
+}

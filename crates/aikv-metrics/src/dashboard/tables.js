@@ -130,7 +130,7 @@ function persistenceRows(data) {
   const oldest = +info.oldest_recoverable_time;
   const recoverable = oldest ? utcTime(oldest) : "no history";
   const flush = !+info.last_flush_time ? "none since the start" : { text: utcTime(+info.last_flush_time),
-    detail: 'To undo it, see "Keys were deleted by mistake" in docs/TROUBLESHOOTING.md' };
+    detail: "To get the keys back, run aikv undo" };
   return [...found, ["Last save", save], ["Changes since", count(+info.rdb_changes_since_last_save)],
     ["Last backup", backup], ["Recoverable since", recoverable], ["Last flush", flush]];
 }

@@ -207,10 +207,16 @@ pub(super) fn prune(settings: &Settings, disk: Disk) -> HistoryStatus {
     let used_bytes = candidates.iter().map(|candidate| candidate.bytes).sum();
     let cap_bytes = disk.cap.map_or(u64::MAX, |cap| cap.bytes_at(settings.now));
     let room_bytes = room_bytes(settings, disk.limits, &live, used_bytes).min(cap_bytes);
+    let limit = if room_bytes == cap_bytes {
+        "an earlier failed write has limited the history to"
+    } else {
+        "the disk has room for a history of only"
+    };
+    let reason = || format!("{limit} {}", human_bytes(room_bytes));
     let verdicts = judge(&candidates, settings.max_bytes.unwrap_or(u64::MAX), room_bytes);
     status.protected_bytes = protected(&candidates, room_bytes).iter().map(|at| candidates[*at].bytes).sum();
     if !verdicts.contains(&Verdict::Keep) {
-        log_total_deletion(settings, "the disk has no space for it");
+        log_total_deletion(settings, &reason());
     }
     for ((generation, candidate), verdict) in generations.iter().zip(candidates).zip(verdicts) {
         match verdict {
@@ -231,10 +237,9 @@ pub(super) fn prune(settings: &Settings, disk: Disk) -> HistoryStatus {
                 log::limited!(
                     Warn,
                     "the history",
-                    "Deleting {} for lack of space: the disk has room for a history of {}. Add disk space to \
-                     undo older mistakes",
+                    "Deleting {} for lack of space: {}. Provide more space to undo older mistakes",
                     generation.path.display(),
-                    human_bytes(room_bytes)
+                    reason()
                 );
                 delete(generation);
             }

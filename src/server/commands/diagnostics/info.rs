@@ -170,7 +170,9 @@ fn collect(server: &Server, requested: &[String], client: Option<&Client>) -> In
 }
 
 fn server(s: &Server, f: &mut Fields) {
-    let up_s = s.time.now.mono().ms_since(s.env.process.started_mono) / 1000;
+    // Tools subtract the uptime from the server's time, so both come from one reading of one clock.
+    let now_us = s.time.clock.wall_us();
+    let up_s = (now_us / 1_000_000 - s.env.process.started_unix.as_secs()).max(0);
     f.add("redis_version", s.config.announced_version());
     f.add("aikv_version", AIKV_VERSION);
     f.add("redis_git_sha1", git_commit());
@@ -193,7 +195,7 @@ fn server(s: &Server, f: &mut Fields) {
         PortKind::Reader => [s.config.reader_port, s.config.reader_tls_port],
     };
     f.add("tcp_port", ports.into_iter().find(|port| *port > 0).unwrap_or(s.env.process.any_port()));
-    f.add("server_time_usec", s.time.clock.wall_us());
+    f.add("server_time_usec", now_us);
     f.add("uptime_in_seconds", up_s);
     f.add("uptime_in_days", up_s / 86_400);
     f.add("hz", s.config.hz);
