@@ -133,9 +133,10 @@ impl ClusterState {
     /// Returns the shards that own slots and serve no requests.
     fn outages(&self) -> Vec<ShardOutage> {
         let health = self.raft_status.health();
+        let shard_slots = std::cell::LazyCell::new(|| self.topology().shard_slots());
         let outage = |id: &ShardId| {
             let reason = self.shard_outage(&health, *id)?;
-            let slots = self.topology().slot_count(*id);
+            let slots = shard_slots.count(*id);
             (slots > 0).then_some(ShardOutage { reason, slots })
         };
         self.topology().shards.keys().filter_map(outage).collect()

@@ -30,8 +30,8 @@ fn healthy_replicas<'a>(topology: &'a Topology, shard: &'a Shard) -> impl Iterat
 /// comes from the shard with the most replicas. That shard must keep at least `max(barrier, 1)` replicas;
 /// otherwise no replica migrates.
 fn next_replica_migration(topology: &Topology, barrier: usize) -> Option<ReplicaMigration<'_>> {
-    let with_slots =
-        || topology.shards.iter().filter(|(id, _)| topology.has_slots(**id)).map(|(_, shard)| shard);
+    let slots = topology.shard_slots();
+    let with_slots = || slots.owners().filter_map(|id| topology.shards.get(&id));
     let is_healthy = |name: &&NodeId| topology.nodes.get(*name).is_some_and(|node| !node.failed);
     let is_orphaned =
         |shard: &&Shard| shard.members.len() > 1 && healthy_replicas(topology, shard).next().is_none();

@@ -12,7 +12,7 @@ const MAX_NAMED_GROUPS: usize = 3;
 
 /// Returns a warning for each zone or host whose loss would stop a group. Visits all hash slots.
 pub(crate) fn placement_risks(topology: &Topology) -> Vec<Warning> {
-    let shard_count = BTreeSet::from_iter(topology.slot_owners.iter().flatten()).len();
+    let shard_count = topology.shard_slots().owners().len();
     let warn = |risk: FailureRisk| {
         let groups = describe_stopped_groups(&risk, shard_count);
         WarningKind::CriticalFailureDomain.warn(format!(

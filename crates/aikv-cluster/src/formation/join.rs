@@ -85,7 +85,7 @@ impl Membership<'_> {
         }
         let ids = FirstIds::of(&join.profile, join.protocol_version);
         let meta_member_id = ids.provisional.meta_member_id.successor();
-        let shards = topology.shards.keys().filter(|id| topology.has_slots(**id)).count();
+        let shards = topology.shard_slots().owners().len();
         Ok(TopologyChange::AdmitNode(Box::new(Admission {
             node: JoiningNode { meta_member_id, ..ids.provisional },
             details: join.profile.details(),

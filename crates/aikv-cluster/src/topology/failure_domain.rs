@@ -56,8 +56,8 @@ impl Topology {
         let mut risks: Vec<FailureRisk> = fatal_domains(&meta_voters, &[])
             .map(|domain| FailureRisk { domain, shards: Vec::new(), stops_meta_group: true })
             .collect();
-        let owners: BTreeSet<ShardId> = self.slot_owners.iter().flatten().copied().collect();
-        for (shard_id, shard) in self.shards.iter().filter(|(shard_id, _)| owners.contains(shard_id)) {
+        let slots = self.shard_slots();
+        for (shard_id, shard) in self.shards.iter().filter(|(shard_id, _)| slots.count(**shard_id) > 0) {
             let data_voters = self.nodes_of(self.data_voter_nodes(shard));
             for domain in fatal_domains(&data_voters, &self.nodes_of(shard.witnesses.values())) {
                 match risks.iter_mut().find(|risk| risk.domain == domain) {

@@ -31,6 +31,7 @@ pub use new_node::Admission;
 pub(crate) use new_node::{NodeDetails, Origin};
 use serde::{Deserialize, Serialize};
 use slot_migration::SlotMigration;
+pub use slots::ShardSlots;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Number of forgotten node IDs to remember, so that repeating `CLUSTER FORGET` succeeds.
@@ -256,11 +257,6 @@ impl Topology {
         to_ranges((0..SLOTS).filter(|slot| self.owner_of(*slot) == Some(shard)))
     }
 
-    /// Returns the number of slots that a shard owns.
-    pub fn slot_count(&self, shard: ShardId) -> usize {
-        self.slot_owners.iter().filter(|owner| **owner == Some(shard)).count()
-    }
-
     /// Returns true if a shard may delete its keys in `slot`, because another shard owns the slot and has all
     /// of those keys.
     pub fn can_trim_slot(&self, slot: u16, shard: ShardId) -> bool {
@@ -297,9 +293,8 @@ impl Topology {
 
     /// Returns the number of slots whose primary is missing or marked as failed.
     pub fn failed_slot_count(&self) -> usize {
-        let is_down = |shard: &ShardId| self.has_failed_primary(*shard);
-        let down: Vec<Option<ShardId>> = self.shards.keys().copied().filter(is_down).map(Some).collect();
-        if down.is_empty() { 0 } else { self.slot_owners.iter().filter(|owner| down.contains(owner)).count() }
+        let slots = self.shard_slots();
+        slots.owners().filter(|shard| self.has_failed_primary(*shard)).map(|shard| slots.count(shard)).sum()
     }
 
     /// Returns the version whose features may be used. It never decreases.

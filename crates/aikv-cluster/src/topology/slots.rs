@@ -7,8 +7,42 @@
 use super::slot_migration::{MigrationState, ranges_contain};
 use super::{SlotState, Topology, TopologyChange, TopologyError, slots_in, unknown_node_error};
 use crate::ids::{NodeId, ShardId, SlotRange};
+use std::collections::BTreeMap;
+
+/// The slots of all shards. A loop over the shards uses this, and so scans the slot table only once.
+pub struct ShardSlots(BTreeMap<ShardId, Vec<SlotRange>>);
+
+impl ShardSlots {
+    /// Returns the slots of a shard in ascending order.
+    pub fn ranges(&self, shard: ShardId) -> &[SlotRange] {
+        self.0.get(&shard).map_or(&[], Vec::as_slice)
+    }
+
+    /// Returns the number of slots that a shard owns.
+    pub fn count(&self, shard: ShardId) -> usize {
+        self.ranges(shard).iter().map(|range| usize::from(range.last - range.first) + 1).sum()
+    }
+
+    /// Iterates over the shards that own slots.
+    pub fn owners(&self) -> impl ExactSizeIterator<Item = ShardId> {
+        self.0.keys().copied()
+    }
+}
 
 impl Topology {
+    /// Scans the slot table.
+    pub fn shard_slots(&self) -> ShardSlots {
+        let (mut ranges, mut first) = (BTreeMap::<ShardId, Vec<SlotRange>>::new(), 0);
+        for run in self.slot_owners.chunk_by(|a, b| a == b) {
+            let end = first + run.len() as u16;
+            if let Some(owner) = run[0] {
+                ranges.entry(owner).or_default().push(SlotRange::new(first, end - 1));
+            }
+            first = end;
+        }
+        ShardSlots(ranges)
+    }
+
     /// Applies the changes of one transaction. As in Redis, a rejected change does not stop the others.
     ///
     /// `DELSLOTS` does not unassign the slots of another shard whose primary is working. However, a later

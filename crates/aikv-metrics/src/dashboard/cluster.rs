@@ -3,7 +3,7 @@
 
 use aikv_cluster::health::{ClusterHealth, GroupHealth, MemberHealth, node_name};
 use aikv_cluster::ids::{GroupId, NodeId, SlotRange, Term};
-use aikv_cluster::topology::Topology;
+use aikv_cluster::topology::{ShardSlots, Topology};
 use aikv_sys::util::sort::DynSort;
 use serde::Serialize;
 use std::net::IpAddr;
@@ -70,7 +70,9 @@ struct DashboardAddress {
 
 impl<'a> ClusterView<'a> {
     pub(super) fn new(snapshot: &'a ClusterSnapshot) -> ClusterView<'a> {
-        let groups = snapshot.health.groups.iter().map(|(id, group)| GroupView::new(snapshot, *id, group));
+        let slots = snapshot.topology.shard_slots();
+        let groups =
+            snapshot.health.groups.iter().map(|(id, group)| GroupView::new(snapshot, &slots, *id, group));
         let (mut shards, mut metadata): (Vec<_>, Vec<_>) = groups.partition(|group| group.id.is_some());
         shards.dyn_sort_by_key(|shard| shard.slots.first().map_or(u16::MAX, |range| range.first));
         let risks = snapshot.topology.failure_risks();
@@ -87,14 +89,19 @@ impl<'a> ClusterView<'a> {
 }
 
 impl<'a> GroupView<'a> {
-    fn new(snapshot: &'a ClusterSnapshot, id: GroupId, group: &'a GroupHealth) -> GroupView<'a> {
+    fn new(
+        snapshot: &'a ClusterSnapshot,
+        slots: &ShardSlots,
+        id: GroupId,
+        group: &'a GroupHealth,
+    ) -> GroupView<'a> {
         let mut members: Vec<_> =
             group.members.iter().map(|member| MemberView::new(snapshot, group, member)).collect();
         // Sort by address, so that the rows keep their places during a failover.
         members.dyn_sort_by(|a, b| a.address.cmp(&b.address));
         GroupView {
             id: id.shard_id().map(|id| format!("{id:x}")),
-            slots: id.shard_id().map(|id| snapshot.topology.slot_ranges(id)).unwrap_or_default(),
+            slots: id.shard_id().map(|id| slots.ranges(id).to_vec()).unwrap_or_default(),
             term: group.term,
             has_leader: group.leader.is_some(),
             voters: group.voters().count(),

@@ -163,6 +163,7 @@ fn node_line(
     name: &NodeId,
     node: &ClusterNode,
     address: &ShownAddress<'_>,
+    slots: &[SlotRange],
     now_ms: i64,
 ) -> String {
     let topology = cluster.topology();
@@ -194,7 +195,7 @@ fn node_line(
     write!(line, " {} {primary} 0 {pong_received_ms} {epoch} {state}", flags.join(","))
         .expect("writing to a String cannot fail");
     if is_primary {
-        for SlotRange { first, last } in topology.slot_ranges(node.shard_id) {
+        for SlotRange { first, last } in slots {
             line.push_str(&if first == last { format!(" {first}") } else { format!(" {first}-{last}") });
         }
     }
@@ -218,8 +219,16 @@ pub(super) fn nodes(ctx: &mut ServerCtx<'_>) -> CmdResult {
     };
     let cluster = cluster_state(ctx)?;
     let now_ms = ctx.server.time.now.wall_ms;
+    let slots = cluster.topology().shard_slots();
     let lines = cluster.topology().nodes.iter().map(|(name, node)| {
-        node_line(cluster, name, node, &address_of(node, &ctx.client.conn), now_ms) + "\n"
+        node_line(
+            cluster,
+            name,
+            node,
+            &address_of(node, &ctx.client.conn),
+            slots.ranges(node.shard_id),
+            now_ms,
+        ) + "\n"
     });
     let text: String = lines.collect();
     ctx.client.reply.verbatim("txt", text.as_bytes());
@@ -243,7 +252,7 @@ pub(super) fn replicas(ctx: &mut ServerCtx<'_>) -> CmdResult {
         .filter(|(other, info)| info.shard_id == node.shard_id && **other != name);
     let address_of = |node| ShownAddress::for_client(node, &ctx.client.conn);
     let lines: Vec<String> =
-        others.map(|(name, node)| node_line(cluster, name, node, &address_of(node), now_ms)).collect();
+        others.map(|(name, node)| node_line(cluster, name, node, &address_of(node), &[], now_ms)).collect();
     ctx.client.reply.array(lines.len());
     for line in &lines {
         ctx.client.reply.bulk_str(line);
@@ -277,8 +286,9 @@ pub(super) fn slots(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let cluster = ctx.server.cluster.node().ok_or(super::DISABLED)?;
     let (topology, server, reply) = (cluster.topology(), &*ctx.server, &mut ctx.client.reply);
     let mut ranges: Vec<(SlotRange, ShardId)> = Vec::new();
-    for id in topology.shards.keys() {
-        ranges.extend(topology.slot_ranges(*id).into_iter().map(|range| (range, *id)));
+    let slots = topology.shard_slots();
+    for id in slots.owners() {
+        ranges.extend(slots.ranges(id).iter().map(|range| (*range, id)));
     }
     ranges.sort_unstable();
     reply.array(ranges.len());
@@ -322,9 +332,10 @@ pub(super) fn shards(ctx: &mut ServerCtx<'_>) -> CmdResult {
         ..NodeReport::default()
     };
     let health = cluster.raft_status.health();
+    let slots = topology.shard_slots();
     reply.array(topology.shards.len());
     for (id, shard) in &topology.shards {
-        let ranges = topology.slot_ranges(*id);
+        let ranges = slots.ranges(*id);
         reply.map(2);
         reply.bulk_str("slots");
         reply.array(2 * ranges.len());
@@ -433,7 +444,7 @@ pub(crate) fn add_info_fields(server: &Server, info: &mut Info) {
     let assigned = topology.slot_owners.iter().filter(|owner| owner.is_some()).count();
     let failing = cluster.failed_slot_count();
     let is_ok = server.cluster.cluster_failure(&server.config).is_none();
-    let size = topology.shards.keys().filter(|id| topology.has_slots(**id)).count();
+    let size = topology.shard_slots().owners().len();
     let epoch = topology.shards.values().map(|shard| shard.epoch).max().unwrap_or(0);
     let my_epoch = topology.shard_of(cluster.my_id()).map_or(0, |(_, shard)| shard.epoch);
     info.add("cluster_state", InfoValue::state(is_ok, "ok", "fail"));

@@ -8,7 +8,7 @@ use crate::server::health::risks::{node_risks, placement_risks};
 use aikv_clients::client::ConnInfo;
 use aikv_cluster::health::{ClusterHealth, GroupHealth, MemberHealth, MemberState, RaftRole, node_name};
 use aikv_cluster::ids::GroupId;
-use aikv_cluster::topology::Topology;
+use aikv_cluster::topology::{ShardSlots, Topology};
 use aikv_cluster::version::NodeVersions;
 use aikv_db::command::Outcome;
 use aikv_db::command::error::CmdResult;
@@ -27,8 +27,13 @@ fn group_label(id: GroupId) -> String {
 }
 
 /// Returns the `name=value` pairs that describe a group.
-fn group_summary(topology: &Topology, id: GroupId, group: &GroupHealth) -> [InfoField; 8] {
-    let slots = id.shard_id().map_or(0, |shard_id| topology.slot_count(shard_id));
+fn group_summary(
+    topology: &Topology,
+    slots: &ShardSlots,
+    id: GroupId,
+    group: &GroupHealth,
+) -> [InfoField; 8] {
+    let slots = id.shard_id().map_or(0, |shard_id| slots.count(shard_id));
     let leader = group.leader.as_ref().map_or_else(|| "-".to_owned(), |id| node_name(topology, id));
     [
         field("group", group_label(id)),
@@ -101,8 +106,10 @@ pub(super) fn raft(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let cluster = cluster_state(ctx)?;
     let (topology, health) = (cluster.topology(), cluster.raft_status.health());
     let mut text = String::new();
+    let slots = topology.shard_slots();
     for (id, group) in groups(&health) {
-        let summary = group_summary(topology, id, group).map(|part| format!("{}={}", part.name, part.value));
+        let summary =
+            group_summary(topology, &slots, id, group).map(|part| format!("{}={}", part.name, part.value));
         text += &(summary.join(" ") + "\n");
         text.extend(group.waiting_for.iter().map(|cause| format!("  waiting for {cause}\n")));
         text.extend(group.members.iter().map(|member| member_line(topology, member, &ctx.client.conn)));
@@ -170,8 +177,9 @@ pub(crate) fn info_fields(cluster: &ClusterState, info: &mut Info) {
         let node = field("node", node_name(cluster.topology(), &difference.node_id));
         info.add(format!("raft_difference{index}"), [node, field("setting", difference.setting.clone())]);
     }
+    let slots = cluster.topology().shard_slots();
     for (index, (id, group)) in groups(&health).enumerate() {
-        info.add(format!("raft_group{index}"), group_summary(cluster.topology(), id, group));
+        info.add(format!("raft_group{index}"), group_summary(cluster.topology(), &slots, id, group));
     }
 }
 
