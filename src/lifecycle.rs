@@ -93,6 +93,8 @@ pub struct Lifecycle {
     pending_shutdown: Option<PendingShutdown>,
     /// `None` while the server is serving normally.
     loading: Option<LoadSource>,
+    /// Until this time, requests wait for the load at startup instead of failing. `None` afterward.
+    startup_wait_end: Option<MonoMs>,
     /// Indexed by `PauseReason`.
     pauses: [Option<Pause>; 7],
     /// Whether a new dataset is loading while the old one is still served (`repl-diskless-load swapdb`).
@@ -111,6 +113,19 @@ pub struct Lifecycle {
 impl Lifecycle {
     pub(crate) fn start_loading(&mut self, source: LoadSource) {
         self.loading = Some(source);
+    }
+
+    pub(crate) fn begin_startup_wait(&mut self, until: MonoMs) {
+        self.startup_wait_end = Some(until);
+    }
+
+    pub(crate) fn is_in_startup_wait(&self) -> bool {
+        self.startup_wait_end.is_some()
+    }
+
+    /// Ends the wait if its time is over or the load has finished. Returns true if it has ended now.
+    pub(crate) fn end_startup_wait_if_due(&mut self, now: MonoMs) -> bool {
+        self.startup_wait_end.take_if(|end| now >= *end || self.loading.is_none()).is_some()
     }
 
     pub(crate) fn start_async_loading(&mut self) {

@@ -149,7 +149,7 @@ impl Remaining {
     fn of_waiting(client: &Client, cause: WaitCause) -> Remaining {
         use WaitCause::*;
         let has_run_in_redis = match cause {
-            Pause => false,
+            Pause | Loading => false,
             Routing => client.has_delayed_requests(),
             Throttle | ReadIndex | Listing | LargeRead | Memory | Disk => true,
         };

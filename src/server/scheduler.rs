@@ -401,6 +401,8 @@ impl Server {
 
     fn continue_busy_script(&mut self, deadline_ns: u64) {
         self.resume_suspended(deadline_ns);
+        // A script in the AOF suspends the load.
+        self.check_startup_wait();
         // Run the cron now, because back-to-back busy scripts would otherwise starve it.
         self.run_cron();
         // In a cluster, the tasks that apply the Raft log were deferred while the script ran.

@@ -263,7 +263,7 @@ fn ninth_read_waits_before_it_takes_effect_and_info_shows_the_cause() {
     test.server.advance_ms(7);
     test.server.begin_iteration();
     let fields = "waiting_requests:2\r\n\
-        waiting_requests_by_cause:pause=0,throttle=0,routing=0,read_index=0,listing=0,\
+        waiting_requests_by_cause:pause=0,loading=0,throttle=0,routing=0,read_index=0,listing=0,\
         large_read=2,memory=0,disk=0\r\n\
         oldest_waiting_request_ms:7\r\n";
     assert!(test.inline("INFO clients").contains(fields));

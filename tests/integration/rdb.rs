@@ -188,7 +188,8 @@ fn clients_get_replies_while_rdb_is_loading() {
     client.inline("CONFIG SET rdbcompression no");
     assert_eq!(client.inline("SAVE"), "+OK");
     drop(server);
-    let slow = ["--key-load-delay", "1000", "--loading-process-events-interval-bytes", "2048"];
+    let slow = "--key-load-delay 1000 --loading-process-events-interval-bytes 2048 --debug-startup-wait-ms 0";
+    let slow = Vec::from_iter(slow.split(' '));
     let (_server, mut client) = start_and_connect(dir.path(), &slow);
     assert_eq!(client.inline("GET key:1"), "-LOADING Redis is loading the dataset in memory");
     assert_eq!(client.info("loading"), "1");

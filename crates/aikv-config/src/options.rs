@@ -263,6 +263,8 @@ options_with_ignored! {
             int(1024, INT_MAX), MODIFIABLE | HIDDEN;
         /// Delay in microseconds after writing each key to an RDB file. For tests.
         "rdb-key-save-delay" rdb_key_save_delay: i32 = 0, int(i32::MIN as i128, INT_MAX), MODIFIABLE | HIDDEN;
+        /// For tests: how long requests wait for the load at startup before they get `LOADING`.
+        "debug-startup-wait-ms" debug_startup_wait_ms: u64 = 3000, int(0, INT_MAX), IMMUTABLE | HIDDEN;
         /// Delay in microseconds after loading each key. For tests.
         "key-load-delay" key_load_delay: i32 = 0, int(i32::MIN as i128, INT_MAX), MODIFIABLE | HIDDEN;
     }

@@ -420,9 +420,17 @@ fn check_stale(_: &mut Server, client: &Client, command: &Command, _: &Args<'_>)
     Ok(())
 }
 
-fn check_loading(_: &mut Server, client: &Client, command: &Command, _: &Args<'_>) -> Result<(), Rejection> {
+fn check_loading(
+    server: &mut Server,
+    client: &Client,
+    command: &Command,
+    _: &Args<'_>,
+) -> Result<(), Rejection> {
     let needs_data = |command: &Command| !command.has_flag(Flags::LOADING);
     if needs_data(command) || any_queued(client, command, needs_data) {
+        if server.lifecycle.is_in_startup_wait() {
+            return Err(Rejection::Wait(WaitCause::Loading));
+        }
         return Err(Rejection::Error(LOADING));
     }
     Ok(())

@@ -47,6 +47,7 @@ impl Server {
         let keyspace = &self.keyspace;
         match cause {
             WaitCause::Pause => is_paused || self.replication.failover.is_some(),
+            WaitCause::Loading => self.lifecycle.is_in_startup_wait(),
             WaitCause::Throttle => {
                 is_paused || node.is_some_and(|node| node.slot_migrations.has_postponed_writers())
             }

@@ -1,5 +1,5 @@
 //! Drives the loading of an RDB or AOF, at startup, for `DEBUG LOADAOF` and during a full resync. Loading
-//! runs in steps, and the event loop replies to clients with `-LOADING` between them. AOF commands execute
+//! runs in steps, and the event loop serves clients between them. AOF commands execute
 //! through the normal `call` path, on behalf of a client without a connection.
 
 use super::startup::{DatasetSource, discard_loaded_aof};
@@ -12,6 +12,7 @@ use crate::server::Server;
 use crate::server::replication::primary::new_repl_id;
 use crate::server::replication::replica::apply::{OVERSIZED_VALUE, selects_missing_db};
 use crate::server::replication::replica::full_resync::temp_sync_path;
+use aikv_clients::client::waiting::WaitCause;
 use aikv_clients::client::{BlockReason, Client, ClientRole, Clients};
 use aikv_db::client_id::ClientId;
 use aikv_db::command::spec::Flags;
@@ -78,7 +79,23 @@ impl Server {
         if let Err(error) = check_node_dirs(&self.config) {
             return self.exit_with_error(error);
         }
-        let requester = LoadRequester::Startup(Box::new(on_ready));
+        // The clients of a replica need the error, on which they choose another server.
+        if self.config.replicaof.is_none() {
+            self.lifecycle
+                .begin_startup_wait(self.time.now.mono().plus_ms(self.config.debug_startup_wait_ms));
+        }
+        self.start_first_load(LoadRequester::Startup(Box::new(on_ready)));
+        self.check_startup_wait();
+    }
+
+    /// Lets the waiting requests run if the load has finished, or fail if it takes too long.
+    pub(in crate::server) fn check_startup_wait(&mut self) {
+        if self.lifecycle.end_startup_wait_if_due(self.time.now.mono()) {
+            self.waits().wake(WaitCause::Loading);
+        }
+    }
+
+    fn start_first_load(&mut self, requester: LoadRequester) {
         if self.config.appendonly {
             match self.with_persistence(Persistence::find_aof_at_startup) {
                 Ok(StartupAof::Files(sources)) => return self.start_aof_load(requester, sources),
@@ -163,6 +180,7 @@ impl Server {
                 self.exit_with_error(failure);
             }
         }
+        self.check_startup_wait();
     }
 
     /// Loads part of an RDB file. Returns true when the load is complete.

@@ -1,8 +1,9 @@
 //! AOF tests for unusual conditions: reloading during a rewrite, files left by crashes, deleted directories,
 //! a full disk at startup and shutdown, and files written by Redis.
 
-use super::aof::{TestEnv, query, start_at};
+use super::aof::{TestEnv, create_at, query, start_at};
 use crate::environment::NetOp;
+use crate::server::ending::PeerState;
 use crate::testing::{START_MS, TestServer};
 use aikv_persistence::manager::aof::record::{AofRecord, AofUsage};
 use aikv_persistence::manager::rdb::ownership::OwnRdbFiles;
@@ -21,6 +22,31 @@ fn restarted() -> TestServer {
     let ops = server.env.take_net_requests();
     assert!(ops.is_empty(), "{ops:?}");
     server
+}
+
+#[test]
+fn requests_wait_only_for_the_first_three_seconds_of_a_primarys_first_load() {
+    let mut env = TestEnv::new(&[]);
+    let client = env.client();
+    env.send(client, &[&*format!("SET key {}", "v".repeat(1000)); 10]);
+    let options = [("appendonly", "yes"), ("loading-process-events-interval-bytes", "1024")];
+    for (elapsed_ms, expected) in [(2999, ":1000"), (3000, "-LOADING")] {
+        let server = &mut create_at(&options, Background::inline(), START_MS);
+        let [patient, gone] = [(); 2].map(|()| server.connect());
+        assert_eq!([server.request(patient, "STRLEN key"), server.request(gone, "DEL key")], ["", ""]);
+        assert!(query(server, "INFO persistence").contains("\nloading:1"));
+        server.advance_ms(elapsed_ms);
+        while server.is_loading() {
+            server.begin_iteration();
+            server.before_sleep();
+            server.process_input(patient);
+        }
+        assert!(server.output(patient).starts_with(expected));
+        server.wind_down(gone, PeerState::HalfClosed);
+        assert_eq!(query(server, "EXISTS key"), ":1\r\n");
+    }
+    let replica = &mut create_at(&[options[0], ("replicaof", "127.0.0.1 1")], Background::inline(), START_MS);
+    assert!(query(replica, "STRLEN key").starts_with("-LOADING"));
 }
 
 #[test]

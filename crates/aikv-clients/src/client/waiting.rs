@@ -19,6 +19,8 @@ const LONG_WAIT_MS: u64 = 1000;
 pub enum WaitCause {
     /// CLIENT PAUSE, FAILOVER or SHUTDOWN.
     Pause,
+    /// A standalone primary has only just started to load its data.
+    Loading,
     /// Work that Redis does not have must catch up: the Raft log, a slot migration, moving sessions, the
     /// AOF of a promoted replica, or a snapshot that has used up the memory.
     Throttle,
@@ -46,8 +48,9 @@ pub struct CauseProperties {
 
 impl WaitCause {
     /// All causes, in the order of INFO.
-    pub const ALL: [WaitCause; 8] = [
+    pub const ALL: [WaitCause; 9] = [
         Self::Pause,
+        Self::Loading,
         Self::Throttle,
         Self::Routing,
         Self::ReadIndex,
@@ -61,6 +64,7 @@ impl WaitCause {
     pub const fn properties(self) -> CauseProperties {
         let (name, counts_as_blocked) = match self {
             WaitCause::Pause => ("pause", true),
+            WaitCause::Loading => ("loading", false),
             WaitCause::Throttle => ("throttle", false),
             WaitCause::Routing => ("routing", false),
             WaitCause::ReadIndex => ("read_index", false),
@@ -141,10 +145,11 @@ impl Client {
         self.hangup != Hangup::None
     }
 
-    /// Returns true if running `command` now would take data for a client that has stopped waiting for it.
+    /// Returns true if running `command` now would take data for a client that has stopped waiting for it, or
+    /// would run a request of such a client that Redis would have refused with `LOADING`.
     #[cold]
     pub fn has_abandoned(&self, command: &Command) -> bool {
-        if self.is_blocking_pop(command) {
+        if self.is_blocking_pop(command) || self.last_wait_cause() == Some(WaitCause::Loading) {
             return self.hangup >= Hangup::WithShortWait;
         }
         let takes_data = match &self.multi {
