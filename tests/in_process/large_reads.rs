@@ -208,6 +208,29 @@ fn scan_in_slices_and_inline_scan_share_their_cursors() {
 }
 
 #[test]
+fn scan_with_a_pattern_skips_empty_pages_only_for_a_client_that_waits_for_it() {
+    let mut test = Fixture::with_options(&[]);
+    test.run("EVAL \"for i = 1, 5000 do redis.call('set', i, i) end\" 0");
+    for (request, expected_calls, expected_keys) in [
+        ("SCAN @ MATCH *000", 5..7, 5),
+        ("SCAN @ MATCH *000 COUNT 2000", 3..4, 5),
+        ("SCAN @ MATCH *0", 30..52, 500),
+        ("SCAN @ TYPE list", 200..502, 0),
+        ("SCAN @ MATCH *000\r\nPING", 200..502, 5),
+        ("EVAL \"return redis.call('scan', ARGV[1], 'match', '*000')\" 0 @", 200..502, 5),
+    ] {
+        let (mut cursor, mut calls, mut keys) = ("0".to_owned(), 0, 0);
+        while calls == 0 || cursor != "0" {
+            let reply = test.server.request(test.client, &request.replace('@', &cursor));
+            let Some(Reply::Array(page)) = Reply::parse(&mut reply.as_bytes()) else { panic!("{reply}") };
+            let [next, Reply::Array(found)] = &page[..] else { panic!("{reply}") };
+            (cursor, calls, keys) = (next.text(), calls + 1, keys + found.len());
+        }
+        assert!(expected_calls.contains(&calls) && keys == expected_keys, "{request}: {calls}, {keys}");
+    }
+}
+
+#[test]
 fn xread_of_many_entries_is_deferred_unless_it_was_blocked() {
     let mut test = Fixture::with_large_reads(50);
     let woken = test.start("XREAD BLOCK 0 STREAMS x 0");

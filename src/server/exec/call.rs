@@ -178,6 +178,7 @@ impl Server {
                 ctx.reads_all_keys = reads_all_keys;
                 ctx.in_script = client.role == ClientRole::Script;
                 ctx.may_defer = !self.unit.deny_blocking;
+                ctx.is_pipelined = self.unit.is_pipelined;
                 ctx.is_applying = self.budget.is_exempt();
                 ctx.follows_write = self.unit.usage.as_ref().is_some_and(UnitUsage::has_written);
                 let result = ctx.run(command, run);

@@ -208,6 +208,9 @@ impl Server {
             // Queuing is not part of the duration of EXEC, or of its first command.
             self.time.refresh();
         }
+        if command.has_flag(Flags::TOUCHES_ARBITRARY_KEYS) {
+            self.unit.is_pipelined = pipeline.has_more();
+        }
         let call_start = self.begin_command(client);
         let result = self.call_for_client(client, command, args, resolved.hash_hint);
         if self.finish_before_lease_check(client, command, Some(&args), call_start) {

@@ -22,6 +22,8 @@ pub struct ExecutionUnit {
     pub commands: u64,
     /// True inside a transaction or script, where a command must produce exactly one reply without blocking.
     pub deny_blocking: bool,
+    /// The value of `Ctx::is_pipelined`. Only SCAN needs it, so most commands do not update it.
+    pub is_pipelined: bool,
     /// Whether the propagated commands are wrapped in MULTI/EXEC. Every command sets this flag, except SCAN
     /// and RANDOMKEY. If a command that sets the flag finds expired keys or fields, their deletions are
     /// propagated atomically with the command. Deletions by SCAN, by RANDOMKEY or by the server itself are

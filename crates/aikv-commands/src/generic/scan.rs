@@ -6,8 +6,8 @@ use aikv_db::command::error::{self, CmdError, CmdResult};
 use aikv_db::command::large_read::defer_listing;
 use aikv_db::command::spec::{Acl, Flags, SPEC, Spec};
 use aikv_db::command::{Ctx, DataFn, Outcome, check_type};
-use aikv_db::keyspace::HashedKey;
 use aikv_db::keyspace::listing::{KeyQuery, ScanRange};
+use aikv_db::keyspace::{HashedKey, Keyspace};
 use aikv_db::resp::Reply;
 use aikv_db::value::{self, Entry, ValueType};
 use aikv_sys::util::num;
@@ -58,6 +58,8 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
 ];
 
 const DEFAULT_COUNT: usize = 10;
+/// A SCAN that has too few matches continues until it has visited this many keys.
+const MAX_SEARCHED_KEYS: usize = 1000;
 /// The limits of the one reply that ends the scan of a collection at its last restart.
 const WHOLE_SCAN_ELEMENTS_MAX: usize = 100_000;
 const WHOLE_SCAN_BYTES_MAX: usize = 16 << 20;
@@ -201,24 +203,46 @@ fn write_scan_header(head: &mut Reply, next: u64, found: usize) {
 fn scan(ctx: &mut Ctx<'_>) -> CmdResult {
     let cursor = parse_cursor(ctx.args.get(1))?;
     let options = ScanOptions::parse(ctx.args, ctx.budget, 2, None)?;
+    // Only a client that waits for each reply saves round trips. Others could multiply the longer calls.
+    let skips_empty_pages = options.pattern.is_some() && ctx.may_defer && !ctx.is_pipelined;
+    let max_keys = if skips_empty_pages { options.count.max(MAX_SEARCHED_KEYS) } else { options.count };
     let (inline, ks, db) = (ctx.inline_limit(), &mut *ctx.ks, ctx.db);
     let elements = options.count.min(ks.db(db).len());
-    let mut write_keys = |reply: &mut Reply| {
-        let mut found = 0;
-        let next = ks.scan(db, cursor, options.count, &mut |entry| {
+    let write_keys = |reply: &mut Reply| write_key_pages(ks, db, cursor, &options, max_keys, reply);
+    if inline.try_list(elements, ctx.reply, |reply| reply_scan(reply, write_keys)) {
+        return Ok(Outcome::Done);
+    }
+    let scan = Some(ScanRange { cursor, count: options.count });
+    defer_listing(KeyQuery { pattern: options.pattern.map(Box::from), kind: options.kind, scan })
+}
+
+/// Scans page after page, until COUNT keys have matched, the scan has ended or `keys_left` keys have been
+/// visited. Returns the next cursor and the number of matches.
+fn write_key_pages(
+    ks: &mut Keyspace,
+    db: usize,
+    mut cursor: u64,
+    options: &ScanOptions<'_>,
+    mut keys_left: usize,
+    reply: &mut Reply,
+) -> (u64, usize) {
+    let mut found = 0;
+    loop {
+        let (count, mut live_keys) = (options.count.min(keys_left), 0);
+        cursor = ks.scan(db, cursor, count, &mut |entry| {
+            live_keys += 1;
             let type_matches = options.kind.is_none_or(|wanted| wanted == Some(entry.value_type()));
             if type_matches && options.is_match(entry.key()) {
                 reply.bulk(entry.key());
                 found += 1;
             }
         });
-        (next, found)
-    };
-    if inline.try_list(elements, ctx.reply, |reply| reply_scan(reply, &mut write_keys)) {
-        return Ok(Outcome::Done);
+        // Even the smallest page is a whole bucket, and expired keys cost time too.
+        keys_left = keys_left.saturating_sub(live_keys.max(count).max(DEFAULT_COUNT));
+        if cursor == 0 || found >= options.count || keys_left == 0 {
+            return (cursor, found);
+        }
     }
-    let scan = Some(ScanRange { cursor, count: options.count });
-    defer_listing(KeyQuery { pattern: options.pattern.map(Box::from), kind: options.kind, scan })
 }
 
 fn keys(ctx: &mut Ctx<'_>) -> CmdResult {

@@ -72,6 +72,8 @@ pub struct Ctx<'a> {
     pub in_script: bool,
     /// True if the handler may return `Outcome::Defer`.
     pub may_defer: bool,
+    /// True if the client has already sent a further request. Valid only with `TOUCHES_ARBITRARY_KEYS`.
+    pub is_pipelined: bool,
     /// True while a task runs inside a transaction or script, so that all clients wait until the task ends.
     pub is_nested_task: bool,
     /// True if the transaction or script of this command has already written.
@@ -127,6 +129,7 @@ impl<'a> Ctx<'a> {
             propagate,
             in_script: false,
             may_defer: false,
+            is_pipelined: false,
             is_nested_task: false,
             follows_write: false,
             reads_all_keys: true,
