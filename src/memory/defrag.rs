@@ -18,6 +18,7 @@ use aikv_db::client_id::ClientIndex;
 use aikv_db::keyspace::Keyspace;
 use aikv_db::keyspace::defrag::KeyspaceDefrag;
 use aikv_sys::alloc;
+use aikv_sys::alloc::limit::fragmented_bytes;
 use aikv_sys::clock::Clock;
 use aikv_sys::defrag::Defragger;
 use aikv_sys::log;
@@ -227,9 +228,7 @@ impl DefragState {
     pub(crate) fn follow_guard(&mut self, guard: &MemoryGuard, config: &Config, now_ns: u64) {
         let was_running = self.is_forced();
         match guard.usage() {
-            Some(usage) => {
-                self.forced.update(guard.background_pressure(), usage, now_ns, || alloc::stats().fragmented)
-            }
+            Some(usage) => self.forced.update(guard.background_pressure(), usage, now_ns, fragmented_bytes),
             None => self.forced = ForcedDefrag::Idle,
         }
         let Some(cpu_percent) = self.forced.cpu_percent() else { return };
@@ -323,7 +322,7 @@ impl DefragState {
     ) -> Option<u64> {
         let mut pass = self.pass.take()?;
         pass.defragger.begin_slice();
-        let fragmented_before = self.forced.cpu_percent().map(|_| alloc::stats().fragmented);
+        let fragmented_before = self.forced.cpu_percent().map(|_| fragmented_bytes());
         let step = loop {
             let step = pass.step(ctx);
             if step == DefragProgress::Done || ctx.clock.mono_ns() - start_ns >= length_ns {
@@ -331,7 +330,7 @@ impl DefragState {
             }
         };
         if let Some(before) = fragmented_before {
-            let after = alloc::stats().fragmented;
+            let after = fragmented_bytes();
             self.forced.record_gain(before.saturating_sub(after));
             if step == DefragProgress::Done {
                 self.forced.finish_pass(ctx.clock.mono_ns(), after);

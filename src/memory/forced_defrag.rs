@@ -34,8 +34,12 @@ impl ForcedDefrag {
         now_ns: u64,
         fragmented: impl Fn() -> usize,
     ) {
-        let share = if pressure >= Pressure::Out { OUT_CPU_PERCENT } else { SHORT_CPU_PERCENT };
-        let threshold_bytes = usage.margin().critical();
+        // A refused write makes no further holes, so the fragmentation would never reach a high threshold.
+        let (share, threshold_bytes) = if pressure >= Pressure::Out {
+            (OUT_CPU_PERCENT, usage.margin().step())
+        } else {
+            (SHORT_CPU_PERCENT, usage.margin().critical())
+        };
         let start_bytes = match self {
             ForcedDefrag::Running { cpu_percent, .. } => {
                 *cpu_percent = share;
@@ -89,7 +93,7 @@ mod tests {
     #[test]
     fn forced_defrag_needs_pressure_and_fragmentation_and_then_completes_its_pass() {
         let forced = &mut ForcedDefrag::Idle;
-        assert_eq!([share(forced, Pressure::Ample, 0, 99), share(forced, Pressure::Out, 0, 8)], [None; 2]);
+        assert_eq!([share(forced, Pressure::Ample, 0, 99), share(forced, Pressure::Short, 0, 8)], [None; 2]);
         let shares = [Pressure::Short, Pressure::Out, Pressure::Ample].map(|it| share(forced, it, 0, 9));
         assert_eq!(shares, [25, 75, 25].map(Some));
     }

@@ -64,33 +64,6 @@ pub(crate) enum Growth {
     Refused,
 }
 
-/// The smallest size of the server since memory ran out.
-#[derive(Clone, Copy)]
-struct LowWater {
-    counted_bytes: usize,
-    /// Includes temporary buffers, and falls when they end. Their unwritten pages are not resident, so
-    /// subtracting them here could leave a mark that the server never reaches again.
-    resident_bytes: usize,
-}
-
-impl LowWater {
-    const UNSET: LowWater = LowWater { counted_bytes: usize::MAX, resident_bytes: usize::MAX };
-
-    fn lower(self, usage: Usage) -> LowWater {
-        LowWater {
-            counted_bytes: self.counted_bytes.min(ledger::counted_bytes()),
-            resident_bytes: self.resident_bytes.min(usage.own_bytes),
-        }
-    }
-
-    /// Returns true if the server, without its temporary buffers, has hardly grown.
-    fn is_near(self, usage: Usage) -> bool {
-        let counted_growth = ledger::counted_bytes().saturating_sub(self.counted_bytes);
-        let resident_growth = usage.own_bytes.saturating_sub(self.resident_bytes + ledger::total_bytes());
-        counted_growth.max(resident_growth) < usage.margin().tolerated_growth()
-    }
-}
-
 /// The `memory_guard_*` counters of INFO.
 #[derive(Default)]
 pub(crate) struct GuardStats {
@@ -107,9 +80,10 @@ pub(crate) struct MemoryGuard {
     role: GuardRole,
     /// True if writes evict keys instead of taking more memory.
     is_capped: bool,
-    /// `None` unless memory is out on a server that can refuse writes.
-    low_water: Option<LowWater>,
-    /// True if the last measurement was near `low_water`.
+    /// The least counted memory since memory ran out. `None` unless it is out on a server that can refuse
+    /// writes. The resident size has no such mark, because fragmentation is no growth.
+    low_water_bytes: Option<usize>,
+    /// True if the last measurement was near `low_water_bytes`.
     is_steady: bool,
     /// The unfinished requests of the clients with much input.
     input_bytes: usize,
@@ -163,11 +137,13 @@ impl MemoryGuard {
 
     /// Returns the least counted memory since memory ran out, or `None` if memory is not out.
     pub(crate) fn low_water_bytes(&self) -> Option<usize> {
-        self.low_water.map(|mark| mark.counted_bytes)
+        self.low_water_bytes
     }
 
     fn is_near_low_water(&self) -> bool {
-        self.low_water.zip(self.usage).is_some_and(|(mark, usage)| mark.is_near(usage))
+        self.low_water_bytes
+            .zip(self.usage)
+            .is_some_and(|(mark, usage)| ledger::counted_bytes() < mark + usage.margin().tolerated_growth())
     }
 
     /// Returns the pressure below which no request is blocked.
@@ -330,8 +306,8 @@ impl MemoryGuard {
 
     /// A loading server or a replica has no mark, so it gets its first one when it starts to take writes.
     fn update_low_water(&mut self) {
-        let usage = self.usage.filter(|_| self.pressure >= Pressure::Out && self.can_refuse());
-        self.low_water = usage.map(|usage| self.low_water.unwrap_or(LowWater::UNSET).lower(usage));
+        let lowest_bytes = ledger::counted_bytes().min(self.low_water_bytes.unwrap_or(usize::MAX));
+        self.low_water_bytes = (self.pressure >= Pressure::Out && self.can_refuse()).then_some(lowest_bytes);
         self.is_steady = self.is_near_low_water();
     }
 
@@ -503,6 +479,7 @@ mod tests {
             (GuardRole::Primary, 12, Growth::Allowed),
             (GuardRole::Primary, 9, Growth::Refused),
         ] {
+            let _data = std::hint::black_box(Vec::<u8>::with_capacity((16 - free_mib) << 20));
             alloc::limit::simulate(256 << 20, free_mib << 20, (256 - free_mib) << 20);
             guard.measure(role, MonoMs::default());
             guard.update_growth(false, MonoMs::default());

@@ -6,7 +6,7 @@ use aikv_sys::alloc::ledger::{Buffer, BufferMemory};
 use aikv_sys::alloc::{headroom, limit};
 
 const MIB: usize = 1 << 20;
-/// So large that the fragmentation of other tests starts no pass. The margin is 256 MiB.
+/// The margin is 256 MiB.
 const LARGE: usize = 65_536 * MIB;
 const AMPLE: usize = 600 * MIB;
 const SHORT: usize = 300 * MIB;
@@ -30,11 +30,13 @@ impl Fixture {
         self.advance(1000);
     }
 
-    /// Lets memory run out, and the resident size grow afterward.
-    fn grow_to_nearly_out(&mut self) {
-        limit::simulate(LARGE, NEARLY_OUT, LARGE - AMPLE);
-        self.advance(1000);
+    /// Lets memory run out, and the server grow by the returned block afterward.
+    #[must_use]
+    fn grow_to_nearly_out(&mut self) -> Vec<u8> {
         self.set_free(NEARLY_OUT);
+        let data = Vec::with_capacity(40 * MIB);
+        self.advance(1000);
+        data
     }
 
     /// Runs an iteration after `ms`.
@@ -157,6 +159,8 @@ fn server_near_its_smallest_size_takes_ordinary_writes_until_memory_is_critical(
         (140, true, "memory runs out again"),
         (120, false, "memory is critical"),
     ] {
+        // The allocator would round the size of one large block.
+        let _data = Vec::from_iter((free_mib..300).map(|_| Vec::<u8>::with_capacity(MIB)));
         test.set_free(free_mib * MIB);
         assert_eq!(test.request("LPUSH jobs job").starts_with(':'), is_accepted, "{step}");
     }
@@ -180,7 +184,7 @@ fn neither_a_neighbor_nor_a_temporary_buffer_is_growth() {
 #[test]
 fn small_requests_may_use_half_of_the_margin() {
     let mut test = Fixture::in_container(LARGE, &[]);
-    test.grow_to_nearly_out();
+    let _data = test.grow_to_nearly_out();
     let script = format!("EVAL \"redis.call('set', 'k', ARGV[1]) --{}\" 0 VALUE", "x".repeat(2000));
     for request in ["SET k VALUE", "MULTI; SET a HALF; SET b HALF; EXEC", &script] {
         for (bytes, is_refused) in [(900, false), (1100, true)] {
@@ -195,7 +199,7 @@ fn small_requests_may_use_half_of_the_margin() {
 fn worker_can_save_a_large_job_again_while_even_small_new_jobs_are_refused() {
     let (mut test, data) = (Fixture::in_container(LARGE, &[]), "x".repeat(5000));
     test.run(&format!("HSET job data {data}"));
-    test.grow_to_nearly_out();
+    let _data = test.grow_to_nearly_out();
     assert!(test.request(&format!("MULTI; HSET job data {data} status done; EXEC")).ends_with(":1\r\n"));
     assert_eq!(test.request(&format!("HSET new data {data}; RPUSH queue new")).matches("-OOM").count(), 2);
 }
@@ -213,7 +217,7 @@ fn script_is_refused_until_it_has_changed_something() {
 #[test]
 fn small_write_waits_although_larger_ones_have_been_refused() {
     let (mut test, _buffer) = (Fixture::in_container(LARGE, &[]), BufferMemory::new(100 * MIB));
-    test.grow_to_nearly_out();
+    let _data = test.grow_to_nearly_out();
     test.advance(1000);
     assert_eq!(test.info("memory_guard_state"), "refusing");
     test.set_free(OUT);
@@ -274,7 +278,7 @@ fn indexing_pauses_only_while_memory_is_exhausted() {
 fn write_that_a_full_server_admits_is_indexed() {
     let mut test = Fixture::in_container(LARGE, &[]);
     test.run("FT.CREATE i SCHEMA views NUMERIC; HSET page views 0");
-    test.grow_to_nearly_out();
+    let _data = test.grow_to_nearly_out();
     assert_eq!(
         test.request("HINCRBY page views 1; FT.SEARCH i '@views:[1 1]' LIMIT 0 0"),
         ":1\r\n*1\r\n:1\r\n"
@@ -356,11 +360,24 @@ fn short_container_is_defragmented_without_activedefrag() {
     let mut test = Fixture::in_container(64 * MIB, &[]);
     test.run("EVAL \"for i = 1, 8000 do redis.call('setrange', i, 1200, 'x') end\" 0");
     test.run("EVAL \"for i = 1, 8000, 2 do redis.call('del', i) end\" 0");
+    limit::simulate_fragmentation(5 * MIB);
     for (free_mib, must_move) in [(10, false), (6, true)] {
         test.set_free(free_mib * MIB);
         test.advance(10);
         assert_eq!(test.info("active_defrag_hits") != "0", must_move);
     }
+}
+
+#[test]
+fn fragmentation_is_no_growth_and_even_a_little_is_reclaimed_before_a_refusal() {
+    let mut test = Fixture::in_container(LARGE, &[]);
+    for (fragmented_mib, expected) in [(0, ":1\r\n"), (50, ":2\r\n"), (80, "")] {
+        limit::simulate_fragmentation(fragmented_mib * MIB);
+        test.set_free(NEARLY_OUT - fragmented_mib * MIB);
+        assert_eq!(test.request("LPUSH jobs job"), expected);
+    }
+    test.set_free(NEARLY_OUT);
+    assert_eq!(test.server.output(test.client), ":3\r\n");
 }
 
 /// The margin is 1 MiB.
@@ -383,7 +400,6 @@ impl Fixture {
     /// Writes once any wait is over, and returns true if that succeeds.
     fn can_write_at(&mut self, free_kib: usize) -> bool {
         self.set_free(free_kib << 10);
-        // The fragmentation of other tests can start a pass, during which a cache does not shrink.
         for _ in 0..20 {
             self.advance(50);
         }

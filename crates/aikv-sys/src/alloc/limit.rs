@@ -10,6 +10,7 @@ use std::path::Path;
 
 thread_local! {
     static SIMULATED: Cell<Option<Usage>> = const { Cell::new(None) };
+    static SIMULATED_FRAGMENTATION: Cell<usize> = const { Cell::new(0) };
 }
 
 /// The origin of a limit.
@@ -151,6 +152,16 @@ pub(super) fn field_bytes(text: &str, name: &str) -> usize {
 /// Makes [`Limit::measure_container`] return these values on the calling thread. Used by tests.
 pub fn simulate(limit_bytes: usize, free_bytes: usize, own_bytes: usize) {
     SIMULATED.set(Some(Usage { limit_bytes, free_bytes, own_bytes, socket_bytes: 0 }));
+}
+
+/// Sets the fragmentation of a simulated container. The allocator's own figure includes other tests.
+pub fn simulate_fragmentation(bytes: usize) {
+    SIMULATED_FRAGMENTATION.set(bytes);
+}
+
+/// Returns the bytes that defragmentation could free at best. Reads the allocator's statistics, which is slow.
+pub fn fragmented_bytes() -> usize {
+    if SIMULATED.get().is_some() { SIMULATED_FRAGMENTATION.get() } else { super::stats().fragmented }
 }
 
 #[cfg(test)]
