@@ -78,6 +78,15 @@ fn dump_that_was_present_at_the_end_of_the_aof_is_declined_and_stays_foreign() {
 }
 
 #[test]
+fn dump_that_a_start_has_declined_stays_declined_after_a_kill() {
+    let dir = TempDir::new().unwrap();
+    server_after(&dir, MEMORY_WITH_AOF, &["SET job 1"]).kill();
+    write_redis_rdb(&dir);
+    server_after(&dir, MEMORY_WITH_AOF, &["DEL job"]).kill();
+    assert_eq!(key_count(&server_after(&dir, MEMORY_WITH_AOF, &[])), 0);
+}
+
+#[test]
 fn dump_of_redis_is_refused_after_a_kill_and_the_refusal_changes_nothing() {
     let dir = TempDir::new().unwrap();
     server_after(&dir, AIDB, &["MSET a 1 b 2"]).kill();

@@ -229,6 +229,7 @@ impl Persistence {
         if !loaded.is_empty() {
             self.make_loaded_aof_durable(ctx);
             self.aof.record = AofRecord::load(&self.aof.files.dir().rdb_list_path());
+            self.aof.record.note_declined_rdb(self.rdb.declined);
         }
         self.record_aof_in_use(ctx);
         Ok(())

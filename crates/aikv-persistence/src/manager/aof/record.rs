@@ -38,7 +38,8 @@ pub struct AofRecord {
     usage: AofUsage,
     /// Preserves what a rewrite erases. If false, the files of the AOF may still show a key.
     has_held_keys: bool,
-    /// The foreign RDB file that was present when the AOF was last closed or turned off.
+    /// The foreign RDB file that was present when the AOF was last closed or turned off, or that a later
+    /// start has declined.
     rdb_at_close: Option<Fingerprint>,
     /// The `run_id` of the last server that opened the AOF. A lasting ID would also be on a cloned disk.
     run_id: Option<[u8; RUN_ID_BYTES]>,
@@ -76,6 +77,11 @@ impl AofRecord {
 
     pub(crate) fn has_held_keys(self) -> bool {
         self.has_held_keys
+    }
+
+    /// Keeps a later start from loading the file that this start has declined, even after a crash.
+    pub(super) fn note_declined_rdb(&mut self, declined: Option<Fingerprint>) {
+        self.rdb_at_close = declined.or(self.rdb_at_close);
     }
 
     pub(crate) fn is_rdb_at_close(self, rdb: &Path) -> bool {

@@ -64,7 +64,7 @@ pub struct RdbState {
     /// Identifies the RDB files that this server may overwrite.
     pub own_files: OwnRdbFiles,
     /// The foreign RDB file that the start did not load.
-    pub(super) declined: Option<Fingerprint>,
+    pub(in crate::manager) declined: Option<Fingerprint>,
     /// Where a cluster node stores `own_files`.
     pub(super) node_list_path: Option<PathBuf>,
     /// True if the RDB file comes from `SAVE` or `BGSAVE`, so that an operator may be about to copy it.
