@@ -6,13 +6,14 @@ ARG RUST_IMAGE=rust:1.95-bookworm
 # Everything except the server. scripts/build-image can add a prebuilt binary to this stage.
 FROM $DEBIAN_IMAGE AS runtime
 # The official Redis and Valkey images also use UID 999, so their volumes need no change of owner.
-# Backups to S3 need the CA certificates, and the jobs of the Helm chart need openssl. Debian's redis-check-*
-# programs are copies of the Redis server.
+# Backups to S3 need the CA certificates, and the jobs of the Helm chart need openssl. Health checks that were
+# written for the Alpine images use nc. Debian's redis-check-* programs are copies of the Redis server.
 RUN for name in aikv redis valkey; do \
         groupadd -r -o -g 999 $name && useradd -r -o -u 999 -g 999 -d /data $name || exit; \
     done \
     && install -d -o 999 -g 999 -m 1777 /data \
-    && apt-get update && apt-get install -y --no-install-recommends ca-certificates openssl redis-tools \
+    && apt-get update && apt-get install -y --no-install-recommends \
+        ca-certificates netcat-openbsd openssl redis-tools \
     && rm -rf /var/lib/apt/lists/* /var/cache/apt /var/cache/debconf/*-old /usr/bin/redis-check-*
 WORKDIR /usr/local/bin
 RUN ln -s /usr/bin/redis-benchmark valkey-benchmark \

@@ -42,6 +42,10 @@ class Server(ComposeTest):
     def test_image_is_under_120_mb(self):
         self.assertLess(int(docker("image", "inspect", "--format={{.Size}}", IMAGE)), 120_000_000)
 
+    def test_health_check_of_the_alpine_images_passes(self):
+        script = "redis-server & timeout 20 sh -c 'until nc -z localhost 6379; do sleep 0.1; done'"
+        docker("run", "--rm", IMAGE, "sh", "-c", script)
+
     def test_version_names_a_commit(self):
         if not (ROOT / ".git").exists():
             self.skipTest("a source archive has no commit")
