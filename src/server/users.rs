@@ -6,7 +6,7 @@ use super::effects::Effects;
 use super::exec::auth::{KeepClient, switch_user};
 use crate::cluster::Cluster;
 use crate::lifecycle::Lifecycle;
-use aikv_clients::acl::{Acl, User, Users};
+use aikv_clients::acl::{Acl, DEFAULT_USER, User, Users};
 use aikv_clients::client::{Client, Clients, CloseMode};
 use aikv_config::Config;
 use aikv_db::command::table::CommandTable;
@@ -100,6 +100,14 @@ impl UserAdmin<'_> {
         let Some(user) = client.user() else { return KeepClient::Yes };
         match change_of(&user.name) {
             None => KeepClient::Yes,
+            // The leader may have acknowledged this change before the client connected to this follower.
+            Some(Some(new))
+                if client.has_unconfirmed_login() && (!new.enabled || new.name == DEFAULT_USER) =>
+            {
+                self.clients.set_user(client, self.acl.default_user().clone());
+                client.set_authenticated(!self.acl.must_authenticate());
+                KeepClient::Yes
+            }
             Some(Some(new)) => switch_user(self.clients, self.table, client, new),
             Some(None) => {
                 // Log the client out, in case it runs another command before it is closed.

@@ -8,10 +8,11 @@ use crate::cluster::session_move::{Announcement, CloseReason, HandoverId, MovedS
 use crate::lifecycle::{Lifecycle, Pause, PauseReason};
 use crate::server::Server;
 use crate::server::effects::Effects;
+use crate::server::exec::reader_port::CANNOT_READ;
 use crate::server::scripting::state::ScriptState;
 use aikv_clients::acl::Acl;
 use aikv_clients::client::session::{FirstRequest, ResumeCtx, ResumeError, SessionRecord};
-use aikv_clients::client::{BlockReason, BlockedClients, Client, Clients, CloseMode};
+use aikv_clients::client::{BlockReason, BlockedClients, Client, Clients, CloseMode, PortKind};
 use aikv_clients::pubsub::Pubsub;
 use aikv_clients::tracking::Tracking;
 use aikv_cluster::ids::NodeId;
@@ -454,14 +455,22 @@ impl Sessions<'_> {
 
     /// Closes a client at once. If it belongs to the service port, the relay still sends the replies that are
     /// not held, because its library would send each request without a reply again.
+    /// A reader gets those replies too, and then an error, because some libraries hang after a bare close.
     pub(super) fn close_after_released_replies(&mut self, index: ClientIndex) {
-        let is_open = |client: &&mut Client| client.conn.is_service() && client.close != Some(CloseMode::Now);
+        let is_open =
+            |client: &&mut Client| client.conn.port != PortKind::Node && client.close != Some(CloseMode::Now);
+        let mut mode = CloseMode::Now;
         if let Some(client) = self.clients.get_mut(index).filter(is_open) {
             let released = client.sendable_bytes(self.repl_stream.durable_offset());
             client.reply.truncate(released);
-            self.cluster.service_mut().owed_replies.insert(client.id);
+            if client.conn.is_service() {
+                self.cluster.service_mut().owed_replies.insert(client.id);
+            } else if matches!(client.blocked.as_deref(), None | Some(BlockReason::Waiting(_))) {
+                client.reply.error(CANNOT_READ.as_bytes());
+                mode = CloseMode::AfterReply;
+            }
         }
-        self.effects.close_client(self.clients, index, CloseMode::Now);
+        self.effects.close_client(self.clients, index, mode);
     }
 }
 

@@ -161,7 +161,13 @@ impl Server {
     fn serve_key(&mut self, key: &DbKey) {
         let (last, mut from) = (self.blocked.last_seq(), BlockSeq::default());
         loop {
-            let found = self.keyspace.peek(key.0, HashedKey::new(&key.1)).map(|entry| entry.value_type());
+            let name = HashedKey::new(&key.1);
+            // A reader's retry decides by the leader's clock whether the key has expired.
+            let found = if self.lifecycle.is_replica() && self.config.has_reader_port() {
+                self.keyspace.db(key.0).find(name).map(|entry| entry.value_type())
+            } else {
+                self.keyspace.peek(key.0, name).map(|entry| entry.value_type())
+            };
             match self.blocked.next_waiter(key, found, from) {
                 Some((seq, id)) if seq <= last => {
                     from = seq.next();

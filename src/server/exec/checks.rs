@@ -504,6 +504,8 @@ pub(in crate::server) fn check_pause(
     }
     let is_paused = match server.lifecycle.current_pause() {
         Some(pause) if pause.all => !command.has_flag(Flags::PAUSE_OK),
+        // A reader's script cannot write, and PFCOUNT caches nothing during a pause.
+        Some(_) if client.conn.is_reader() => false,
         Some(_) => !queuing && (writes(command) || queued_writes()),
         None => false,
     };

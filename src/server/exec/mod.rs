@@ -24,7 +24,7 @@ pub(crate) mod held_replies;
 pub(crate) mod large_reads;
 mod limits;
 pub(crate) mod prefetch;
-mod reader_port;
+pub(super) mod reader_port;
 pub(crate) mod reject;
 pub(crate) mod request;
 pub(crate) mod state;

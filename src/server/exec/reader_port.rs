@@ -19,7 +19,7 @@ use aikv_sys::clock::MonoMs;
 use aikv_sys::log;
 
 /// Libraries take `LOADING` as a reason to try another replica.
-pub(super) const CANNOT_READ: CmdError =
+pub(in crate::server) const CANNOT_READ: CmdError =
     CmdError::new("LOADING This node cannot confirm that its data is current. Connect to another node");
 
 /// The admission check of the reader port. It precedes the checks of the user, because the log can revoke a
@@ -39,6 +39,7 @@ pub(super) fn check_read_index(
         || rounds.index_for(client).is_some_and(|index| server.can_read_at(index))
     {
         server.cluster.service_mut().reader.count_request();
+        client.confirm_login();
         Ok(())
     } else if rounds.has_timed_out() || server.cluster.node().is_none() {
         Err(Rejection::Disconnect(CANNOT_READ))

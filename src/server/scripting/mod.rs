@@ -39,6 +39,8 @@ use state::{ScriptState, SuspendedCall};
 const LEASE_CHECK_AFTER_MS: u64 = 200;
 /// The error raised in a script by SCRIPT KILL or FUNCTION KILL.
 pub(super) const KILLED: &str = "Script killed by user with SCRIPT KILL...";
+/// The limit of a reader's script while `busy-reply-threshold` is 0. It equals the default of that option.
+const READER_SCRIPT_FALLBACK_MS: u64 = 5_000;
 /// The error raised in a busy script that would delay shutdown.
 const SHUT_DOWN: &str = "Script killed by server shutdown";
 /// The error raised in a script of the reader port, instead of making the node busy.
@@ -230,7 +232,10 @@ impl Server {
         let is_reader = self.scripting.client.as_ref().is_some_and(|client| client.conn.is_reader());
         self.scripting.scripts.run.as_ref().filter(|_| is_reader).is_some_and(|run| {
             let ms = self.time.clock.mono_ns().saturating_sub(run.start_ns) / 1_000_000;
-            (1..=ms).contains(&self.config.busy_reply_threshold)
+            match self.config.busy_reply_threshold {
+                0 => ms >= READER_SCRIPT_FALLBACK_MS,
+                limit_ms => ms >= limit_ms,
+            }
         })
     }
 

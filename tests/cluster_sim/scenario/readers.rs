@@ -183,12 +183,20 @@ fn expiry_follows_the_clock_of_the_leader() {
         world(|world| world.nodes[1].jump_clock(30_000));
         assert_eq!(reader(1).ask("GET key"), "live");
         assert_eq!(reader(1).ask("TTL key"), reader(0).ask("TTL key"));
+        call(0, &["XADD", "events", "1-1", "kind", "history"]).unwrap();
+        call(0, &["EXPIRE", "events", "20"]).unwrap();
+        let blocked = reader(1).send("XREAD BLOCK 0 STREAMS events 1-1");
+        sleep_ms(50);
+        call(0, &["XADD", "events", "2-1", "kind", "news"]).unwrap();
+        assert!(blocked.reply().contains("news"));
         // A paused leader deletes no expired key.
         write(0, "SET key expired PX 100");
         write(0, "CLIENT PAUSE 5000 WRITE");
         world(|world| world.nodes[1].jump_clock(-60_000));
         sleep_ms(150);
         assert_eq!(reader(1).ask("GET key"), reader(1).ask("GET missing"));
+        assert_eq!(reader(0).ask("EVAL return(ARGV[1]) 0 unpaused"), "unpaused");
+        assert_eq!(info_field(0, "total_waits_by_cause").split(',').next(), Some("pause=0"));
     });
 }
 
@@ -204,6 +212,31 @@ fn revoked_password_and_permission_fail_on_a_lagging_follower() {
         sleep_ms(100);
         world(World::heal);
         assert!(login.reply().contains("WRONGPASS") && read.reply().contains("NOPERM"));
+    });
+}
+
+#[test]
+fn new_password_applies_to_later_connections_of_a_lagging_follower() {
+    run(|| {
+        let earlier = reader(1);
+        assert_eq!(earlier.ask("GET key"), "old");
+        world(|world| world.isolate(1, Direction::Both));
+        write(0, "CONFIG SET requirepass secret");
+        let later = reader(1).send("GET key");
+        sleep_ms(100);
+        world(World::heal);
+        assert!(later.reply().contains("NOAUTH") && earlier.ask("GET key") == "old");
+    });
+}
+
+#[test]
+fn deposed_leader_replaces_a_held_reply_with_an_error() {
+    run(|| {
+        world(|world| world.isolate(0, Direction::Both));
+        Conn::open(0, PortKind::Service).send("SET key lost");
+        sleep_ms(10);
+        let conn = reader(0);
+        assert!(conn.ask("GET key").contains("LOADING") && conn.reply() == CLOSED);
     });
 }
 

@@ -105,6 +105,8 @@ pub(super) struct ReadStamp {
     bytes_in: Option<u64>,
     /// A request within that input. It keeps its round when more input arrives, so that it cannot starve.
     pub(super) request: Option<RequestId>,
+    /// A request has passed the wait, so the node has all changes of users from before the connection.
+    is_login_confirmed: bool,
 }
 
 impl Client {
@@ -121,6 +123,18 @@ impl Client {
         }
         cell.set(ReadStamp { request, ..stamp });
         stamp.round
+    }
+
+    /// Records that a request of the reader port has seen the current users.
+    pub fn confirm_login(&self) {
+        if let Some(cell) = &self.read_stamp {
+            cell.set(ReadStamp { is_login_confirmed: true, ..cell.get() });
+        }
+    }
+
+    /// Returns true for a reader that was logged in when it connected, by users that may have been outdated.
+    pub fn has_unconfirmed_login(&self) -> bool {
+        self.read_stamp.as_ref().is_some_and(|cell| !cell.get().is_login_confirmed)
     }
 
     /// Records that the peer has sent EOF or a reset. Must be repeated before each batch of requests.
