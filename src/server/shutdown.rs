@@ -71,7 +71,10 @@ impl Server {
             return ShutdownResult::Waiting;
         }
         log::warn!("User requested shutdown...");
-        if self.begin_repair(flags) || self.begin_failover(flags) || self.begin_catch_up(flags) {
+        if self.defer_until_follower_repaired(flags)
+            || self.begin_failover(flags)
+            || self.begin_catch_up(flags)
+        {
             self.report_progress();
             ShutdownResult::Waiting
         } else {
@@ -81,7 +84,7 @@ impl Server {
 
     /// Defers the shutdown until a rewrite has replaced a broken AOF. Returns false if there is no such need,
     /// or if that rewrite has failed. A busy script would keep the rewrite from starting.
-    fn begin_aof_repair(&mut self, flags: ShutdownFlags) -> bool {
+    fn defer_until_aof_rewritten(&mut self, flags: ShutdownFlags) -> bool {
         let may_wait = !flags.contains(ShutdownFlags::FORCE) && !self.scripting.scripts.is_busy();
         if !may_wait || !self.config.writes_aof() || !self.persistence.aof.is_broken() {
             return false;
@@ -116,7 +119,7 @@ impl Server {
     /// Defers the shutdown of what may be the only node that can apply the log, until a follower has all
     /// writes in its data. The shard would otherwise depend on this node's release and configuration.
     /// Returns false if there is no such need or no time to wait.
-    fn begin_repair(&mut self, flags: ShutdownFlags) -> bool {
+    fn defer_until_follower_repaired(&mut self, flags: ShutdownFlags) -> bool {
         let wait_ms = self.lifecycle.shutdown_wait_ms(&self.config, self.time.now.mono()).unwrap_or(0);
         if wait_ms == 0 || flags.contains(ShutdownFlags::NOW) || !self.cluster.has_had_halted_followers() {
             return false;
@@ -230,7 +233,7 @@ impl Server {
         signals::set_mode(SignalMode::ShuttingDown);
         // The flush comes first, because it may find the AOF broken, and the child may be repairing that.
         let aof_flushed = self.final_aof_flush();
-        if self.begin_aof_repair(flags) {
+        if self.defer_until_aof_rewritten(flags) {
             signals::set_mode(SignalMode::Normal);
             return ShutdownResult::Waiting;
         }

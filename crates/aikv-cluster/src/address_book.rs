@@ -10,7 +10,7 @@
 //! every other.
 //!
 //! A node without a host in the topology is found in the same way. A node learns its own host from the
-//! `CLUSTER MEET` handshake, and it may crash, or its topology may freeze for a merge, before that host is
+//! `CLUSTER MEET` handshake, and it may crash, or its topology may be sealed for a merge, before that host is
 //! recorded. Such a node reads its host from the report that all nodes receive. It ignores that report once
 //! it has a host, because the reporting node may have an outdated topology.
 

@@ -94,7 +94,7 @@ pub enum ClusterMessage {
     /// or none.
     MovedNodes(Vec<(NodeId, SocketAddr)>),
     /// The sender's cluster asks to merge into the receiver's cluster. The field is the sender's topology,
-    /// which is frozen until the merge is decided.
+    /// which is sealed until the merge is decided.
     MergeRequest(Box<Topology>),
     /// The sender's cluster will never accept this merge.
     MergeRejected(MergeId),

@@ -63,7 +63,7 @@ pub fn keys_equal(a: &[u8], b: &[u8]) -> bool {
 }
 
 #[cfg(test)]
-mod frozen_view_tests;
+mod read_view_tests;
 
 /// Helpers shared by the unit tests of the collections.
 #[cfg(any(test, feature = "test-util"))]

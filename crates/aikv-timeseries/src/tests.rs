@@ -2,7 +2,7 @@
 
 use crate::file::{self, FieldSink, FieldSource};
 use crate::*;
-use aikv_collections::shared::testing::FrozenViews;
+use aikv_collections::shared::testing::ReadViews;
 use aikv_sys::budget::{Budget, Exceeded};
 use aikv_sys::util::rng::{Rng, test_seed};
 use std::collections::{BTreeMap, VecDeque};
@@ -153,7 +153,7 @@ fn writes_and_retention_match_the_model_and_a_reloaded_copy() {
     for encoding in [Encoding::Compressed, Encoding::Uncompressed] {
         let (mut series, mut model) =
             (Series::new(Settings { encoding, ..SETTINGS }, Labels::default()), Model::new());
-        let (mut copy, mut views) = (series.clone(), FrozenViews::new(save));
+        let (mut copy, mut views) = (series.clone(), ReadViews::new(save));
         for step in 0..5000 {
             views.step(&mut series, 100);
             let (newest, retention_ms) =

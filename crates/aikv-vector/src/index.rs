@@ -327,7 +327,7 @@ impl VectorIndex {
 
     /// Returns `None` for a flat index.
     pub fn graph_snapshot(&self) -> Option<GraphSnapshot> {
-        self.graph.as_ref().map(Graph::frozen_view).map(GraphSnapshot)
+        self.graph.as_ref().map(Graph::read_view).map(GraphSnapshot)
     }
 
     /// Restores the links of all vectors, in the order of their IDs.

@@ -1,5 +1,5 @@
 //! [`Rows`], an arena with one fixed-size row per node. It grows in chunks, so that adding a node never
-//! copies more than one chunk. The chunks are shared with frozen views.
+//! copies more than one chunk. The chunks are shared with read views.
 
 use crate::NodeId;
 use aikv_collections::shared::{Share, Shared};
@@ -38,9 +38,9 @@ impl<T: Share + Copy + Default> Rows<T> {
         Rows { chunks: Vec::new(), width, shift, len: 0 }
     }
 
-    /// Returns the rows as they are now, without copying them. See [`Shared::frozen_view`].
-    pub fn frozen_view(&self) -> Self {
-        Rows { chunks: self.chunks.iter().map(Shared::frozen_view).collect(), ..*self }
+    /// Returns the rows as they are now, without copying them. See [`Shared::read_view`].
+    pub fn read_view(&self) -> Self {
+        Rows { chunks: self.chunks.iter().map(Shared::read_view).collect(), ..*self }
     }
 
     #[inline]

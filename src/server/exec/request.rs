@@ -1,6 +1,6 @@
 //! The request path: parses a client's query buffer and runs the requests in order. `Server::begin_command`
 //! and `Server::finish_command` surround every client command, including one that resumes after blocking or
-//! after a busy script. All per-command cleanup belongs in `finish_before_lease_check`, which is the part of
+//! after a busy script. All per-command cleanup belongs in `finish_unit_and_reply`, which is the part of
 //! `finish_command` that the requests of a batch do not share.
 
 use super::call::NestedOutcome;
@@ -213,7 +213,7 @@ impl Server {
         }
         let call_start = self.begin_command(client);
         let result = self.call_for_client(client, command, args, resolved.hash_hint);
-        if self.finish_before_lease_check(client, command, Some(&args), call_start) {
+        if self.finish_unit_and_reply(client, command, Some(&args), call_start) {
             self.unit.batch_needs_lease = true;
         }
         result
@@ -285,7 +285,7 @@ impl Server {
         call_start: CallStart,
     ) {
         let start = call_start.output_offset;
-        if self.finish_before_lease_check(client, command, args, call_start) {
+        if self.finish_unit_and_reply(client, command, args, call_start) {
             self.if_node(|node, ctx| node.hold_reply_without_lease(ctx, client, start));
         }
     }
@@ -294,7 +294,7 @@ impl Server {
     /// check reads a clock, so the requests of a batch share one.
     #[inline(always)]
     #[must_use]
-    fn finish_before_lease_check(
+    fn finish_unit_and_reply(
         &mut self,
         client: &mut Client,
         command: &Command,

@@ -160,7 +160,7 @@ pub struct Tracking {
     /// Each key with the IDs of its clients. A `Dict` never doubles, which a full container could not afford.
     table: Dict<HashField>,
     /// The number of keys that the table may keep while memory is out.
-    frozen_len: Option<usize>,
+    capped_len: Option<usize>,
     /// Number of (key, client) pairs in `table` (`tracking_total_items` in INFO).
     pair_count: usize,
     prefixes: BTreeMap<Box<[u8]>, PrefixState>,
@@ -174,7 +174,7 @@ pub struct Tracking {
 /// raises the number for the next call by this amount.
 const SHRINK_BATCH_KEYS: usize = 100;
 /// The table may reach this many keys even while memory is out, so that hot keys stay cached.
-const MIN_FROZEN_KEYS: usize = 4096;
+const MIN_CAPPED_KEYS: usize = 4096;
 /// Clients that have stopped tracking are removed from a key's list lazily. A purge runs when the list is
 /// longer than `2 * tracking clients + STALE_CLIENTS_MAX`.
 const STALE_CLIENTS_MAX: usize = 16;
@@ -335,21 +335,21 @@ impl Tracking {
     /// Removes all keys from the table.
     pub fn clear(&mut self) {
         self.table = Dict::default();
-        self.frozen_len = None;
+        self.capped_len = None;
         self.pair_count = 0;
     }
 
     /// While memory is out, [`Tracking::shrink`] keeps the table at its present size. Emptying the table
     /// would need about as much memory for invalidations as it frees.
     pub fn set_out_of_memory(&mut self, is_out: bool) {
-        self.frozen_len = is_out.then(|| self.frozen_len.unwrap_or(self.table.len().max(MIN_FROZEN_KEYS)));
+        self.capped_len = is_out.then(|| self.capped_len.unwrap_or(self.table.len().max(MIN_CAPPED_KEYS)));
     }
 
     /// Evicts and returns random keys: a bounded number if the table has more than `max` (0 means no limit),
     /// and while memory is out, as many as were added since the last call.
     pub fn shrink(&mut self, max: usize, rng: &mut Rng) -> Vec<TrackedKey> {
         let excess = if max == 0 { 0 } else { self.table.len().saturating_sub(max) };
-        let growth = self.frozen_len.map_or(0, |len| self.table.len().saturating_sub(len));
+        let growth = self.capped_len.map_or(0, |len| self.table.len().saturating_sub(len));
         let effort = SHRINK_BATCH_KEYS * (self.failed_shrinks + 1);
         let count = excess.min(effort).max(growth);
         self.failed_shrinks = if count < excess { self.failed_shrinks + 1 } else { 0 };

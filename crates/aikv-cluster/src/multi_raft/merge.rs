@@ -1,4 +1,4 @@
-//! Sends and handles merge requests. One cluster freezes its topology and requests a merge, and the other
+//! Sends and handles merge requests. One cluster seals its topology and requests a merge, and the other
 //! cluster accepts or rejects the request. The steps are described in [`crate::topology::merge`]. Both sides
 //! work from their topologies alone, so a merge continues after any restart.
 
@@ -7,11 +7,11 @@ use crate::ids::{MergeId, NodeId};
 use crate::message::ClusterMessage;
 use crate::topology::{Topology, TopologyChange};
 
-/// Interval at which a frozen cluster repeats its merge request.
+/// Interval at which a sealed cluster repeats its merge request.
 const MERGE_RETRY_US: u64 = 250_000;
 
 impl MultiRaft {
-    /// Requests a pending merge by sending the frozen topology to the *contact node*. That node belongs to
+    /// Requests a pending merge by sending the sealed topology to the *contact node*. That node belongs to
     /// the other cluster and was chosen when the merge was arranged. Every node sends the request, because
     /// some nodes may be unable to reach the contact node. A node that has no metadata leader sends nothing.
     /// Its topology may be outdated and still show a merge that the cluster aborted long ago.

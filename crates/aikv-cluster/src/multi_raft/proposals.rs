@@ -33,7 +33,7 @@ struct InFlightProposal {
 pub(super) struct Proposals {
     in_flight: Vec<InFlightProposal>,
     last_seq: u64,
-    /// Proposals that were rejected because a merge had frozen the topology, each with its rejection error.
+    /// Proposals that were rejected because a merge had sealed the topology, each with its rejection error.
     /// They are proposed again after the merge.
     deferred: Vec<(InFlightProposal, TopologyError)>,
 }

@@ -39,7 +39,7 @@ pub enum TopologyChange {
     /// Adds an empty node that has discovered this cluster through `cluster-seeds`. If the new node replaces
     /// an old one, also removes the old node.
     AdmitNode(Box<Admission>),
-    /// First step of a merge, in the cluster that will be absorbed. Freezes this topology, provided that its
+    /// First step of a merge, in the cluster that will be absorbed. Seals this topology, provided that its
     /// rank is still below `target_rank`, the rank of the other cluster.
     JoinCluster {
         /// The merge to which this cluster commits.
@@ -47,10 +47,10 @@ pub enum TopologyChange {
         /// The rank of the absorbing cluster.
         target_rank: MergeRank,
     },
-    /// Second step of a merge, in the absorbing cluster. Adds all nodes and shards of the frozen topology, or
+    /// Second step of a merge, in the absorbing cluster. Adds all nodes and shards of the sealed topology, or
     /// records that the merge is rejected.
     MergeIn(Box<Topology>),
-    /// Unfreezes this topology after the other cluster has rejected the merge.
+    /// Unseals this topology after the other cluster has rejected the merge.
     AbortMerge(MergeId),
     /// Removes a node (`CLUSTER FORGET`).
     ForgetNode(NodeId),
@@ -329,7 +329,7 @@ pub enum TopologyError {
     /// This node was removed with `CLUSTER FORGET` and has not been reset.
     #[error("ERR Node {0} was removed from its cluster; run CLUSTER RESET on it first")]
     NodeForgotten(NodeId),
-    /// The topology is frozen until it merges into the cluster of this node.
+    /// The topology is sealed until it merges into the cluster of this node.
     #[error(
         "TRYAGAIN This cluster is waiting to join the cluster of node {0}; if that node is gone for good, \
          run CLUSTER FORGET {0}"

@@ -1,13 +1,13 @@
 //! Merging two clusters, which is also how a single node joins one. Shard groups are not affected.
 //!
-//! 1. The cluster with the lower [`MergeRank`] commits `JoinCluster`. This freezes its topology, so the
+//! 1. The cluster with the lower [`MergeRank`] commits `JoinCluster`. This seals its topology, so the
 //!    cluster takes part in only one merge at a time. A cluster waits only for a cluster with a higher rank,
 //!    and ranks only grow, so clusters never wait for each other in a cycle.
-//! 2. The nodes of the frozen cluster send their topology to one node of the other cluster, the *contact
+//! 2. The nodes of the sealed cluster send their topology to one node of the other cluster, the *contact
 //!    node*. The other cluster commits `MergeIn`. That entry decides the merge once and for all.
-//! 3. If the merge is accepted, each node of the frozen cluster switches to the other cluster's metadata
+//! 3. If the merge is accepted, each node of the sealed cluster switches to the other cluster's metadata
 //!    group once that group's leader reaches the node. The nodes wait for that leader without a time limit.
-//!    If the merge is rejected, the frozen cluster commits `AbortMerge`.
+//!    If the merge is rejected, the sealed cluster commits `AbortMerge`.
 
 use super::{Origin, Topology, TopologyError};
 use crate::ids::{MemberId, MergeId, NodeId};
@@ -121,8 +121,8 @@ impl Topology {
         self.merging_into.take_if(|merge| merge.id == id).map(drop).ok_or(TopologyError::ChangedDuringMerge)
     }
 
-    /// Decides the merge of the frozen topology `incoming`. A rejection is recorded too, so that a delayed
-    /// copy of the request cannot succeed after the other cluster has unfrozen its topology.
+    /// Decides the merge of the sealed topology `incoming`. A rejection is recorded too, so that a delayed
+    /// copy of the request cannot succeed after the other cluster has unsealed its topology.
     pub(super) fn merge_in(&mut self, version: u64, incoming: &Topology) -> Result<(), TopologyError> {
         let undecided =
             incoming.merging_into.as_ref().filter(|merge| !self.decided_merges.contains(&merge.id));

@@ -148,7 +148,7 @@ pub struct Topology {
     pub migrations: Vec<SlotMigration>,
     /// Recently forgotten nodes, oldest first.
     pub forgotten: Vec<NodeId>,
-    /// Set once this cluster has committed to merging into another one. The topology is then frozen.
+    /// Set once this cluster has committed to merging into another one. The topology is then sealed.
     pub merging_into: Option<PendingMerge>,
     /// Recently accepted or rejected merges of other clusters into this one, oldest first.
     pub(crate) decided_merges: Vec<MergeId>,
@@ -334,7 +334,7 @@ impl Topology {
         result
     }
 
-    /// Rejects a change during a merge, because the frozen topology that the other cluster receives would not
+    /// Rejects a change during a merge, because the sealed topology that the other cluster receives would not
     /// include the change. The exception is `CLUSTER FORGET` of the contact node, which is the node of the
     /// other cluster that receives the merge requests. That command aborts the merge. An operator runs the
     /// command if the other cluster's decision will never arrive.
@@ -618,7 +618,7 @@ impl Topology {
     }
 }
 
-/// Returns true for the changes that are still allowed while the topology is frozen for a merge.
+/// Returns true for the changes that are still allowed while the topology is sealed for a merge.
 fn is_allowed_while_merging(change: &TopologyChange) -> bool {
     matches!(
         change,

@@ -1,9 +1,9 @@
 //! The write barrier of a table: the only way to write to an existing segment or element, or to let go of
-//! one. See `frozen_views` for the terms. For an element type without [`DictElement::SHARING`], it compiles
+//! one. See `read_views` for the terms. For an element type without [`DictElement::SHARING`], it compiles
 //! away.
 
-use super::frozen_views::{FrozenDirectory, Link, LinkCell, TableVersion};
 use super::handle::{DictElement, Sharing, borrow_element};
+use super::read_views::{Link, LinkCell, TableVersion, ViewDirectory};
 use super::segment::{Segment, SegmentMut, slot_address, slot_window, slot_word};
 use super::{Dict, LanePosition};
 use aikv_sys::throttle;
@@ -12,11 +12,11 @@ use std::sync::Arc;
 
 impl<E: DictElement + Send + Sync> Dict<E> {
     /// Returns a successor that has the same elements, by copying only the directory. This table becomes a
-    /// *frozen view*: it keeps its contents, and other threads may go on reading it. Either table may be
+    /// *read view*: it keeps its contents, and other threads may go on reading it. Either table may be
     /// dropped first, on any thread.
     ///
     /// # Panics
-    /// Panics if this table is already a frozen view. Any write to a frozen view also panics.
+    /// Panics if this table is already a read view. Any write to a read view also panics.
     pub fn share(&self) -> Self {
         self.share_with_link().0
     }
@@ -25,9 +25,9 @@ impl<E: DictElement + Send + Sync> Dict<E> {
     pub(crate) fn share_with_link(&self) -> (Self, Arc<Link<E>>) {
         const { assert!(E::SHARING.is_some(), "this type of element cannot be shared") };
         let words = ptr::from_ref(self.directory.as_slice());
-        // SAFETY: the barrier rejects every change to a frozen view, and `drop` ends it before freeing the
+        // SAFETY: the barrier rejects every change to a read view, and `drop` ends it before freeing the
         // words.
-        let link = unsafe { self.link.freeze(FrozenDirectory { words, shift: self.shift, seed: self.seed }) };
+        let link = unsafe { self.link.add_view(ViewDirectory { words, shift: self.shift, seed: self.seed }) };
         let successor = Dict { directory: self.directory.clone(), link: LinkCell::new(), ..*self };
         successor.link.set(Arc::clone(&link));
         (successor, link)
@@ -35,16 +35,16 @@ impl<E: DictElement + Send + Sync> Dict<E> {
 }
 
 impl<E: DictElement> Dict<E> {
-    pub(crate) fn is_frozen_view(&self) -> bool {
-        self.link.get().is_some_and(Link::is_frozen_view)
+    pub(crate) fn is_read_view(&self) -> bool {
+        self.link.get().is_some_and(Link::is_read_view)
     }
 
-    /// Returns true if this table is a frozen view or has frozen views.
+    /// Returns true if this table is a read view or has read views.
     pub(crate) fn is_shared(&self) -> bool {
-        self.link.get().is_some_and(Link::has_frozen_views)
+        self.link.get().is_some_and(Link::has_read_views)
     }
 
-    /// Must precede any change to the table. Returns true if the table has frozen views, and panics if it is
+    /// Must precede any change to the table. Returns true if the table has read views, and panics if it is
     /// one.
     #[inline(always)]
     pub(crate) fn begin_write(&mut self) -> bool {
@@ -54,12 +54,12 @@ impl<E: DictElement> Dict<E> {
     #[cold]
     #[inline(never)]
     fn check_link(&mut self) -> bool {
-        assert!(!self.is_frozen_view(), "a view cannot be changed");
-        let has_frozen_views = self.is_shared();
-        if !has_frozen_views {
+        assert!(!self.is_read_view(), "a view cannot be changed");
+        let has_read_views = self.is_shared();
+        if !has_read_views {
             self.link = LinkCell::new();
         }
-        has_frozen_views
+        has_read_views
     }
 
     /// Returns the version for a new segment.
@@ -73,7 +73,7 @@ impl<E: DictElement> Dict<E> {
         if self.begin_write() {
             return self.unshare_segment(seeded);
         }
-        // SAFETY: the table is mutably borrowed and has no frozen views.
+        // SAFETY: the table is mutably borrowed and has no read views.
         unsafe { SegmentMut::new(segment) }
     }
 
@@ -82,7 +82,7 @@ impl<E: DictElement> Dict<E> {
     fn unshare_segment(&mut self, seeded: u64) -> SegmentMut {
         let segment = self.segment(seeded).expect("directory must cover every hash");
         if !self.link.get().is_some_and(|link| link.is_shared(segment.header().born)) {
-            // SAFETY: the table is mutably borrowed, and no frozen view reaches the segment.
+            // SAFETY: the table is mutably borrowed, and no read view reaches the segment.
             return unsafe { SegmentMut::new(segment) };
         }
         let copy = self.track_segment(segment.copy(self.version()));
@@ -91,7 +91,7 @@ impl<E: DictElement> Dict<E> {
         copy
     }
 
-    /// Gives write access to a lane and to its element. If a frozen view reaches the element, the result of
+    /// Gives write access to a lane and to its element. If a read view reaches the element, the result of
     /// `copy` takes its place.
     #[inline(always)]
     pub(super) fn lane_mut(
@@ -103,7 +103,7 @@ impl<E: DictElement> Dict<E> {
         let segment = if self.begin_write() {
             self.unshare_element(seeded, bucket, lane, copy)
         } else {
-            // SAFETY: the table is mutably borrowed and has no frozen views.
+            // SAFETY: the table is mutably borrowed and has no read views.
             unsafe { SegmentMut::new(segment) }
         };
         LanePosition { segment, bucket, lane }
@@ -131,7 +131,7 @@ impl<E: DictElement> Dict<E> {
         segment
     }
 
-    /// Removes an element from a table that has frozen views, without copying the element.
+    /// Removes an element from a table that has read views, without copying the element.
     #[cold]
     #[inline(never)]
     pub(super) fn delete_shared(&mut self, hash: u64, bucket: u32, lane: u32) {
@@ -158,7 +158,7 @@ impl<E: DictElement> Dict<E> {
     /// # Safety
     /// The table must give up the element at `address`. `hash` must come from `checked_hash`.
     unsafe fn drop_element(&self, hash: u64, address: NonNull<u8>) {
-        // SAFETY: the element is alive until it is passed on, and the frozen views find it under a checked
+        // SAFETY: the element is alive until it is passed on, and the read views find it under a checked
         // hash.
         unsafe {
             match self.link.get() {
@@ -186,7 +186,7 @@ impl<E: DictElement> Dict<E> {
     }
 
     /// Returns the hash of an element, and panics unless the element is where that hash belongs. A caller can
-    /// misplace an element, by passing a wrong hash or by changing the key. A lookup in a frozen view would
+    /// misplace an element, by passing a wrong hash or by changing the key. A lookup in a read view would
     /// miss that element, which would then be freed too early.
     fn checked_hash(&self, segment: Segment, word: u64) -> u64 {
         let address = slot_address(word);
@@ -198,7 +198,7 @@ impl<E: DictElement> Dict<E> {
     }
 
     /// Must be called before a segment is replaced by one with other windows. That could repair the position
-    /// of a misplaced element in this table but not in its frozen views, and so hide it from `checked_hash`.
+    /// of a misplaced element in this table but not in its read views, and so hide it from `checked_hash`.
     pub(super) fn check_positions(&self, segment: Segment) {
         if self.is_shared() {
             segment.for_each(|word| _ = self.checked_hash(segment, word));

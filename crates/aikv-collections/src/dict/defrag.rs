@@ -1,5 +1,5 @@
 //! Incremental active defragmentation of a table's directory, segments and elements. Only addresses change;
-//! every element keeps its position in the table. A table that shares pieces with frozen views is skipped.
+//! every element keeps its position in the table. A table that shares pieces with read views is skipped.
 
 use super::handle::{DictElement, DictMut};
 use super::scan::{CURSOR_BITS, next_bucket_cursor, next_segment_cursor};
@@ -44,7 +44,7 @@ impl<E: DictElement> Dict<E> {
         self.prefetch_elements(*segment, index + PREFETCH_DISTANCE);
         for lane in segment.bucket(index).occupied() {
             let word_ptr = LanePosition { segment, bucket: index, lane }.word_ptr();
-            // SAFETY: the lane is occupied, and the table is mutably borrowed and has no frozen views.
+            // SAFETY: the lane is occupied, and the table is mutably borrowed and has no read views.
             let mut element = unsafe { DictMut::new(self, word_ptr) };
             each(&mut element, defragger);
         }

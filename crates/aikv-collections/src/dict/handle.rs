@@ -40,7 +40,7 @@ pub unsafe trait DictElement: Sized {
     }
 }
 
-/// The operations on an element that a table with frozen views needs.
+/// The operations on an element that a table with read views needs.
 pub struct Sharing<E> {
     /// Makes a deep copy.
     pub(crate) copy: fn(&E) -> E,
@@ -112,7 +112,7 @@ impl<'a, E: DictElement> DictMut<'a, E> {
 
     /// # Safety
     /// `word` must point to the slot word of an occupied lane in `table`, which must not be partly drained.
-    /// No frozen view may reach the lane or its element.
+    /// No read view may reach the lane or its element.
     #[inline(always)]
     pub(super) unsafe fn new(table: &'a mut Dict<E>, word: NonNull<u64>) -> Self {
         debug_assert_eq!(table.directory.len(), 1 << table.depth());

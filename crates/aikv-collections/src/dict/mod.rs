@@ -15,32 +15,32 @@
 //!   is rehashed with a random salt.
 //!
 //! Read `segment` first: it defines the bit layouts and the terms lane, slot word, window and home bucket.
-//! `frozen_views` and `barrier` let other threads read a frozen version of a table while its successor
+//! `read_views` and `barrier` let other threads read a read view of a table while its successor
 //! changes.
 
 mod barrier;
 mod cursor;
 mod defrag;
-mod frozen_views;
 mod handle;
 mod layout;
 mod prefetch;
+mod read_views;
 mod scan;
 mod segment;
 #[cfg(test)]
 mod tests;
 
 pub use cursor::{CursorScope, ScanPosition};
-pub(crate) use frozen_views::{Block, Link, TableVersion};
 pub use handle::{DictElement, DictLookup, DictMut, DictRef, Sharing};
 pub use prefetch::PREFETCH_BATCH_SIZE;
+pub(crate) use read_views::{Block, Link, TableVersion};
 pub use scan::{DictIter, DictStats, ScanFrontier};
 
 use crate::hash::next_table_seed;
 use crate::{keys_equal, prefetch};
 use aikv_sys::throttle;
-use frozen_views::LinkCell;
 use handle::borrow_element;
+use read_views::LinkCell;
 use segment::{
     MAX_DEPTH, MAX_REGULAR_LENGTH, Segment, SegmentMut, home, length_for, next_length, slot_address,
     slot_window, slot_word, window,
@@ -79,7 +79,7 @@ pub struct Dict<E: DictElement> {
     seed: u64,
     /// Address of the slot word of the current [`DictMut`]. Keeps the guard within two registers.
     borrowed_word: usize,
-    /// Set in a frozen view, and in its successor until the first write after the last frozen view has ended.
+    /// Set in a read view, and in its successor until the first write after the last read view has ended.
     link: LinkCell<E>,
     elements: PhantomData<E>,
 }
@@ -187,7 +187,7 @@ impl<E: DictElement> Dict<E> {
         self.get_mut_with(hash, key, Self::copy_element)
     }
 
-    /// Like [`Dict::get_mut`]. If a frozen view reaches the element, `copy` makes its replacement, which must
+    /// Like [`Dict::get_mut`]. If a read view reaches the element, `copy` makes its replacement, which must
     /// have the same key. The replacement can leave out what the caller is about to overwrite.
     #[inline]
     pub fn get_mut_with(
@@ -254,7 +254,7 @@ impl<E: DictElement> Dict<E> {
         DictLookup::Live(unsafe { DictMut::new(self, found.word_ptr()) })
     }
 
-    /// Removes and returns the element with this key. If a frozen view reaches the element, the result is a
+    /// Removes and returns the element with this key. If a read view reaches the element, the result is a
     /// copy, which [`Dict::delete`] avoids.
     #[inline]
     pub fn remove(&mut self, hash: u64, key: &[u8]) -> Option<E> {
@@ -283,12 +283,12 @@ impl<E: DictElement> Dict<E> {
         is_match: impl FnMut(&E) -> bool,
         inspect: impl FnOnce(&E) -> T,
     ) -> Option<T> {
-        let has_frozen_views = self.begin_write();
+        let has_read_views = self.begin_write();
         let found = self.find(hash, is_match)?;
         let address = slot_address(found.word());
         // SAFETY: a found lane holds the address of a live element.
         let result = inspect(unsafe { borrow_element(&address) });
-        if has_frozen_views {
+        if has_read_views {
             self.delete_shared(hash, found.bucket, found.lane);
         } else {
             drop(self.take(hash, found));
@@ -305,7 +305,7 @@ impl<E: DictElement> Dict<E> {
     }
 
     /// Drops up to `max` elements. Returns true once the table is empty and can be reused. Until then, do not
-    /// use the table except to drain it further or drop it. `max` does not apply while the table has frozen
+    /// use the table except to drain it further or drop it. `max` does not apply while the table has read
     /// views.
     fn drain_some(&mut self, max: usize) -> bool {
         self.begin_write();
@@ -317,7 +317,7 @@ impl<E: DictElement> Dict<E> {
                 // SAFETY: the segment is dropped below.
                 unsafe { self.drop_elements(segment) };
             } else {
-                // SAFETY: the table is mutably borrowed and has no frozen views.
+                // SAFETY: the table is mutably borrowed and has no read views.
                 remaining -= self.drain_segment(unsafe { SegmentMut::new(segment) }, remaining);
                 if segment.header().count > 0 {
                     return false;
@@ -764,7 +764,7 @@ impl<E: DictElement> Dict<E> {
 impl<E: DictElement> Drop for Dict<E> {
     fn drop(&mut self) {
         match self.link.get() {
-            Some(link) if link.is_frozen_view() => link.end_frozen_view(),
+            Some(link) if link.is_read_view() => link.end_read_view(),
             _ => self.clear(),
         }
     }

@@ -21,7 +21,7 @@
 //! in hash order, so a scan visits it in one call. Segments above the regular maximum length are always
 //! salted.
 
-use super::frozen_views::{Block, TableVersion};
+use super::read_views::{Block, TableVersion};
 use aikv_sys::defrag::Defragger;
 use std::alloc::{Layout, alloc_zeroed, handle_alloc_error};
 use std::ops::{Deref, Range};
@@ -457,7 +457,7 @@ impl Deref for SegmentMut {
 
 impl SegmentMut {
     /// # Safety
-    /// The table must be mutably borrowed while the result is used, and no frozen view may reach the segment.
+    /// The table must be mutably borrowed while the result is used, and no read view may reach the segment.
     #[inline(always)]
     pub(super) unsafe fn new(segment: Segment) -> SegmentMut {
         SegmentMut(segment)

@@ -2,8 +2,8 @@
 
 use super::segment::MAX_DEPTH;
 use super::*;
-use crate::frozen_view_tests::Readers;
 use crate::hash::hash_key;
+use crate::read_view_tests::Readers;
 use crate::testing::Random;
 use aikv_sys::defrag::{DefragSelection, Defragger};
 use std::collections::{HashMap, HashSet};
@@ -123,8 +123,8 @@ fn defrag_all<const CRAFTED: bool>(
     }
 }
 
-/// Replaces `dict` with its successor. Returns a check that owns the frozen view.
-fn take_frozen_view<const CRAFTED: bool>(
+/// Replaces `dict` with its successor. Returns a check that owns the read view.
+fn take_read_view<const CRAFTED: bool>(
     dict: &mut Dict<Item<CRAFTED>>,
     model: &HashMap<Vec<u8>, u64>,
 ) -> impl Fn() + Send + use<CRAFTED> {
@@ -136,7 +136,7 @@ fn take_frozen_view<const CRAFTED: bool>(
     }
 }
 
-/// Compares random operations on `keys` with a `HashMap`, in growing, steady and shrinking phases. Frozen
+/// Compares random operations on `keys` with a `HashMap`, in growing, steady and shrinking phases. Read
 /// views come and go meanwhile.
 fn check_against_model<const CRAFTED: bool>(random: &mut Random, keys: &[Vec<u8>], operations: usize) {
     let mut dict = table::<CRAFTED>();
@@ -146,7 +146,7 @@ fn check_against_model<const CRAFTED: bool>(random: &mut Random, keys: &[Vec<u8>
     let mut readers = Readers::default();
     for operation in 0..operations {
         if random.below(operations as u64 / 60) == 0 {
-            readers.step(random, || take_frozen_view(&mut dict, &model));
+            readers.step(random, || take_read_view(&mut dict, &model));
         }
         // Interleave defrag steps with the operations, as the server does.
         cursor = dict.defrag_step(cursor, &mut defragger, &mut |item, defragger| {

@@ -2,7 +2,7 @@
 //! Nodes are grouped into *chunks* that track their element counts, so a lookup by index can skip whole
 //! chunks. Both ends are accessible in constant time. Interior nodes can be compressed with LZF.
 //!
-//! Frozen views share the chunks. A write copies a chunk with its nodes of up to 3 KiB. Larger nodes, which
+//! Read views share the chunks. A write copies a chunk with its nodes of up to 3 KiB. Larger nodes, which
 //! by default are all full ones, are shared by themselves.
 //!
 //! Elements are identified by index. Every operation that modifies the list takes the current

@@ -1,7 +1,7 @@
 //! Tests of quicklists against a `VecDeque` model, with small nodes and every kind of limit.
 
 use super::*;
-use crate::shared::testing::FrozenViews;
+use crate::shared::testing::ReadViews;
 use crate::testing::Random;
 use aikv_sys::defrag::{DefragSelection, Defragger};
 
@@ -77,7 +77,7 @@ fn step(random: &mut Random, list: &mut Quicklist, model: &mut VecDeque<Vec<u8>>
 fn run(random: &mut Random, limits: QuicklistLimits, steps: usize) {
     let (mut list, mut model) = (Quicklist::new(), VecDeque::new());
     let (mut defragger, mut cursor) = (Defragger::new(DefragSelection::All), 0);
-    let mut views = FrozenViews::new(all);
+    let mut views = ReadViews::new(all);
     for round in 0..steps {
         views.step(&mut list, 200);
         // Interleave defrag steps with the operations, as the server does.

@@ -79,7 +79,7 @@ impl<B: Share + Default + Deref<Target = [u8]>> SharedBytes<B> {
         }
     }
 
-    /// Returns the buffer for writing, or `None` if a frozen view has it too.
+    /// Returns the buffer for writing, or `None` if a read view has it too.
     pub fn get_mut(&mut self) -> Option<&mut B> {
         match &mut self.0 {
             Storage::Short(buffer) => Some(buffer),
@@ -87,14 +87,14 @@ impl<B: Share + Default + Deref<Target = [u8]>> SharedBytes<B> {
         }
     }
 
-    /// Returns the buffer, or a copy if a frozen view has it too.
+    /// Returns the buffer, or a copy if a read view has it too.
     pub fn into_buffer(mut self) -> B {
         take(self.make_mut())
     }
 }
 
 impl SharedBytes {
-    /// Moves the string if the defragger selects it, unless a frozen view has it too.
+    /// Moves the string if the defragger selects it, unless a read view has it too.
     pub fn defrag(&mut self, defragger: &mut Defragger) {
         if let Some(buffer) = self.get_mut() {
             defrag_slice(buffer, defragger);

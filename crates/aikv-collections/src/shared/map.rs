@@ -259,14 +259,14 @@ impl<K: Share + Ord, V: Share> Page<K, V> {
     }
 }
 
-/// An ordered map whose pages are shared with frozen views.
+/// An ordered map whose pages are shared with read views.
 #[derive(Clone)]
 pub struct SharedMap<K: Share, V: Share> {
     root: Option<Shared<Page<K, V>>>,
     len: usize,
 }
 
-/// An ordered set whose pages are shared with frozen views.
+/// An ordered set whose pages are shared with read views.
 pub type SharedSet<K> = SharedMap<K, ()>;
 
 impl<K: Share + Ord, V: Share> SharedMap<K, V> {
@@ -275,9 +275,9 @@ impl<K: Share + Ord, V: Share> SharedMap<K, V> {
         SharedMap { root: None, len: 0 }
     }
 
-    /// See [`Shared::frozen_view`].
-    pub fn frozen_view(&self) -> Self {
-        SharedMap { root: self.root.as_ref().map(Shared::frozen_view), len: self.len }
+    /// See [`Shared::read_view`].
+    pub fn read_view(&self) -> Self {
+        SharedMap { root: self.root.as_ref().map(Shared::read_view), len: self.len }
     }
 
     /// Returns the number of entries.
@@ -426,7 +426,7 @@ impl<K: Share + Ord, V: Share> SharedMap<K, V> {
         }
     }
 
-    /// Passes up to `count` values to `defrag`, starting at the key `from`, and skips those that a frozen
+    /// Passes up to `count` values to `defrag`, starting at the key `from`, and skips those that a read
     /// view has too. Returns the key at which to resume, or `None` when done.
     pub fn defrag_values(&mut self, from: K, count: usize, mut defrag: impl FnMut(&mut V)) -> Option<K> {
         let keys: Vec<K> = self.range(from..).take(count + 1).map(|(key, _)| key.clone()).collect();
@@ -438,7 +438,7 @@ impl<K: Share + Ord, V: Share> SharedMap<K, V> {
         keys.get(count).cloned()
     }
 
-    /// Moves the pages of a small map, except those that a frozen view has too.
+    /// Moves the pages of a small map, except those that a read view has too.
     pub fn defrag(&mut self, defragger: &mut Defragger) {
         if let Some(root) = self.root.as_mut().filter(|_| self.len <= MAX_DEFRAG_LEN) {
             Page::defrag(root, defragger);

@@ -1,8 +1,8 @@
 //! Containers that a value has in common with its readers, and that copy a small part on a write.
 //!
-//! [`Share::share`] returns the successor of a value, its *owner*. The original becomes a *frozen view*,
+//! [`Share::share`] returns the successor of a value, its *owner*. The original becomes a *read view*,
 //! which is only read and dropped, on any thread. A [`Shared`] chunk that the owner has let go of counts as
-//! [`RetainedMemory`] for as long as a frozen view keeps it alive. `Clone` is always a deep copy.
+//! [`RetainedMemory`] for as long as a read view keeps it alive. `Clone` is always a deep copy.
 
 mod bytes;
 pub mod map;
@@ -35,7 +35,7 @@ pub trait Share: Clone {
         self.clone()
     }
 
-    /// Called on the contents of a chunk that only frozen views will keep. Passes the call on to all fields,
+    /// Called on the contents of a chunk that only read views will keep. Passes the call on to all fields,
     /// so that nested chunks retire too. Returns the heap bytes outside of those chunks, which `share` would
     /// copy. A type that is never stored in a chunk need not implement this.
     fn retire(&self) -> usize {
@@ -55,7 +55,7 @@ impl Share for u32 {}
 impl Share for u64 {}
 impl Share for i64 {}
 
-/// For a name that a value has in several indexes. It counts as used memory until its last frozen view ends.
+/// For a name that a value has in several indexes. It counts as used memory until its last read view ends.
 impl Share for Arc<[u8]> {}
 
 impl<A: Share, B: Share> Share for (A, B) {
@@ -150,7 +150,7 @@ const EXCLUSIVE: isize = 0;
 /// The serial number of the owner's handle. Once the chunk has retired, its negated size in bytes instead.
 ///
 /// `Relaxed` suffices. Only the owner writes this number, and it has advanced the serial number before a
-/// frozen view can reach another thread. That thread may read an old number, but never the serial number of
+/// read view can reach another thread. That thread may read an old number, but never the serial number of
 /// its own handle.
 struct Ownership(AtomicIsize);
 
@@ -173,7 +173,7 @@ struct Block<T> {
 /// owner's. If that handle is dropped before the others, the chunk *retires*: it enters [`RetainedMemory`].
 pub struct Shared<T: Share> {
     block: Arc<Block<T>>,
-    /// Atomic only for [`Shared::frozen_view`].
+    /// Atomic only for [`Shared::read_view`].
     serial: AtomicIsize,
 }
 
@@ -187,15 +187,15 @@ impl<T: Share> Shared<T> {
         Shared { block: Arc::new(Block { value, ownership }), serial: EXCLUSIVE.into() }
     }
 
-    /// Like [`Share::share`], but `self` stays the owner, and the result is the frozen view.
-    pub fn frozen_view(&self) -> Self {
+    /// Like [`Share::share`], but `self` stays the owner, and the result is the read view.
+    pub fn read_view(&self) -> Self {
         let mut view = self.share();
         let newest = view.serial.get_mut();
         *newest = self.serial.swap(*newest, Relaxed);
         view
     }
 
-    /// Returns the value for writing. Copies it first if a frozen view has it too.
+    /// Returns the value for writing. Copies it first if a read view has it too.
     #[inline]
     pub fn make_mut(&mut self) -> &mut T {
         if self.block.ownership.0.load(Relaxed) != EXCLUSIVE {
@@ -214,7 +214,7 @@ impl<T: Share> Shared<T> {
         }
     }
 
-    /// Returns the value for writing, or `None` if a frozen view has it too.
+    /// Returns the value for writing, or `None` if a read view has it too.
     pub fn get_mut(&mut self) -> Option<&mut T> {
         let block = Arc::get_mut(&mut self.block)?;
         block.ownership = Ownership(AtomicIsize::new(EXCLUSIVE));
@@ -223,7 +223,7 @@ impl<T: Share> Shared<T> {
     }
 
     /// Moves the chunk if the defragger selects it, and returns the value so that the caller can move its
-    /// allocations. Returns `None` if a frozen view has the chunk too.
+    /// allocations. Returns `None` if a read view has the chunk too.
     pub fn defrag(&mut self, defragger: &mut Defragger) -> Option<&mut T>
     where
         T: Default,
@@ -246,7 +246,7 @@ impl<T: Share> Share for Shared<T> {
         Shared { block: Arc::clone(&self.block), serial: (serial + 1).into() }
     }
 
-    /// Does nothing for the handle of a frozen view, because the owner still uses the chunk or has retired
+    /// Does nothing for the handle of a read view, because the owner still uses the chunk or has retired
     /// it.
     fn retire(&self) -> usize {
         let state = &self.block.ownership.0;
@@ -261,7 +261,7 @@ impl<T: Share> Share for Shared<T> {
 
 impl<T: Share> Drop for Shared<T> {
     fn drop(&mut self) {
-        // If the last frozen view ends right after this check, dropping `block` takes the chunk off the
+        // If the last read view ends right after this check, dropping `block` takes the chunk off the
         // account.
         if Arc::strong_count(&self.block) > 1 {
             self.retire();

@@ -5,21 +5,21 @@ use crate::testing::Random;
 use std::mem::replace;
 use std::thread::{self, JoinHandle};
 
-/// Frozen views of different ages, each with the contents `C` that it must keep.
-pub struct FrozenViews<T, C: PartialEq> {
+/// Read views of different ages, each with the contents `C` that it must keep.
+pub struct ReadViews<T, C: PartialEq> {
     contents: fn(&T) -> C,
     open: Vec<(T, C)>,
     readers: Vec<JoinHandle<bool>>,
     random: Random,
 }
 
-impl<T: Share + Send + 'static, C: PartialEq + Send + 'static> FrozenViews<T, C> {
+impl<T: Share + Send + 'static, C: PartialEq + Send + 'static> ReadViews<T, C> {
     /// `contents` reads everything in a value.
     pub fn new(contents: fn(&T) -> C) -> Self {
-        FrozenViews { contents, open: Vec::new(), readers: Vec::new(), random: Random::from_env() }
+        ReadViews { contents, open: Vec::new(), readers: Vec::new(), random: Random::from_env() }
     }
 
-    /// Takes a frozen view of `owner` about once in `period` calls. As often, passes a random frozen view to
+    /// Takes a read view of `owner` about once in `period` calls. As often, passes a random read view to
     /// a thread that checks and drops it while the caller goes on writing.
     pub fn step(&mut self, owner: &mut T, period: u64) {
         let contents = self.contents;
@@ -38,7 +38,7 @@ impl<T: Share + Send + 'static, C: PartialEq + Send + 'static> FrozenViews<T, C>
     }
 }
 
-impl<T, C: PartialEq> Drop for FrozenViews<T, C> {
+impl<T, C: PartialEq> Drop for ReadViews<T, C> {
     fn drop(&mut self) {
         let are_open_intact = self.open.iter().all(|(view, expected)| (self.contents)(view) == *expected);
         let were_ended_intact = self.readers.drain(..).all(|reader| reader.join().unwrap_or(false));

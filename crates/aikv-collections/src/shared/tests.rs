@@ -1,6 +1,6 @@
 //! Tests of the shared containers against models, and of their memory accounting.
 
-use super::testing::FrozenViews;
+use super::testing::ReadViews;
 use super::*;
 use crate::testing::Random;
 use aikv_sys::alloc::{ledger, used_memory};
@@ -13,7 +13,7 @@ fn map_matches_btree_map_beside_views() {
     let (mut random, mut defragger) = (Random::from_env(), Defragger::new(DefragSelection::All));
     let (mut map, mut model) = (SharedMap::<u64, u64>::new(), BTreeMap::new());
     let mut views =
-        FrozenViews::new(|map: &SharedMap<u64, u64>| map.iter().map(|(k, v)| (*k, *v)).collect::<Vec<_>>());
+        ReadViews::new(|map: &SharedMap<u64, u64>| map.iter().map(|(k, v)| (*k, *v)).collect::<Vec<_>>());
     let phase_len = if cfg!(miri) { 200 } else { 40_000 };
     for round in 0..4 * phase_len {
         views.step(&mut map, 500);
@@ -71,8 +71,7 @@ fn map_of_large_values_keeps_its_leaves_small() {
     let (mut random, mut map, mut model) =
         (Random::from_env(), SharedMap::<u64, SharedBytes>::new(), BTreeMap::new());
     for _ in 0..if cfg!(miri) { 50 } else { 5_000 } {
-        let (key, len, _view) =
-            (random.below(1_000), 1_000 + random.below(2_000) as usize, map.frozen_view());
+        let (key, len, _view) = (random.below(1_000), 1_000 + random.below(2_000) as usize, map.read_view());
         if let Some(len) = model.remove(&key) {
             assert_eq!(map.remove(&key).unwrap().len(), len);
         } else {
@@ -88,7 +87,7 @@ fn map_of_large_values_keeps_its_leaves_small() {
 fn vec_matches_vec_beside_views() {
     let mut random = Random::from_env();
     let (mut items, mut model) = (SharedVec::<u64, 4>::filled(7, 9), vec![7; 9]);
-    let mut views = FrozenViews::new(|items: &SharedVec<u64, 4>| Vec::from_iter(items.iter().copied()));
+    let mut views = ReadViews::new(|items: &SharedVec<u64, 4>| Vec::from_iter(items.iter().copied()));
     for round in 0..if cfg!(miri) { 200 } else { 5_000 } {
         views.step(&mut items, 20);
         let index = random.below(model.len().max(1) as u64) as usize;
@@ -126,7 +125,7 @@ fn chunks_are_retained_from_when_the_owner_lets_go_until_they_are_freed() {
     }
     let alone = counted();
     for step in [700, 75, 50] {
-        views.push(map.frozen_view());
+        views.push(map.read_view());
         for key in (0..5_000).step_by(step) {
             map.get_mut(&key).unwrap().make_mut()[0] += 1;
         }

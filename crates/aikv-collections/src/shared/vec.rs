@@ -81,7 +81,7 @@ impl<T: Share, const PAGE_LEN: usize, const FLAT_PAGES: usize> SharedVec<T, PAGE
         }
     }
 
-    /// Returns an item for defragmentation, or `None` if it does not exist or a frozen view has its page too.
+    /// Returns an item for defragmentation, or `None` if it does not exist or a read view has its page too.
     pub fn get_unshared(&mut self, index: usize) -> Option<&mut T> {
         match &mut self.0 {
             Storage::Flat(items) => items.get_mut(index),

@@ -1,8 +1,8 @@
-//! The write barrier of the tree: the only way to write to a node or to free one. A node that a frozen view
-//! reaches is copied and retired like a segment of the table; see `dict::frozen_views`. The copy of a node is
+//! The write barrier of the tree: the only way to write to a node or to free one. A node that a read view
+//! reaches is copied and retired like a segment of the table; see `dict::read_views`. The copy of a node is
 //! stored in its parent, so write access is always gained from the root downward.
 //!
-//! The tree does not know whether it belongs to a frozen view. `SortedSet` calls `Dict::begin_write` first.
+//! The tree does not know whether it belongs to a read view. `SortedSet` calls `Dict::begin_write` first.
 
 use super::btree::{BTree, TreePosition};
 use super::node::{Inner, Leaf, NodePtr};
@@ -11,7 +11,7 @@ use aikv_sys::throttle;
 use std::alloc::Layout;
 use std::ptr::NonNull;
 
-/// A node that no frozen view reaches.
+/// A node that no read view reaches.
 #[derive(Clone, Copy)]
 pub(super) struct NodeMut(NodePtr);
 
@@ -35,7 +35,7 @@ impl NodeMut {
     }
 }
 
-/// A position whose nodes no frozen view reaches.
+/// A position whose nodes no read view reaches.
 #[derive(Clone, Copy)]
 pub(super) struct PositionMut<'a>(&'a TreePosition);
 
@@ -100,7 +100,7 @@ impl BTree {
     #[cold]
     #[inline(never)]
     fn unshare(&mut self, node: NodePtr, height: usize) -> NodePtr {
-        self.link.take_if(|link| !link.has_frozen_views());
+        self.link.take_if(|link| !link.has_read_views());
         // SAFETY: callers pass a live node of this tree with its correct height.
         if !self.link.as_ref().is_some_and(|link| link.is_shared(unsafe { born(node, height) })) {
             return node;

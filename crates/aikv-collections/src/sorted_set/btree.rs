@@ -32,7 +32,7 @@ const INNER_MIN: usize = INNER_CAPACITY / 3;
 const MAX_HEIGHT: usize = 12;
 
 /// A B+ tree with subtree counts. Does not own the members. `SortedSet` drops the nodes, unless it is a
-/// frozen view.
+/// read view.
 #[derive(Default)]
 pub(super) struct BTree {
     pub(super) root: Option<NodePtr>,
@@ -41,7 +41,7 @@ pub(super) struct BTree {
     pub(super) len: usize,
     pub(super) leaves: u32,
     pub(super) inners: u32,
-    /// The table's link, for as long as frozen views may reach nodes of this tree.
+    /// The table's link, for as long as read views may reach nodes of this tree.
     pub(super) link: Option<Arc<Link<ScoredMember>>>,
 }
 

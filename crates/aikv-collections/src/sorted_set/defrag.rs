@@ -4,7 +4,7 @@
 //! A member's address is stored in the table and in a leaf. If the member is the first of a subtree, the
 //! parent's entry for that subtree also stores the address. A leaf's address is stored only in its parent.
 //!
-//! A set that shares pieces with frozen views is skipped, so this module writes to nodes without the barrier.
+//! A set that shares pieces with read views is skipped, so this module writes to nodes without the barrier.
 
 use super::SortedSet;
 use super::btree::BTree;

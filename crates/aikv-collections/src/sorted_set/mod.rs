@@ -69,7 +69,7 @@ pub struct SortedSet {
 impl Drop for SortedSet {
     fn drop(&mut self) {
         if let Some(root) = self.tree.root
-            && !self.members.is_frozen_view()
+            && !self.members.is_read_view()
         {
             self.tree.drop_subtree(root, self.tree.height);
         }
@@ -82,7 +82,7 @@ impl SortedSet {
         SortedSet::default()
     }
 
-    /// Returns a successor, and makes this set a frozen view; see [`Dict::share`].
+    /// Returns a successor, and makes this set a read view; see [`Dict::share`].
     pub fn share(&self) -> SortedSet {
         let (members, link) = self.members.share_with_link();
         SortedSet { tree: BTree { link: Some(link), ..self.tree }, members }
@@ -141,7 +141,7 @@ impl SortedSet {
         Some(old)
     }
 
-    /// The trees of frozen views point to the existing member, so a new score needs a new member.
+    /// The trees of read views point to the existing member, so a new score needs a new member.
     /// `Dict::get_mut` must not make it, because that would retire the old member while this tree still
     /// points to it.
     #[cold]

@@ -1,7 +1,7 @@
 //! Tests of the sorted set against a model made of a `BTreeSet` and a `HashMap`.
 
 use super::*;
-use crate::frozen_view_tests::Readers;
+use crate::read_view_tests::Readers;
 use crate::testing::Random;
 use aikv_sys::defrag::{DefragSelection, Defragger};
 use std::collections::{BTreeSet, HashMap};
@@ -75,8 +75,8 @@ fn compare(set: &SortedSet, model: &Model, random: &mut Random) {
     }
 }
 
-/// Replaces `set` with its successor. Returns a check that owns the frozen view.
-fn take_frozen_view(set: &mut SortedSet, model: &Model) -> impl Fn() + Send + use<> {
+/// Replaces `set` with its successor. Returns a check that owns the read view.
+fn take_read_view(set: &mut SortedSet, model: &Model) -> impl Fn() + Send + use<> {
     let (view, all) = (std::mem::replace(set, set.share()), model.all());
     move || {
         view.check();
@@ -93,7 +93,7 @@ fn run(random: &mut Random, style: u64, steps: u64) {
     let mut readers = Readers::default();
     for step in 0..steps {
         if random.below(steps / 100) == 0 {
-            readers.step(random, || take_frozen_view(&mut set, &model));
+            readers.step(random, || take_read_view(&mut set, &model));
         }
         // Interleave defrag steps with the operations, as the server does.
         if random.below(3) == 0 {
@@ -183,7 +183,7 @@ fn load_accepts_members_in_any_order() {
         let mut rest = &all[..];
         let (mut readers, mut loaded) = (Readers::default(), Model::default());
         while !rest.is_empty() {
-            readers.step(&mut random, || take_frozen_view(&mut set, &loaded));
+            readers.step(&mut random, || take_read_view(&mut set, &loaded));
             let (chunk, later) = rest.split_at(rest.len().min(1 + random.below(100) as usize));
             assert!(set.load(chunk.iter().map(|(bytes, score)| (&bytes[..], *score))));
             for (bytes, score) in chunk {

@@ -8,8 +8,8 @@ use aikv_db::command::spec::{Flags, KeySpec, READS_KEY, Spec, access, key};
 use aikv_db::command::{Ctx, DataFn, Outcome, check_type};
 use aikv_db::resp::{Args, Reply};
 use aikv_db::value::ValueType;
-use aikv_db::value::frozen_string::{Extent, StringMut};
 use aikv_db::value::string::{self, Digits};
+use aikv_db::value::string_view::{Extent, StringMut};
 use aikv_sys::util::bits;
 use aikv_sys::util::num::parse_i64;
 

@@ -9,7 +9,7 @@ use aikv_db::command::spec::{Deprecated, Flags, READS_FAST, READS_KEY, Spec, acc
 use aikv_db::command::{Ctx, DataFn, Outcome, check_type};
 use aikv_db::keyspace::change_log::{EventClass, KeyspaceEvent};
 use aikv_db::keyspace::{HashedKey, Keyspace};
-use aikv_db::value::frozen_string::{Extent, StringMut};
+use aikv_db::value::string_view::{Extent, StringMut};
 use aikv_db::value::{Entry, ValueType, string};
 use std::ops::Range;
 

@@ -4,7 +4,7 @@ use super::Keyspace;
 use super::lru_lfu::AccessClock;
 use crate::value::Entry;
 use crate::value::cold::{ColdCopy, read_frames};
-use crate::value::frozen_string::FrozenString;
+use crate::value::string_view::StringView;
 use aikv_sys::crash::with_key;
 use std::io;
 
@@ -24,7 +24,7 @@ pub struct DatasetKey<'a> {
     /// The key with its value and expire time. The value is never cold.
     pub entry: &'a Entry,
     /// The value, if it is a large string in a snapshot. `entry` then holds an empty string instead.
-    pub large_string: Option<&'a FrozenString>,
+    pub large_string: Option<&'a StringView>,
     /// Interprets the LRU or LFU field of `entry`.
     pub access: AccessClock,
 }
@@ -101,7 +101,7 @@ impl<'a> KeyVisitor<'a> {
         &mut self,
         db: usize,
         entry: &Entry,
-        large_string: Option<&FrozenString>,
+        large_string: Option<&StringView>,
     ) -> io::Result<()> {
         with_key(entry.key(), || (self.visit)(DatasetKey { db, entry, large_string, access: self.access }))
     }

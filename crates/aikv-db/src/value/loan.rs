@@ -2,8 +2,8 @@
 //! with the reader, so that write is cheap. A large string saves the changed pages for a snapshot. A JSON
 //! document must be copied whole, and so must any other string.
 
-use super::frozen_string::{FrozenStrings, StringMut};
 use super::json::cost::CopyCost;
+use super::string_view::{StringMut, StringViews};
 use super::{Object, object_bytes, share_object};
 use aikv_collections::blob::Blob;
 use aikv_collections::entry::Lendable;
@@ -21,7 +21,7 @@ pub(crate) trait CopyPolicy {
     fn record_copy(&self, ns: u64);
 
     /// Returns the large strings of the running snapshot.
-    fn frozen_strings(&self) -> MutexGuard<'_, FrozenStrings>;
+    fn string_views(&self) -> MutexGuard<'_, StringViews>;
 }
 
 thread_local! {
@@ -90,16 +90,16 @@ pub(super) fn change_shared_string<R>(
 ) -> R {
     let policy = policy();
     if let Some(policy) = &policy {
-        // Holding the frozen view keeps the count of the other readers exact.
-        let view = policy.frozen_strings().find(blob);
+        // Holding the read view keeps the count of the other readers exact.
+        let view = policy.string_views().find(blob);
         policy.wait_unless_it_fits(blob.len(), &|| blob.readers() <= u32::from(view.is_some()));
-        match policy.frozen_strings().change_in_place(blob, len, change) {
+        match policy.string_views().change_in_place(blob, len, change) {
             Ok(result) => return result,
             Err(unused) => change = unused,
         }
         // A copy needs no more memory than without a snapshot, unless that still keeps an earlier copy.
         policy.wait_unless_it_fits(blob.len(), &|| {
-            !blob.is_shared() || policy.frozen_strings().unowned_bytes() <= headroom::guaranteed_bytes()
+            !blob.is_shared() || policy.string_views().unowned_bytes() <= headroom::guaranteed_bytes()
         });
     }
     if blob.readers() > 0 {

@@ -6,7 +6,6 @@ pub mod array;
 pub mod cold;
 pub(crate) mod defrag;
 pub mod digest;
-pub mod frozen_string;
 pub mod hash;
 pub mod hyperloglog;
 pub mod json;
@@ -21,6 +20,7 @@ mod share_tests;
 pub mod sketch;
 pub mod stream;
 pub mod string;
+pub mod string_view;
 pub mod suggestions;
 #[cfg(test)]
 mod tests;
@@ -548,7 +548,7 @@ pub(crate) fn duplicate_object(object: &Object) -> Object {
 }
 
 /// Returns the successor of an object that readers have borrowed. The keyspace keeps the successor,
-/// and `object` becomes a *frozen view*, which must never be changed or shared again. The two have their
+/// and `object` becomes a *read view*, which must never be changed or shared again. The two have their
 /// large parts in common until the successor changes them. Either may be dropped first, on any thread.
 pub(crate) fn share_object(object: &Object) -> Object {
     match object {

@@ -35,14 +35,14 @@ fn fingerprint(entry: &Entry) -> u64 {
     hasher.finish()
 }
 
-/// Leaves the successor in `entry`, and returns the frozen view.
-fn take_frozen_view(entry: &mut Entry) -> Entry {
+/// Leaves the successor in `entry`, and returns the read view.
+fn take_read_view(entry: &mut Entry) -> Entry {
     let PayloadMut::Object(object) = entry.payload_mut() else { panic!("the value is too small") };
     let view = std::mem::replace(object, share_object(object));
     Entry::new(b"", entry.kind(), NewPayload::Object(Box::new(view)), None)
 }
 
-/// Builds a value with `len` writes. Then applies further writes once without and once with frozen views.
+/// Builds a value with `len` writes. Then applies further writes once without and once with read views.
 fn check_sharing(new: impl Fn() -> Entry, len: u64, write: impl Fn(&mut Entry, u64)) {
     ledger::isolate_thread();
     let (mut defragger, mut views) = (Defragger::new(DefragSelection::All), Vec::with_capacity(3));
@@ -61,7 +61,7 @@ fn check_sharing(new: impl Fn() -> Entry, len: u64, write: impl Fn(&mut Entry, u
     }
     for mut batch in batches {
         let (contents, before) = (fingerprint(&entry), used_memory());
-        views.push((take_frozen_view(&mut entry), contents));
+        views.push((take_read_view(&mut entry), contents));
         let share_bytes = used_memory() - before;
         assert!(share_bytes < 16 << 10, "sharing took {share_bytes} bytes");
         view_bytes += share_bytes;

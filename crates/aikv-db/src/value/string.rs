@@ -1,8 +1,8 @@
 //! The string type. Integers and short strings are stored in the entry, and long strings in a shared blob.
 //! The encoding names match `OBJECT ENCODING` in Redis: `int`, `embstr` (up to 44 bytes) and `raw`.
 
-use super::frozen_string::{Extent, StringMut};
 use super::loan::{change_shared_string, wait_unless_pages_fit};
+use super::string_view::{Extent, StringMut};
 use super::{Entry, ValueType};
 use crate::resp::Reply;
 use crate::resp::reply::SHARED_BYTES_MIN;

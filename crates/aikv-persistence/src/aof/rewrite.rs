@@ -8,8 +8,8 @@ use aikv_db::keyspace::dataset::{Dataset, DatasetKey};
 use aikv_db::resp::{push_arg, push_header, push_request};
 use aikv_db::search::saved::SavedCatalog;
 use aikv_db::value::array::{self, ArrayView, INDEX_MAX, IndexRange};
-use aikv_db::value::frozen_string::FrozenString;
 use aikv_db::value::stream::{ConsumerGroup, Stream, StreamId};
+use aikv_db::value::string_view::StringView;
 use aikv_db::value::{
     self, DigitBuffer, Direction, Entry, ValueType, entry_type, hash, list, module_type, set, stream, string,
     zset,
@@ -211,7 +211,7 @@ impl CommandWriter<'_> {
     }
 
     /// Writes a SET without buffering its value.
-    fn large_string(&mut self, key: &[u8], view: &FrozenString) -> io::Result<()> {
+    fn large_string(&mut self, key: &[u8], view: &StringView) -> io::Result<()> {
         self.header(3);
         self.args(&[b"SET", key]);
         write!(self.pending, "${}\r\n", view.len_bytes())?;

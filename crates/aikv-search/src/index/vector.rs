@@ -322,11 +322,9 @@ impl VectorField {
     pub(super) fn save_graph(&self) -> Option<SavedGraph> {
         match &self.pending_graph {
             Some(graph) => Some(graph.to_saved()),
-            None => Some(SavedGraph::new(
-                self.seed,
-                self.fingerprints.frozen_view(),
-                self.index.graph_snapshot()?,
-            )),
+            None => {
+                Some(SavedGraph::new(self.seed, self.fingerprints.read_view(), self.index.graph_snapshot()?))
+            }
         }
     }
 

@@ -64,12 +64,12 @@ impl Graph {
     }
 
     /// Returns the links as they are now, without copying them.
-    pub(crate) fn frozen_view(&self) -> Graph {
+    pub(crate) fn read_view(&self) -> Graph {
         Graph {
             m: self.m,
-            nodes: self.nodes.frozen_view(),
-            base_links: self.base_links.frozen_view(),
-            upper_links: self.upper_links.frozen_view(),
+            nodes: self.nodes.read_view(),
+            base_links: self.base_links.read_view(),
+            upper_links: self.upper_links.read_view(),
         }
     }
 

@@ -46,11 +46,11 @@ impl UpperLevels {
         UpperLevels { slots: SharedMap::new(), links: Rows::new(m), keys: Rows::new(1) }
     }
 
-    pub(super) fn frozen_view(&self) -> UpperLevels {
+    pub(super) fn read_view(&self) -> UpperLevels {
         UpperLevels {
-            slots: self.slots.frozen_view(),
-            links: self.links.frozen_view(),
-            keys: self.keys.frozen_view(),
+            slots: self.slots.read_view(),
+            links: self.links.read_view(),
+            keys: self.keys.read_view(),
         }
     }
 

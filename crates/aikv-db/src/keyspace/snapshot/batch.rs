@@ -2,7 +2,7 @@
 //! values are copied, and blobs and objects are shared with the writer.
 
 use crate::value::cold::ColdCopy;
-use crate::value::frozen_string::{FrozenString, FrozenStrings};
+use crate::value::string_view::{StringView, StringViews};
 use crate::value::{self, Entry, Object};
 use aikv_collections::entry::{LentEntry, MAX_INLINE, NewPayload, Payload, PinnedEntry};
 use aikv_sys::alloc::ledger::RetainedMemory;
@@ -36,7 +36,7 @@ enum RecordValue {
 struct LargeString {
     /// The key, the expire time and the access time, with an empty value.
     shell: Entry,
-    view: Arc<FrozenString>,
+    view: Arc<StringView>,
 }
 
 /// Captured entries of one database.
@@ -114,7 +114,7 @@ impl Batch {
     }
 
     /// Adds an entry that [`Batch::copy`] does not accept.
-    pub(super) fn push(&mut self, mut entry: PinnedEntry<'_, Object>, views: &mut FrozenStrings) {
+    pub(super) fn push(&mut self, mut entry: PinnedEntry<'_, Object>, views: &mut StringViews) {
         self.count_allocations(|batch| {
             if let Some(copy) = ColdCopy::of(batch.db, &entry) {
                 batch.bytes += copy.memory_bytes();
@@ -158,7 +158,7 @@ impl Batch {
 
     pub(super) fn for_each(
         &self,
-        mut visit: impl FnMut(&Entry, Option<&FrozenString>) -> io::Result<()>,
+        mut visit: impl FnMut(&Entry, Option<&StringView>) -> io::Result<()>,
     ) -> io::Result<()> {
         let mut text = &self.text[..];
         let mut take = |len: u16| text.split_off(..usize::from(len)).expect("the text covers all records");

@@ -276,7 +276,7 @@ impl Keyspace {
             self.dbs[db].snapshot.stop_capturing();
         }
         if !aikv_sys::fork::in_child() {
-            let old_strings = self.snapshots.readers.frozen_strings().detach_all();
+            let old_strings = self.snapshots.readers.string_views().detach_all();
             if !old_strings.is_empty() {
                 self.free_thread.drop_later(Box::new(old_strings), 1);
             }

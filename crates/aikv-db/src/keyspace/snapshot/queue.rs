@@ -156,7 +156,7 @@ impl SnapshotQueue {
         }
         let mut open = self.open_loans();
         let batch = open.entry(db).or_insert_with(|| Batch::new(db));
-        batch.push(entry, &mut self.readers.frozen_strings());
+        batch.push(entry, &mut self.readers.string_views());
         if batch.bytes() >= batch_bytes {
             self.submit(std::mem::replace(batch, Batch::new(db)));
         }

@@ -3,8 +3,8 @@
 
 use super::queue::SnapshotQueue;
 use crate::keyspace::Keyspace;
-use crate::value::frozen_string::FrozenStrings;
 use crate::value::loan::{CopyPolicy, set_copy_policy};
+use crate::value::string_view::StringViews;
 use aikv_sys::alloc::headroom;
 use aikv_sys::alloc::ledger::RetainedMemory;
 use aikv_sys::alloc::thresholds::READER_ALLOWANCE_BYTES;
@@ -51,7 +51,7 @@ pub(super) struct Readers {
     pub(super) stats: SnapshotStats,
     /// The latest snapshot, which a wait aborts if its writer is stalled.
     queue: Mutex<Weak<SnapshotQueue>>,
-    frozen_strings: Mutex<FrozenStrings>,
+    string_views: Mutex<StringViews>,
     /// False in simulations, where the readers run on the main thread, which therefore cannot wait for them.
     has_threads: bool,
 }
@@ -61,7 +61,7 @@ impl Readers {
         Arc::new(Readers {
             stats: SnapshotStats::default(),
             queue: Mutex::default(),
-            frozen_strings: Mutex::default(),
+            string_views: Mutex::default(),
             has_threads,
         })
     }
@@ -117,8 +117,8 @@ impl CopyPolicy for Readers {
         }
     }
 
-    fn frozen_strings(&self) -> MutexGuard<'_, FrozenStrings> {
-        self.frozen_strings.lock().unwrap_or_else(PoisonError::into_inner)
+    fn string_views(&self) -> MutexGuard<'_, StringViews> {
+        self.string_views.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -17,7 +17,7 @@ const NEW_WINDOW_SPREAD_MAX: usize = 4;
 /// A dense slice becomes sparse if it has more than this many cells per element. This bounds the memory that
 /// one element can occupy.
 const WINDOW_SPREAD_MAX: usize = 16;
-/// A longer value is shared with frozen views by itself, so that a write to its slice does not copy it. That
+/// A longer value is shared with read views by itself, so that a write to its slice does not copy it. That
 /// takes 64 more bytes, which is too much for shorter values.
 const COPIED_BYTES_MAX: usize = 4 << 10;
 

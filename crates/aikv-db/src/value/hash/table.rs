@@ -123,7 +123,7 @@ impl FieldTable {
         self.fields.defrag_step(cursor, defragger, &mut HashField::defrag)
     }
 
-    /// Returns a successor, and makes this table a frozen view; see [`Dict::share`].
+    /// Returns a successor, and makes this table a read view; see [`Dict::share`].
     pub(crate) fn share(&self) -> FieldTable {
         FieldTable { fields: self.fields.share(), expire_index: self.expire_index.share() }
     }

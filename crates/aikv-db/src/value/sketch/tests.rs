@@ -8,7 +8,7 @@ use super::t_digest::{Overflow, TDigest};
 use super::top_k::TopK;
 use super::{Failure, Grid, Limits, Modulus, Sketch};
 use crate::value::module_type::{FieldReader, ModuleField};
-use aikv_collections::shared::testing::FrozenViews;
+use aikv_collections::shared::testing::ReadViews;
 use aikv_sys::util::rng::{Rng, test_seed};
 
 /// Allows allocations up to this size.
@@ -78,7 +78,7 @@ fn modulus_matches_division() {
 /// Applies the same changes to a sketch and to a copy that is reloaded at random times.
 fn assert_reloads_are_invisible<T: Sketch>(mut sketch: T, change: impl Fn(&mut T, u64)) {
     let (mut copy, mut rng) = (sketch.clone(), Rng::from_seed(test_seed()));
-    let mut views = FrozenViews::new(|sketch: &T| encode(sketch));
+    let mut views = ReadViews::new(|sketch: &T| encode(sketch));
     for _ in 0..1_000 {
         views.step(&mut sketch, 50);
         let number = rng.below(300);

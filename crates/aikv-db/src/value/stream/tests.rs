@@ -1,7 +1,7 @@
 //! Model tests for streams, and a comparison with node bytes written by Redis.
 
 use super::*;
-use aikv_collections::shared::testing::FrozenViews;
+use aikv_collections::shared::testing::ReadViews;
 use aikv_collections::testing::Random;
 use aikv_sys::defrag::{DefragSelection, Defragger};
 use std::collections::BTreeMap;
@@ -91,7 +91,7 @@ fn entries_match_model() {
     let mut added = 0;
     let (mut defragger, mut cursor) = (Defragger::new(DefragSelection::All), StreamId::MIN);
     let mut views =
-        FrozenViews::new(|stream: &Stream| Vec::from_iter(stream.nodes().map(|(id, lp)| (id, lp.to_vec()))));
+        ReadViews::new(|stream: &Stream| Vec::from_iter(stream.nodes().map(|(id, lp)| (id, lp.to_vec()))));
     for round in 0..6_000 {
         views.step(&mut stream, 50);
         // Interleave defragmentation steps with the operations, as active defrag does.
@@ -163,7 +163,7 @@ fn consumer_group_matches_model() {
     let mut model = BTreeMap::<StreamId, (Vec<u8>, i64, u64)>::new();
     let names: Vec<Vec<u8>> = (0..9).map(|i| format!("consumer{i}").into_bytes()).collect();
     let mut defragger = Defragger::new(DefragSelection::All);
-    let mut views = FrozenViews::new(|group: &ConsumerGroup| format!("{group:?}"));
+    let mut views = ReadViews::new(|group: &ConsumerGroup| format!("{group:?}"));
     for round in 5..6_000i64 {
         views.step(&mut group, 50);
         if round % 7 == 0 {

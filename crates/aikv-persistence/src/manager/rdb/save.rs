@@ -239,7 +239,7 @@ impl Persistence {
     }
 
     /// Lets INFO count the last Raft snapshot and backup as saves, because a node has no save points. A
-    /// script that has sent BGSAVE copies the RDB file once the time changes, so BGSAVE freezes the time.
+    /// script that has sent BGSAVE copies the RDB file once the time changes, so BGSAVE keeps the old time.
     pub fn report_node_saves(&mut self, now_s: i64) {
         if self.rdb.scheduled || self.child.as_ref().is_some_and(|child| child.kind == ChildKind::Rdb) {
             return;

@@ -1,7 +1,7 @@
-//! A snapshot's frozen view of a large string that the keyspace keeps changing in place.
+//! A snapshot's read view of a large string that the keyspace keeps changing in place.
 //!
-//! The frozen view consists of the current string and the old contents of the pages that have changed, under
-//! one mutex. A write takes the frozen view's reference to the blob for as long as it holds the mutex. The
+//! The read view consists of the current string and the old contents of the pages that have changed, under
+//! one mutex. A write takes the read view's reference to the blob for as long as it holds the mutex. The
 //! keyspace is then the only owner, and can change or move the bytes. Any write that bypasses this module
 //! finds the blob shared and copies it, which is slow but correct.
 
@@ -15,7 +15,7 @@ use std::io;
 use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
-/// A string of up to this length gets no frozen view, and its first write copies it.
+/// A string of up to this length gets no read view, and its first write copies it.
 const MAX_COPIED_BYTES: usize = 8 << 10;
 /// A quarter of what a fork copies. The map of the pages adds about 5%.
 const PAGE_BYTES: usize = 1 << 10;
@@ -71,7 +71,7 @@ pub struct StringMut<'a> {
 }
 
 impl<'a> StringMut<'a> {
-    /// Wraps bytes that no frozen view has.
+    /// Wraps bytes that no read view has.
     #[inline]
     pub(super) fn new(bytes: &'a mut [u8]) -> Self {
         StringMut { bytes, old_pages: None }
@@ -100,12 +100,12 @@ struct State {
 }
 
 /// A large string as it was when a snapshot captured it.
-pub struct FrozenString {
+pub struct StringView {
     len: usize,
     state: Mutex<State>,
 }
 
-impl FrozenString {
+impl StringView {
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -139,31 +139,31 @@ impl FrozenString {
     }
 }
 
-/// The frozen views of one snapshot, by the address of their bytes. A frozen view thus follows its value to
-/// any key or database. A live frozen view keeps its blob alive, so its address is not reused. Only the main
+/// The read views of one snapshot, by the address of their bytes. A read view thus follows its value to
+/// any key or database. A live read view keeps its blob alive, so its address is not reused. Only the main
 /// thread uses this.
 #[derive(Default)]
-pub(crate) struct FrozenStrings(HashMap<usize, Weak<FrozenString>>);
+pub(crate) struct StringViews(HashMap<usize, Weak<StringView>>);
 
 fn address(blob: &Blob) -> usize {
     blob.as_slice().as_ptr().addr()
 }
 
-impl FrozenStrings {
-    /// Returns the frozen view that holds this blob.
-    pub(super) fn find(&self, blob: &Blob) -> Option<Arc<FrozenString>> {
+impl StringViews {
+    /// Returns the read view that holds this blob.
+    pub(super) fn find(&self, blob: &Blob) -> Option<Arc<StringView>> {
         self.0.get(&address(blob))?.upgrade()
     }
 
-    /// Returns the length of the strings that only their frozen views keep alive.
+    /// Returns the length of the strings that only their read views keep alive.
     pub(super) fn unowned_bytes(&self) -> usize {
         let is_unowned =
-            |view: &Arc<FrozenString>| view.lock().current.as_ref().is_some_and(|it| !it.has_owner());
+            |view: &Arc<StringView>| view.lock().current.as_ref().is_some_and(|it| !it.has_owner());
         self.0.values().filter_map(Weak::upgrade).filter(is_unowned).map(|view| view.len).sum()
     }
 
-    /// Returns a frozen view of an unsaved entry, or `None` unless that is a large string.
-    pub(crate) fn capture(&mut self, entry: &Entry) -> Option<Arc<FrozenString>> {
+    /// Returns a read view of an unsaved entry, or `None` unless that is a large string.
+    pub(crate) fn capture(&mut self, entry: &Entry) -> Option<Arc<StringView>> {
         let Payload::Blob(blob) = entry.payload() else { return None };
         if blob.len() <= MAX_COPIED_BYTES || entry_type(entry) != ValueType::String {
             return None;
@@ -174,7 +174,7 @@ impl FrozenStrings {
         }
         let old_pages = OldPages { string_len: blob.len(), ..OldPages::default() };
         let state = Mutex::new(State { current: Some(LentBlob::new(blob)?), old_pages });
-        let view = Arc::new(FrozenString { len: blob.len(), state });
+        let view = Arc::new(StringView { len: blob.len(), state });
         if self.0.len() == self.0.capacity() {
             // Forget the strings that have been written, at a constant cost per capture.
             self.0.retain(|_, view| view.strong_count() > 0);
@@ -184,7 +184,7 @@ impl FrozenStrings {
         Some(view)
     }
 
-    /// Pads `blob` to `len` bytes and changes it in place, if a frozen view is its only other holder.
+    /// Pads `blob` to `len` bytes and changes it in place, if a read view is its only other holder.
     ///
     /// # Errors
     /// Otherwise returns `change`, without having called it.
@@ -210,10 +210,10 @@ impl FrozenStrings {
         Ok(result)
     }
 
-    /// Ends all loans, even if the snapshot's thread hangs. Returns the memory of each frozen view that was
+    /// Ends all loans, even if the snapshot's thread hangs. Returns the memory of each read view that was
     /// left, for another thread to free.
     pub(crate) fn detach_all(&mut self) -> Vec<impl Send + use<>> {
-        let detach = |view: Arc<FrozenString>| {
+        let detach = |view: Arc<StringView>| {
             let mut state = view.lock();
             let current = state.current.take();
             State {

@@ -1,16 +1,16 @@
-//! The state that a table shares with its frozen views, and the pieces that only frozen views keep alive.
+//! The state that a table shares with its read views, and the pieces that only read views keep alive.
 //!
-//! [`Dict::share`](super::Dict::share) freezes a table, which becomes a *frozen view*, and returns its
-//! successor, the *owner*. The owner never changes or frees a *piece* that a frozen view can reach. It works
-//! on a copy, and *retires* the original. A frozen view can end at any time, so retiring a piece is as final
-//! as freeing it.
+//! [`Dict::share`](super::Dict::share) turns a table into a *read view* that never changes, and returns its
+//! successor, the *owner*. The owner never changes or frees a *piece* that a read view can reach. It works on
+//! a copy, and *retires* the original. A read view can end at any time, so retiring a piece is as final as
+//! freeing it.
 //!
 //! - A piece is an element or a [`Block`], which is a segment or a node of a sorted set's tree.
-//! - A piece that the owner still has is reached by the frozen views that were taken since the piece was
+//! - A piece that the owner still has is reached by the read views that were taken since the piece was
 //!   added. A block records that time as a [`TableVersion`]. An element has no room, so it is looked up in
-//!   the frozen views.
-//! - No frozen view is added while the owner is mutably borrowed, so "unreachable" stays true during a write.
-//! - A retired piece is filed under the range of frozen views that reach it, and freed when that range is
+//!   the read views.
+//! - No read view is added while the owner is mutably borrowed, so "unreachable" stays true during a write.
+//! - A retired piece is filed under the range of read views that reach it, and freed when that range is
 //!   empty.
 
 use super::handle::DictElement;
@@ -31,7 +31,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 const BATCH_PIECES: usize = 1024;
 
 /// Orders a table after its predecessors. A block has the version of the table that allocated it, or the
-/// default, which precedes all others, if that table had no frozen views.
+/// default, which precedes all others, if that table had no read views.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct TableVersion(u64);
 
@@ -54,7 +54,7 @@ unsafe impl Send for Block {}
 
 impl Block {
     /// # Safety
-    /// `address` must have been allocated with `layout`, and the caller must not use it again. If a frozen
+    /// `address` must have been allocated with `layout`, and the caller must not use it again. If a read
     /// view may reach the block, it must be passed to [`Link::retire_block`].
     pub(crate) unsafe fn new(address: NonNull<u8>, layout: Layout) -> Block {
         Block { address, layout }
@@ -69,26 +69,26 @@ impl Drop for Block {
     }
 }
 
-/// The parts of a frozen view that the owner needs for a lookup in it.
-pub(super) struct FrozenDirectory {
+/// The parts of a read view that the owner needs for a lookup in it.
+pub(super) struct ViewDirectory {
     pub(super) words: *const [u64],
     pub(super) shift: u8,
     pub(super) seed: u64,
 }
 
 // SAFETY: the words are only read, and stay alive and unchanged until the record is removed.
-unsafe impl Send for FrozenDirectory {}
+unsafe impl Send for ViewDirectory {}
 
-struct FrozenView {
+struct ReadView {
     version: TableVersion,
-    directory: FrozenDirectory,
+    directory: ViewDirectory,
 }
 
-impl FrozenView {
+impl ReadView {
     fn has_element(&self, hash: u64, address: NonNull<u8>) -> bool {
-        let FrozenDirectory { words, shift, seed } = self.directory;
+        let ViewDirectory { words, shift, seed } = self.directory;
         let seeded = hash.wrapping_mul(seed);
-        // SAFETY: this record is borrowed under the lock, so the frozen view has not ended. Its directory and
+        // SAFETY: this record is borrowed under the lock, so the read view has not ended. Its directory and
         // its segments are alive and unchanged.
         let location = unsafe {
             (&*words).get(((seeded >> 1) >> shift) as usize).map(|&word| Segment::locate(word, seeded))
@@ -97,7 +97,7 @@ impl FrozenView {
     }
 }
 
-/// Retired pieces that the same frozen views reach.
+/// Retired pieces that the same read views reach.
 struct Batch<E> {
     elements: Vec<E>,
     blocks: Vec<Block>,
@@ -121,16 +121,16 @@ impl<E> Batch<E> {
 }
 
 struct Records<E> {
-    /// The frozen views that have not ended, oldest first.
-    views: Vec<FrozenView>,
-    /// The key is the start and the end of a range in `frozen_views`, which is never empty.
+    /// The read views that have not ended, oldest first.
+    views: Vec<ReadView>,
+    /// The key is the start and the end of a range in `read_views`, which is never empty.
     retired: BTreeMap<(usize, usize), LinkedList<Batch<E>>>,
 }
 
 impl<E> Records<E> {
-    /// Returns the batch for a piece that the owner lets go of, or `None` if no frozen view reaches the
+    /// Returns the batch for a piece that the owner lets go of, or `None` if no read view reaches the
     /// piece.
-    fn batch_for(&mut self, reaches: impl Fn(&FrozenView) -> bool) -> Option<&mut Batch<E>> {
+    fn batch_for(&mut self, reaches: impl Fn(&ReadView) -> bool) -> Option<&mut Batch<E>> {
         let (newest, older) = self.views.split_last()?;
         if !reaches(newest) {
             return None;
@@ -144,8 +144,8 @@ impl<E> Records<E> {
         batches.back_mut()
     }
 
-    /// Removes a frozen view, and returns the pieces that no other frozen view reaches.
-    fn remove_frozen_view(&mut self, version: TableVersion) -> LinkedList<Batch<E>> {
+    /// Removes a read view, and returns the pieces that no other read view reaches.
+    fn remove_read_view(&mut self, version: TableVersion) -> LinkedList<Batch<E>> {
         let index = self.views.partition_point(|view| view.version < version);
         self.views.remove(index);
         let renumber = |bound: usize| bound - usize::from(bound > index);
@@ -162,16 +162,16 @@ impl<E> Records<E> {
     }
 }
 
-/// The state that an owner and its frozen views share.
+/// The state that an owner and its read views share.
 struct Family<E> {
-    /// The version of the newest frozen view, or 0 if there is none. A frozen view ends with a release store
+    /// The version of the newest read view, or 0 if there is none. A read view ends with a release store
     /// here, so the owner may write to whatever this value shows to be unreachable.
-    newest_frozen_view: AtomicU64,
+    newest_read_view: AtomicU64,
     records: Mutex<Records<E>>,
 }
 
 impl<E> Family<E> {
-    /// Returns `None` in a fork child, where a thread that no longer exists may hold the lock. There, frozen
+    /// Returns `None` in a fork child, where a thread that no longer exists may hold the lock. There, read
     /// views never end and reach every element, and retired pieces leak.
     fn lock(&self) -> Option<MutexGuard<'_, Records<E>>> {
         (!fork::in_child()).then(|| self.records.lock().unwrap_or_else(PoisonError::into_inner))
@@ -182,35 +182,35 @@ impl<E> Family<E> {
 pub(crate) struct Link<E> {
     family: Arc<Family<E>>,
     pub(crate) version: TableVersion,
-    is_frozen_view: AtomicBool,
+    is_read_view: AtomicBool,
 }
 
 impl<E: DictElement> Link<E> {
     fn new(family: Arc<Family<E>>) -> Arc<Self> {
-        Arc::new(Link { family, version: TableVersion::next(), is_frozen_view: AtomicBool::new(false) })
+        Arc::new(Link { family, version: TableVersion::next(), is_read_view: AtomicBool::new(false) })
     }
 
-    /// The flag is set before the frozen view can be sent to another thread, so it needs no ordering.
-    pub(super) fn is_frozen_view(&self) -> bool {
-        self.is_frozen_view.load(Relaxed)
+    /// The flag is set before the read view can be sent to another thread, so it needs no ordering.
+    pub(super) fn is_read_view(&self) -> bool {
+        self.is_read_view.load(Relaxed)
     }
 
-    pub(crate) fn has_frozen_views(&self) -> bool {
+    pub(crate) fn has_read_views(&self) -> bool {
         self.is_shared(TableVersion::default())
     }
 
-    /// Returns true if a frozen view reaches a block of the owner that was allocated in version `born`.
+    /// Returns true if a read view reaches a block of the owner that was allocated in version `born`.
     pub(crate) fn is_shared(&self, born: TableVersion) -> bool {
-        self.family.newest_frozen_view.load(Acquire) >= born.0.max(1)
+        self.family.newest_read_view.load(Acquire) >= born.0.max(1)
     }
 
-    /// Returns true if a frozen view reaches an element of the owner.
+    /// Returns true if a read view reaches an element of the owner.
     pub(super) fn is_element_shared(&self, hash: u64, address: NonNull<u8>) -> bool {
         let Some(records) = self.family.lock() else { return true };
         records.views.last().is_some_and(|view| view.has_element(hash, address))
     }
 
-    /// Frees a block, now or when the last frozen view that reaches it ends.
+    /// Frees a block, now or when the last read view that reaches it ends.
     pub(crate) fn retire_block(&self, block: Block, born: TableVersion) {
         if !self.is_shared(born) {
             return;
@@ -223,14 +223,14 @@ impl<E: DictElement> Link<E> {
         }
     }
 
-    /// Drops an element of `bytes`, now or when the last frozen view that reaches it ends.
+    /// Drops an element of `bytes`, now or when the last read view that reaches it ends.
     ///
     /// # Safety
-    /// The owner must give up the element at `address`. Every frozen view that has the element must find it
+    /// The owner must give up the element at `address`. Every read view that has the element must find it
     /// under `hash`.
     pub(super) unsafe fn retire_element(&self, hash: u64, address: NonNull<u8>, bytes: usize) {
         let Some(mut records) = self.family.lock() else { return };
-        // SAFETY: the caller passes ownership, and the element is not dropped while a frozen view reaches it.
+        // SAFETY: the caller passes ownership, and the element is not dropped while a read view reaches it.
         let element = || unsafe { E::from_ptr(address) };
         if let Some(batch) = records.batch_for(|view| view.has_element(hash, address)) {
             batch.elements.push(element());
@@ -241,11 +241,11 @@ impl<E: DictElement> Link<E> {
         }
     }
 
-    /// Ends this frozen view, and frees the pieces that only this frozen view has reached.
-    pub(super) fn end_frozen_view(&self) {
+    /// Ends this read view, and frees the pieces that only this read view has reached.
+    pub(super) fn end_read_view(&self) {
         let Some(mut records) = self.family.lock() else { return };
-        let unreachable = records.remove_frozen_view(self.version);
-        self.family.newest_frozen_view.store(records.views.last().map_or(0, |view| view.version.0), Release);
+        let unreachable = records.remove_read_view(self.version);
+        self.family.newest_read_view.store(records.views.last().map_or(0, |view| view.version.0), Release);
         drop(records);
         for batch in unreachable {
             throttle::record_work(batch.len());
@@ -281,23 +281,23 @@ impl<E: DictElement> LinkCell<E> {
         }
     }
 
-    /// Makes this cell's table a frozen view, and returns the link for its successor.
+    /// Makes this cell's table a read view, and returns the link for its successor.
     ///
     /// # Safety
-    /// `directory` must describe the table, and stay valid until [`Link::end_frozen_view`].
-    pub(super) unsafe fn freeze(&self, directory: FrozenDirectory) -> Arc<Link<E>> {
+    /// `directory` must describe the table, and stay valid until [`Link::end_read_view`].
+    pub(super) unsafe fn add_view(&self, directory: ViewDirectory) -> Arc<Link<E>> {
         if self.get().is_none() {
             let records = Mutex::new(Records { views: Vec::new(), retired: BTreeMap::new() });
-            self.set(Link::new(Arc::new(Family { newest_frozen_view: AtomicU64::new(0), records })));
+            self.set(Link::new(Arc::new(Family { newest_read_view: AtomicU64::new(0), records })));
         }
         let link = self.get().expect("the link was just set");
-        assert!(!link.is_frozen_view.swap(true, Relaxed), "a view cannot be shared again");
+        assert!(!link.is_read_view.swap(true, Relaxed), "a view cannot be shared again");
         let mut records = link.family.lock();
         if let Some(records) = &mut records {
-            records.views.push(FrozenView { version: link.version, directory });
+            records.views.push(ReadView { version: link.version, directory });
         }
-        // Still under the lock, or an older frozen view that is ending could overwrite this value.
-        link.family.newest_frozen_view.store(link.version.0, Release);
+        // Still under the lock, or an older read view that is ending could overwrite this value.
+        link.family.newest_read_view.store(link.version.0, Release);
         drop(records);
         Link::new(Arc::clone(&link.family))
     }

@@ -1,4 +1,4 @@
-//! Readers for the model tests of `Dict` and `SortedSet`, and tests of the lifetime and memory of frozen
+//! Readers for the model tests of `Dict` and `SortedSet`, and tests of the lifetime and memory of read
 //! views. A sorted set has all three kinds of pieces: segments, elements and nodes.
 
 use crate::hash::hash_bytes;
@@ -11,7 +11,7 @@ use std::mem::replace;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::thread::{self, JoinHandle};
 
-/// Frozen views, each owned by a closure that compares it with its model.
+/// Read views, each owned by a closure that compares it with its model.
 #[derive(Default)]
 pub(crate) struct Readers {
     checks: Vec<Box<dyn Fn() + Send>>,
@@ -19,7 +19,7 @@ pub(crate) struct Readers {
 }
 
 impl Readers {
-    /// Takes a frozen view, or ends some.
+    /// Takes a read view, or ends some.
     pub(crate) fn step<F: Fn() + Send + 'static>(&mut self, random: &mut Random, take: impl FnOnce() -> F) {
         match random.below(16) {
             0 => self.end_all(random),
@@ -28,7 +28,7 @@ impl Readers {
         }
     }
 
-    /// Checks and ends a random frozen view, at once or on another thread.
+    /// Checks and ends a random read view, at once or on another thread.
     fn end_one(&mut self, random: &mut Random) {
         if self.checks.is_empty() {
             return;
@@ -70,7 +70,7 @@ fn filled(random: &mut Random) -> SortedSet {
     set
 }
 
-fn take_frozen_view(set: &mut SortedSet) -> SortedSet {
+fn take_read_view(set: &mut SortedSet) -> SortedSet {
     replace(set, set.share())
 }
 
@@ -81,10 +81,10 @@ fn overlapping_views_keep_memory_level() {
     for has_old_view in [false, true] {
         let before = used_memory();
         let mut set = filled(&mut random);
-        let old_view = has_old_view.then(|| take_frozen_view(&mut set));
+        let old_view = has_old_view.then(|| take_read_view(&mut set));
         let mut views = VecDeque::new();
         for _ in 0..100 {
-            views.push_back(take_frozen_view(&mut set));
+            views.push_back(take_read_view(&mut set));
             if views.len() > 3 {
                 views.remove(random.below(3) as usize);
             }
@@ -108,7 +108,7 @@ fn piece_is_freed_with_the_last_view_that_reaches_it() {
     const LARGE: usize = 1 << 16;
     ledger::isolate_thread();
     for order in [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]] {
-        // There is one large member for each range of the three frozen views.
+        // There is one large member for each range of the three read views.
         let ranges = [0..1, 0..2, 0..3, 1..2, 1..3, 2..3];
         let (mut set, mut views) = (SortedSet::new(), Vec::new());
         for time in 0..=3 {
@@ -120,7 +120,7 @@ fn piece_is_freed_with_the_last_view_that_reaches_it() {
                     set.remove(hash_bytes(&member), &member);
                 }
             }
-            views.push(Some(take_frozen_view(&mut set)));
+            views.push(Some(take_read_view(&mut set)));
         }
         for ended in order {
             views[ended] = None;
@@ -138,7 +138,7 @@ fn views_end_on_other_threads_during_writes_and_drop() {
     let mut set = filled(&mut random);
     thread::scope(|scope| {
         for _ in 0..100 {
-            let (expected, view) = (sum(&set), take_frozen_view(&mut set));
+            let (expected, view) = (sum(&set), take_read_view(&mut set));
             scope.spawn(move || assert_eq!(sum(&view), expected));
             write(&mut set, &mut random, MEMBERS / 20);
         }
@@ -157,7 +157,7 @@ fn view_rejects_writes_and_sharing() {
     ];
     let mut set = SortedSet::new();
     set.insert(hash_bytes(b"a"), b"a", 1.0);
-    let mut view = take_frozen_view(&mut set);
+    let mut view = take_read_view(&mut set);
     for misuse in misuses {
         assert!(catch_unwind(AssertUnwindSafe(|| misuse(&mut view))).is_err());
         assert!(set.range(0..9, Direction::Forward).eq([(&b"a"[..], 1.0)]));
