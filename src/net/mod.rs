@@ -6,10 +6,11 @@
 //! limited. A client with work left is put on the next iteration's ready list, and the next poll does not
 //! sleep.
 //!
-//! Connections are closed at the end of an iteration. Lists, events and messages may still hold their
-//! indexes, which then find nothing.
+//! Connections are closed at the end of an iteration. Lists, events and messages may still hold the index of
+//! a closed client. That is safe, because an index includes a reuse count, and so never finds a later client.
 //!
-//! The loop makes its system calls through [`Poller`] and [`Host`], so that a test can run it from a seed.
+//! The loop makes its system calls through [`Poller`] and [`Host`], so that a test can replace them with a
+//! deterministic simulation.
 
 mod accept;
 mod batch;
@@ -63,12 +64,12 @@ const TLS_IS_OFF: &str = "TLS has been disabled";
 /// Lower bound on the number of connections accepted per event.
 const ACCEPTS_MIN: u32 = 10;
 
-/// The listeners of a [`Reactor`], and the parts of an iteration that do not concern its clients. The default
-/// methods are those of a host that has only listeners.
+/// Everything around a [`Reactor`] that is not a client connection: the listeners and, in a real server, the
+/// signals and the other threads. The default methods do nothing, which suits a test that has only listeners.
 pub trait Host: Sized {
     /// The socket of a client.
     type Socket: ClientSocket;
-    /// The poll of the main thread and of each I/O thread.
+    /// The readiness poller, of which the main thread and each I/O thread have one.
     type Poller: Poller<Socket = Self::Socket>;
 
     /// Takes a connection from a listener's backlog.
@@ -83,10 +84,11 @@ pub trait Host: Sized {
     /// Handles an event that belongs to neither a client nor a listener.
     fn handle_event(_reactor: &mut Reactor<Self>, _token: usize) {}
 
-    /// Runs after the requests and jobs of an iteration.
+    /// Runs after the requests and background jobs of an iteration, before the replies are sent.
     fn before_replies(_reactor: &mut Reactor<Self>) {}
 
-    /// Takes a connection of the service port that the reactor does not serve any more.
+    /// Passes a connection of the service port to the relay thread, which closes it or moves it to a new
+    /// leader.
     fn return_to_relay(&mut self, _server: &Server, _conn: ServiceConn<Self::Socket>) {}
 
     /// Runs before a client is removed.
@@ -103,19 +105,21 @@ pub struct Reactor<H: Host> {
     /// Dropped before the connections, so that the ports close before their clients are disconnected.
     host: H,
     acceptor: Acceptor,
-    /// The queue is the ready list.
+    /// The open connections. The table's queue holds those that are ready to be served.
     connections: ClientTable<Connection<H::Socket>>,
     /// Reusable allocation for the events of a poll.
     events: Vec<Event>,
     /// Reusable allocation for the clients that an iteration serves.
     spare_ready: Vec<ClientIndex>,
-    /// The bytes that this iteration may still read.
+    /// The bytes that this iteration may still read. The limit keeps writers from producing more data in one
+    /// iteration than a replica's socket can take.
     read_budget_left: usize,
-    /// The ready clients for which no bytes were left. The next iteration serves them first.
+    /// The ready clients that were skipped because the read budget was used up. The next iteration serves
+    /// them first.
     unserved: Vec<ClientIndex>,
     /// The clients that have received more requests than their batch in this iteration could run.
     pipelines: Vec<ClientIndex>,
-    /// The time that those batches took.
+    /// The time that this iteration has spent on the clients in `pipelines`.
     pipelines_ns: u64,
     /// Reusable allocation for the list of clients with pending output.
     pending_write: Vec<ClientIndex>,
@@ -161,7 +165,8 @@ impl<H: Host> Reactor<H> {
         &mut self.server
     }
 
-    /// Returns the timeout of the next poll in milliseconds. Unless it is 0, the I/O threads wake that poll.
+    /// Returns the timeout of the next poll in milliseconds. If that is above 0, also marks this thread as
+    /// sleeping, so that the I/O threads wake it when they have input.
     #[inline]
     pub fn prepare_sleep(&self) -> u64 {
         if self.connections.has_queued() || self.handshakes.has_ready() {
@@ -336,7 +341,8 @@ impl<H: Host> Reactor<H> {
     }
 
     fn close_connection(&mut self, index: ClientIndex) {
-        // The client is gone, or it is checked out and will be listed again.
+        // The client is already gone, or a busy script has taken it out of the registry. In that case, it is
+        // listed for closing again when it is put back.
         if self.server.clients.get(index).is_none() {
             return;
         }

@@ -15,7 +15,7 @@ use aikv_sys::clock::MonoMs;
 pub(super) const SLICE_NS: u64 = 400_000;
 /// If iterations are long, the slice grows to this fraction of an iteration.
 const BUSY_SHARE_DIVISOR: u64 = 4;
-/// The limit of that growth.
+/// The longest time slice, however long the iterations are.
 const MAX_SLICE_NS: u64 = 1_000_000;
 /// An iteration that takes more than this is long. After a single long iteration, as for a slow command, the
 /// jobs get no more time than this, so that they do not double the stall. It is the limit of the expiry cycle
@@ -64,17 +64,19 @@ enum Run {
     /// The job does at least one step, and continues until the given monotonic time in nanoseconds. It gets
     /// its share of one slice, which suits only work that does not grow with the requests.
     Sliced(fn(&mut Server, u64)),
-    /// Like `Sliced`, with a share of the requests' time if that is more.
+    /// Like `Sliced`, but the job may run for as long as its share of the time that this iteration's requests
+    /// took. It thus keeps up with the work that they create.
     Proportional(fn(&mut Server, u64)),
-    /// The job does one step of a fixed size, and more while it is due and has a share of the requests' time.
-    /// The argument is the end of that share.
+    /// Like `Proportional`, for a job that works in steps of a fixed size. The scheduler repeats the step
+    /// until the job is done or its time is over. The argument is that deadline.
     Repeated(fn(&mut Server, u64)),
-    /// The job is outside the budget, because its work cannot wait or has a limit of its own.
+    /// The job gets no deadline, because its work cannot wait or has a limit of its own.
     Unbudgeted(fn(&mut Server)),
 }
 
 struct Job {
-    /// Uses only the cached time, so that an idle iteration does not read the clock.
+    /// Returns when the job must run. Must use only the cached time, so that an idle iteration does not read
+    /// the clock.
     next_due: fn(&Server) -> Due,
     run: Run,
     during_script: DuringScript,
@@ -83,7 +85,7 @@ struct Job {
 /// The behavior of a job while a busy script is suspended.
 #[derive(PartialEq, Eq)]
 enum DuringScript {
-    /// The job could change the dataset.
+    /// The job does not run, because it could change the dataset in the middle of the script.
     Waits,
     Runs,
 }
@@ -125,19 +127,23 @@ const JOBS: &[Job] = &[
     SNAPSHOT,
 ];
 
-/// The requests of other clients are only rejected, and their time includes the first seconds of the script.
+/// Continues a script that has exceeded `busy-reply-threshold`. The job is not proportional, because the
+/// seconds that the script has already run would count as request time, and delay SCRIPT KILL by as much
+/// again.
 const BUSY_SCRIPT: Job = Job {
     run: Run::Sliced(Server::continue_busy_script),
     next_due: |s| Due::now_if(s.scripting.is_suspended(), Due::Never),
     during_script: DuringScript::Runs,
 };
-/// Limited by `active-defrag-cycle-min` and `active-defrag-cycle-max`, or by the memory guard.
+/// Defragmentation limits its own CPU time, by `active-defrag-cycle-min` and `active-defrag-cycle-max` or as
+/// the memory guard demands.
 const DEFRAG: Job = Job {
     run: Run::Unbudgeted(Server::defragment),
     next_due: defrag_due,
     during_script: DuringScript::Waits,
 };
-/// The next scan starts only when this one has ended.
+/// A fixed slice is enough to find the big keys. A slow scan leaves no backlog, because the next one starts
+/// only when it has ended.
 const BIG_KEY_SCAN: Job = Job {
     run: Run::Sliced(Server::scan_big_keys),
     next_due: |s| Due::now_if(s.memory.big_keys.is_due() && s.load.is_none(), Due::Never),
@@ -168,7 +174,7 @@ const READ_ROUNDS: Job = Job {
     next_due: Server::read_rounds_due,
     during_script: DuringScript::Runs,
 };
-/// A read in progress sees the data as of its start, and so none of the writes of a busy script.
+/// Large reads can continue during a busy script, because each sees the data as of its own start.
 const LARGE_READS: Job = Job {
     run: Run::Proportional(Server::advance_large_reads),
     next_due: Server::large_reads_due,
@@ -190,7 +196,8 @@ const COLD_VALUES: Job = Job {
     next_due: |s| if s.keyspace.uses_cold_values() { s.cold_values_due() } else { Due::Never },
     during_script: DuringScript::Waits,
 };
-/// Each round is limited by `maxmemory-eviction-tenacity`. Each command runs a round too.
+/// Continues an eviction that a command has started, but could not finish within
+/// `maxmemory-eviction-tenacity`.
 const EVICTION: Job = Job {
     run: Run::Proportional(Server::continue_evictions),
     next_due: |s| {
@@ -381,8 +388,9 @@ impl Server {
         }
     }
 
-    /// Returns the monotonic time in nanoseconds until which work may continue that keeps up with the
-    /// requests, starts now, and is not in [`JOBS`]. The caller does one step regardless.
+    /// Returns a deadline, in monotonic nanoseconds, for background work outside [`JOBS`] that starts now.
+    /// The work gets the share that one more proportional job would get. The caller must do one step even if
+    /// that share is 0.
     pub(crate) fn proportional_deadline_ns(&self) -> u64 {
         let now_ns = self.time.clock.mono_ns();
         now_ns + self.cron.scheduler.requests_ns(now_ns) / (self.count_busy_jobs(JOBS) + 1)

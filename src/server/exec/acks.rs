@@ -1,4 +1,4 @@
-//! Counts the copies of the writes: for WAIT, WAITAOF and `min-replicas-to-write`.
+//! Counts the replicas and disks that have received a write, for WAIT, WAITAOF and `min-replicas-to-write`.
 
 use crate::cluster::Cluster;
 use crate::server::Server;

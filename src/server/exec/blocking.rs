@@ -77,7 +77,8 @@ impl Server {
                 _ => client.last_command,
             };
             let command = command.expect("a blocked client has a command");
-            // Even a timeout reveals the state of the command's keys.
+            // Even a timeout reveals that the keys are empty, so its reply must wait until the writes to
+            // those keys are durable.
             let args = match &reason {
                 BlockReason::Keys(blocked) => Some(blocked.args.as_args()),
                 _ => None,
@@ -162,7 +163,8 @@ impl Server {
         let (last, mut from) = (self.blocked.last_seq(), BlockSeq::default());
         loop {
             let name = HashedKey::new(&key.1);
-            // A reader's retry decides by the leader's clock whether the key has expired.
+            // On a follower, wake the clients of the reader port even if the key has expired by the local
+            // clock. Their retry uses the leader's clock.
             let found = if self.lifecycle.is_replica() && self.config.has_reader_port() {
                 self.keyspace.db(key.0).find(name).map(|entry| entry.value_type())
             } else {
@@ -205,7 +207,8 @@ impl Server {
         let admitted = self.admit_again(client, command, blocked.args.as_args());
         self.time.refresh();
         let call_start = self.begin_command(client);
-        // A woken command replies at once, because it cannot be postponed as a large read can.
+        // Forbid large reads here. They may have to be postponed, and a woken command is no longer in the
+        // query buffer.
         let outer = std::mem::replace(&mut self.unit.deny_blocking, true);
         let still_blocked = match &admitted {
             Err(Rejection::Error(error)) => {
@@ -309,8 +312,8 @@ impl Server {
         self.acks().count_replicas_at(wait.replica_offset, wait.kind.durability())
     }
 
-    /// The reply must contain the same count of `replicas`. A second count could be lower, because the Raft
-    /// thread resets the progress of the followers at a leader change.
+    /// Returns true if WAIT or WAITAOF can reply. The reply must use the same count of `replicas`. A second
+    /// count could be lower, because the Raft thread resets the progress of the followers at a leader change.
     fn is_satisfied(&mut self, wait: AckWait, replicas: usize) -> bool {
         let fsynced = wait.local_offset.is_none_or(|offset| self.acks().is_fsynced(offset));
         if !fsynced {

@@ -71,7 +71,7 @@ impl Server {
         let changed = self.keyspace.changes.dirty() != dirty
             || matches!(propagate, Propagate::Always | Propagate::AlwaysAs(_));
         if changed {
-            // The commands of a transaction or script have been counted.
+            // Skip EXEC and scripts, because the time of their commands has already been added.
             if !command.spec.flags.any(Flags::EXEC | Flags::SCRIPT_RUNNER) {
                 self.unit.write_ns += self.time.now.mono_ns - start_ns;
             }

@@ -1,6 +1,7 @@
-//! Connects cold values (`aikv_db::keyspace::cold`) to the request path and the event loop. A request waits
-//! for its values on disk, and for memory, while other clients continue. Its retry repeats all admission
-//! checks, because the server's role or slots may have changed.
+//! Connects cold values (`aikv_db::keyspace::cold`) to the request path and the event loop. To *freeze* a
+//! value is to compress it or move it to disk, and to *thaw* it is to bring it back. A request waits for its
+//! values on disk, and for memory, while other clients continue. Its retry repeats all admission checks,
+//! because the server's role or slots may have changed.
 
 use super::waiting::Waits;
 use crate::memory::MemoryState;
@@ -23,14 +24,14 @@ use aikv_sys::clock::CachedClock;
 use aikv_sys::log;
 use aikv_sys::util::text::error_with_hint;
 
-/// The length and the interval of the slices while memory is not short. If they fall behind, memory becomes
-/// short, and freezing gets time in proportion to the requests.
+/// The length of a time slice for freezing while memory is not short. If these slices fall behind, memory
+/// becomes short, and freezing then gets time in proportion to the requests.
 const BACKGROUND_SLICE_NS: u64 = 200_000;
 const BACKGROUND_INTERVAL_MS: u64 = 1;
 /// The part of an AOF that is searched for keys to read ahead.
 const AOF_READ_AHEAD_BYTES: usize = 8 << 10;
 
-/// The pace of background work.
+/// Spaces out the time slices for freezing.
 #[derive(Default)]
 pub(in crate::server) struct ColdPacing {
     next_slice_ns: u64,
@@ -160,7 +161,7 @@ impl ColdValues<'_> {
         Some(WaitCause::Disk)
     }
 
-    /// A missing key counts as hot. This check does not allocate.
+    /// A fast check for the common case that no value is cold. A missing key is not cold. Does not allocate.
     #[inline]
     fn is_only_value_hot(&self, db: usize, command: &Command, args: &Args<'_>) -> bool {
         let key = args.try_get(command.first_key).filter(|_| command.has_one_key);
@@ -169,7 +170,8 @@ impl ColdValues<'_> {
         })
     }
 
-    /// Adds the values of parsed requests. A SELECT among them only makes the guess useless.
+    /// Adds the values that the client's next requests will need, so that they are read from disk together. A
+    /// SELECT among those requests makes this read the wrong keys, which is harmless.
     fn add_pipeline(&self, fetch: &mut Fetch, db: usize, pipeline: &QueryBuffer) {
         for request in pipeline.parsed_requests() {
             let args = pipeline.args(*request);

@@ -1,5 +1,6 @@
-//! Runs the reads that return `Outcome::Defer`; see [`aikv_db::command::large_read`]. One thread writes the
-//! replies from lent values, in the order of arrival. The main thread lists keys in time slices, for one
+//! Runs the reads that return `Outcome::Defer`; see [`aikv_db::command::large_read`]. For a read such as
+//! HGETALL, a background thread borrows the value and writes the reply, in the order of arrival. KEYS and a
+//! large SCAN need the keyspace itself, so the main thread runs such a *listing* in time slices, for one
 //! client at a time. No write waits for either.
 
 use super::request::RequestResult;
@@ -23,7 +24,7 @@ use bytes::Buf;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-/// Without a thread, a job runs after this many event-loop iterations on average.
+/// Tests and simulations have no read thread, and run a job after this many event-loop iterations on average.
 const SIMULATED_ITERATIONS: u64 = 4;
 /// Each job can keep its own old version of a value alive. More jobs would only wait for the thread, so
 /// further reads wait before they take effect.
@@ -31,13 +32,13 @@ const MAX_JOBS: usize = 8;
 
 /// The large reads in progress.
 pub(in crate::server) struct LargeReads {
-    /// A canceled job has no result.
+    /// The read thread. A canceled job returns `None`.
     thread: WorkerPool<Option<FinishedRead>>,
     /// The jobs that tests and simulations have not run yet. `None` if there is a thread.
     simulated: Option<VecDeque<QueuedRead>>,
     /// The number of jobs that are queued or running.
     jobs: usize,
-    /// The client of the keyspace's listing.
+    /// The client whose KEYS or SCAN is running.
     listing_client: Option<ClientId>,
     /// False only if no read is in progress or waiting. Saves an idle server from checking that.
     is_active: bool,
@@ -51,7 +52,7 @@ struct QueuedRead {
 struct FinishedRead {
     client_id: ClientId,
     result: ReadResult,
-    /// The time on the other thread.
+    /// The time that the read took on the read thread.
     background_ns: u64,
 }
 

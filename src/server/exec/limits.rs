@@ -30,14 +30,15 @@ use aikv_sys::log;
 const FREE_BYTES_PER_QUEUED_BYTE: usize = 16;
 /// The header of a stored argument, and its place in a table.
 const STORED_ARG_OVERHEAD_BYTES: usize = 16;
-/// The most that rounding adds to the resident size of a block. Further pages are never written.
+/// The allocator rounds a large block up by more than this, but the further pages are never written, and so
+/// never become resident.
 const MAX_ROUNDING_BYTES: usize = 16 << 10;
 /// A command of a transaction or script is checked in advance if its arguments are larger than this.
 const UNCHECKED_ARG_BYTES: usize = 16 << 10;
-/// A script that has taken this much may be endless, and would then always take all of its headroom.
+/// A script that has allocated this much may be in an endless loop, which would use up all free memory.
 const LARGE_SCRIPT_BYTES: usize = 16 << 20;
-/// Such a script leaves this much more free. Docker starts each health check inside the container, which
-/// takes about 3 MiB, and the kernel would kill the server for it.
+/// The extra memory that a script above [`LARGE_SCRIPT_BYTES`] must leave free. Docker starts each health
+/// check inside the container, which takes about 3 MiB, and the kernel would kill the server for it.
 const HEALTH_CHECK_BYTES: usize = 4 << 20;
 
 /// The error that a script gets if the reply to one of its writes is too large. In the same situation, a
@@ -45,7 +46,8 @@ const HEALTH_CHECK_BYTES: usize = 4 << 20;
 const REPLY_DROPPED: CmdError =
     CmdError::new("ERR the command was executed, but its reply is larger than request-memory-limit allows");
 
-/// The state of a transaction or script, and that of the server when it started.
+/// Tracks a transaction or script for the request budget. The first three fields are the server's counters at
+/// its start, from which its growth and its writes are derived.
 #[derive(Clone, Copy)]
 pub(super) struct UnitUsage {
     counted_bytes: usize,
@@ -55,7 +57,7 @@ pub(super) struct UnitUsage {
     transaction_bytes: usize,
     /// The unused capacity of the query buffer and the transaction's queue.
     spare_input_bytes: usize,
-    /// Updated before each command.
+    /// Whether the unit had changed the dataset when its current command started.
     has_written: bool,
     /// The limit that the unit has reached. All further commands fail, so that its effects have no gaps.
     stopped_by: Option<Exceeded>,
@@ -162,7 +164,8 @@ fn stored_arg_bytes(len: usize) -> usize {
     alloc::size_class(block_bytes).min(block_bytes + MAX_ROUNDING_BYTES)
 }
 
-/// A script is not propagated itself. Each command that it calls has its own check.
+/// Returns true if the command's arguments are copied into the replication stream. Those of a script are not,
+/// and each command that it calls has its own check.
 fn is_propagated(command: &Command) -> bool {
     command.spec.flags.any(Flags::WRITE | Flags::MAY_REPLICATE) && !command.has_flag(Flags::SCRIPT_RUNNER)
 }
@@ -232,7 +235,7 @@ impl Limits<'_> {
         })
     }
 
-    /// Starts a transaction.
+    /// Records the size of a transaction's queue when EXEC starts.
     pub(crate) fn begin_transaction_budget(&mut self, client: &Client, queue: &MultiQueue) {
         let usage = self.usage();
         usage.transaction_bytes = queue.used_bytes();
@@ -305,7 +308,8 @@ impl Limits<'_> {
         if self.keyspace.uses_cold_values() && self.unit_growth() > headroom::guaranteed_bytes() as isize {
             self.keyspace.freeze_growth();
         }
-        // A configured limit allows for the queued commands of a transaction.
+        // Under `request-memory-limit`, a queued command needs no check, because it has raised that limit by
+        // [`FREE_BYTES_PER_QUEUED_BYTE`].
         let is_checked = client.role == ClientRole::Script || self.budget.configured_memory_limit().is_none();
         let is_large = is_checked && args.bytes() > UNCHECKED_ARG_BYTES;
         let mut left = self.reserve(client, if is_large { self.copy_bytes(command, args) } else { 0 })?;
@@ -317,7 +321,9 @@ impl Limits<'_> {
         Ok(self.limit_reply(client, command, left))
     }
 
-    /// Passes the state of the transaction or script to the headroom, and returns that state.
+    /// Publishes what the checks of free memory (`headroom`) must know about this unit, and returns it:
+    /// whether the unit has written, its unused buffer space, and the memory that propagating its writes will
+    /// still need.
     #[inline]
     pub(crate) fn update_request(&mut self, client: &Client) -> headroom::Request {
         let (has_written, capacity) = (self.has_written(), client.reply.buffer_capacity());
@@ -351,7 +357,8 @@ impl Limits<'_> {
             return room_bytes.max(headroom::guaranteed_bytes().saturating_sub(used_bytes));
         };
         let UnitUsage { cold_savings_bytes, transaction_bytes, .. } = *self.usage();
-        // Thawing and freezing do not count, so that the outcome is the same for hot and cold values.
+        // Ignore the memory that compressing or expanding values has changed, so that a request has the same
+        // outcome whether or not its values were cold.
         let growth = growth + self.keyspace.cold_savings_bytes() - cold_savings_bytes;
         limit
             .saturating_sub(used_bytes(growth).saturating_sub(transaction_bytes * FREE_BYTES_PER_QUEUED_BYTE))
@@ -431,7 +438,7 @@ impl Limits<'_> {
             _ => client.reply.repeated_shared_bytes(mark),
         };
         if let Some(limit) = exceeded.filter(|_| !has_effects || result.is_err()) {
-            // Unlike the error of the handler, this one names the option.
+            // Replace any error of the handler with one that names the option to raise.
             *result = Err(self.stop_unit(client, limit).into());
         } else if result.is_err() && client.reply.is_full() {
             self.stop_unit(client, Exceeded::Memory);

@@ -10,8 +10,8 @@
 //! - Commands that run in time slices: `resume_next_task`.
 //! - Large reads: `advance_large_reads`.
 //!
-//! The modules that run no command work on server views: `acks`, `auth`, `call_stats`, `cold`,
-//! `held_replies`, `limits` and `waiting`.
+//! The modules that run no command work on *server views*, which are structs that borrow only the fields of
+//! `Server` that they need: `acks`, `auth`, `call_stats`, `cold`, `held_replies`, `limits` and `waiting`.
 
 pub(super) mod acks;
 pub(crate) mod auth;

@@ -1,5 +1,6 @@
-//! Makes the requests of the reader port wait for their read round, and closes the port while this node
-//! cannot read. The state is in `cluster::service::reader`.
+//! Keeps the reader port from serving stale data. A request on a follower waits for a *read round*, in which
+//! the node learns the leader's commit index and applies the log up to there. The port closes while rounds
+//! fail. The state is in `cluster::service::reader`.
 
 use crate::cluster::service::reader::{Closure, reader_clients};
 use crate::environment::NetOp;
@@ -34,7 +35,7 @@ pub(super) fn check_read_index(
         return Ok(());
     }
     let rounds = &server.cluster.service().reader.rounds;
-    // The primary holds the reply instead, as on the service port.
+    // The primary needs no round. It holds the reply until the data is committed, as on the service port.
     if server.cluster.is_serving_service(&server.config)
         || rounds.index_for(client).is_some_and(|index| server.can_read_at(index))
     {

@@ -87,14 +87,15 @@ impl Server {
             _ => self.clients.check_in(client),
         }
         if is_paused {
-            // Only a report of written output ends the pause, and an I/O thread must be asked for one.
+            // A slow reader stays paused until some of its output has been written. Schedule a write, because
+            // an I/O thread reports its progress only when asked.
             self.clients.schedule_write(index);
         }
         if limits.unauthenticated {
             self.clients.limit_anonymous_input(index);
         }
         self.limit_unsent_output();
-        // One iteration can take more than the margin.
+        // Check memory after each batch: a single loop iteration can allocate more than the guard keeps free.
         if self.memory.guard.is_due(self.time.now.mono_ns) {
             self.with_guard(|guard| guard.poll());
         }
@@ -116,7 +117,8 @@ impl Server {
             let Some((resolved, request)) = self.next_resolved(client.db, input, batch, at) else { break };
             if may_stop && let Some(command) = resolved.command {
                 if client.has_abandoned(command) {
-                    // The later requests may depend on this one, so they are dropped too.
+                    // The client has disconnected while this request waited, so drop the request. The later
+                    // ones may depend on it, and are dropped too.
                     client.close_after_reply();
                     break;
                 }
@@ -205,7 +207,8 @@ impl Server {
             if !command.has_flag(Flags::IMMEDIATE_IN_MULTI) {
                 return self.queue_command(client, command, args, resolved.hash_hint);
             }
-            // Queuing is not part of the duration of EXEC, or of its first command.
+            // Restart the timer, so that the slow log does not charge the queuing to EXEC or to its first
+            // command.
             self.time.refresh();
         }
         if command.has_flag(Flags::TOUCHES_ARBITRARY_KEYS) {
@@ -290,8 +293,9 @@ impl Server {
         }
     }
 
-    /// Does the rest of [`Server::finish_command`], and returns true if the caller must check the lease. That
-    /// check reads a clock, so the requests of a batch share one.
+    /// Does all of [`Server::finish_command`] except for checking that this node still holds its leader
+    /// lease. Returns true if the reply needs that check. The check reads a clock, so the requests of a batch
+    /// share one.
     #[inline(always)]
     #[must_use]
     fn finish_unit_and_reply(
@@ -301,14 +305,16 @@ impl Server {
         args: Option<&Args<'_>>,
         call_start: CallStart,
     ) -> bool {
-        // Evaluate the reads first, because leaving the unit can run the commands of blocked clients.
+        // Find the writes that this command has seen before leaving the unit. Leaving it can run the commands
+        // of blocked clients, which overwrite the record of the keys that were read.
         let dependency = if self.repl_stream.is_holding_replies() {
             read_dependency(&self.repl_stream, self.keyspace.reads(), client, command, args)
         } else {
             None
         };
         match args {
-            // The indexes process the command's writes at the end of the unit.
+            // The search indexes process the writes at the end of the unit. If that crashes, the crash report
+            // should still name this command.
             Some(args) if !self.search.is_empty() => {
                 with_activity(&command_activity(client, command, args), || self.leave_unit());
             }
@@ -319,7 +325,8 @@ impl Server {
             self.persistence.count_writer(&self.repl_stream, client.write_offset);
             client.write_offset = self.repl_stream.end_offset();
         }
-        // A large read has taken effect now, so its reply is held like one that is already written.
+        // A large read blocks its client while another thread writes the reply. But the read has already
+        // chosen its data, so its future reply is held like a finished one.
         if client.blocked.is_none() {
             client.complete_request();
         } else if !client.awaits_large_read() {

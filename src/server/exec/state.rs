@@ -16,7 +16,8 @@ pub struct ExecutionUnit {
     pub(crate) time_ns: u64,
     /// Time spent in commands during this event-loop iteration.
     pub command_ns: u64,
-    /// Time spent in writes, which a replay would repeat. A cluster node takes the sum in each iteration.
+    /// Time spent in write commands. A cluster node collects it after each iteration, to estimate how long a
+    /// replay of its log would take.
     pub write_ns: u64,
     /// Number of commands run during this event-loop iteration.
     pub commands: u64,
@@ -35,7 +36,7 @@ pub struct ExecutionUnit {
     pub(crate) client_id: ClientId,
     /// Number of change log entries for which invalidations and keyspace events have already been sent.
     pub(crate) notified_changes: usize,
-    /// `None` unless the unit is a transaction or script.
+    /// The unit's use of the request budget. `None` unless the unit is a transaction or script.
     pub(super) usage: Option<UnitUsage>,
     /// Whether a reply in the running batch of requests depends on data, and so on the leader lease.
     pub(super) batch_needs_lease: bool,
@@ -84,6 +85,6 @@ pub(crate) struct ResolvedCommand {
     pub(crate) command: Option<&'static Command>,
     /// The precomputed hash of the first key.
     pub(crate) hash_hint: KeyHashHint,
-    /// False if the request need not wait for cold values.
+    /// False if the request is known to need no value that is compressed or on disk.
     pub(crate) may_be_cold: bool,
 }

@@ -83,7 +83,7 @@ fn readable_keys(client: &Client, command: &Command) -> Option<KeyFilter> {
 fn admit_slice(server: &mut Server, client: &mut Client, blocked: &BlockedTask) -> Result<(), Rejection> {
     let (command, args) = (blocked.command, blocked.args.as_args());
     if let Some(node) = server.cluster.node_mut() {
-        // The cached slot belongs to the last request that was parsed.
+        // Forget the cached hash slot, because it belongs to whichever request was parsed last.
         node.routing.set_first_key(0, 0);
     }
     let admitted = server.admit(client, command, &args);
@@ -175,7 +175,8 @@ impl Server {
             }
         };
         let call_start = self.begin_command(client);
-        // The reads of earlier slices are no longer known.
+        // The keys that earlier slices have read are no longer known, so the reply must wait until all writes
+        // are durable.
         self.keyspace.reads().record_all();
         if let Some(error) = rejection {
             let result = if blocked.run.task.has_succeeded() { Ok(()) } else { Err(error) };
@@ -261,7 +262,8 @@ impl Server {
             }
             match slice.deadline_ns {
                 Some(ns) if self.time.now.mono_ns < ns => {}
-                // The allocations of a write belong to the dataset.
+                // A write allocates data, which must count toward `maxmemory` and not as the task's temporary
+                // memory.
                 Some(_) if command.has_flag(Flags::WRITE) => return Ok(Progress::Pending),
                 Some(_) => return run.pause(&self.budget).map(|()| Progress::Pending),
                 None => {}

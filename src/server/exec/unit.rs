@@ -52,7 +52,8 @@ impl Server {
         let atomicity = if self.unit.atomic { Atomicity::Transaction } else { Atomicity::Individual };
         self.repl_stream.flush_pending(&mut self.keyspace.changes, atomicity);
         let mut changes = self.take_changes();
-        // A whole load counts as one unit, because the indexes scan all keys afterward.
+        // Each unit may do only a limited amount of indexing. A load gets no new allowance for each command,
+        // because the indexes scan all keys afterward anyway.
         if !self.is_loading() {
             self.search.renew_unit_work();
         }
