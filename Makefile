@@ -42,6 +42,8 @@
 #   make fuzz             Run the fuzzers, and kill servers under load [SEED=N|random]
 #   make fuzz-guided      Run the coverage-guided fuzzers [FUZZ_SECONDS=300]. Needs cargo-fuzz
 #   make sanitize         Test the crates that have unsafe code under AddressSanitizer
+#   make sanitize-threads Test the whole server under ThreadSanitizer [TESTS='FILTER...']. Needs rust-src
+#   make miri             Test the data structures under Miri. Needs a nightly toolchain with that component
 #   make bench            Compare with Redis and Valkey [ROWS='--only GET --write'] [BINARY=FILE]
 #   make bench-regression Fail if a build needs over 3% more instructions or memory than BASE=FILE
 #                         [BINARY=FILE]. Needs valgrind
@@ -238,6 +240,15 @@ SANITIZE = RUSTC_BOOTSTRAP=1 RUSTFLAGS=-Zsanitizer=address ASAN_OPTIONS=detect_l
 sanitize:
 	$(SANITIZE)
 	$(SANITIZE) -- --ignored use_after_free 2>&1 | grep 'ERROR: AddressSanitizer: heap-use-after-free'
+
+.PHONY: sanitize-threads miri
+sanitize-threads:
+	CARGO='$(CARGO)' scripts/sanitize-threads $(TARGET)/sanitize-threads $(TESTS)
+
+# Miri cannot run C code, which the other crates with unsafe code call. The tests read the environment, and
+# several leak on purpose.
+miri:
+	MIRIFLAGS='-Zmiri-disable-isolation -Zmiri-ignore-leaks' $(CARGO) +nightly miri test -p aikv-collections --lib
 
 SEEDS ?= 10000
 # A separate directory keeps the tests from overwriting the binary of `make`.

@@ -20,6 +20,8 @@ jobs:
           - {target: fuzz, variables: SEED=random}
           - target: fuzz-guided
           - target: sanitize
+          - target: sanitize-threads
+          - target: miri
           - target: test-arm64
           - {target: stress, variables: MINUTES=60}
           - {target: stress, variables: MINUTES=30 MODE=ha}
@@ -33,6 +35,10 @@ jobs:
       - run: .ci/run install
       - if: matrix.target == 'fuzz-guided'
         run: cargo install cargo-fuzz --locked
+      - if: matrix.target == 'sanitize-threads'
+        run: rustup component add rust-src
+      - if: matrix.target == 'miri'
+        run: rustup toolchain install nightly --profile minimal --component miri,rust-src
       - if: matrix.target == 'test-arm64'
         run: |
           rustup target add aarch64-unknown-linux-gnu

@@ -46,8 +46,11 @@ mod tls;
 
 use aikv_testkit::{Readiness, ServerProcess};
 
-/// The path of the binary under test.
-const AIKV: &str = env!("CARGO_BIN_EXE_aikv");
+/// The path of the binary under test. `make sanitize-threads` and `make bench-stalls` select another build.
+const AIKV: &str = match option_env!("AIKV_PROGRAM") {
+    Some(program) => program,
+    None => env!("CARGO_BIN_EXE_aikv"),
+};
 
 /// Starts AiKv with [`start_program`].
 fn start(options: &str) -> ServerProcess {

@@ -59,9 +59,9 @@ struct Target {
 }
 
 impl Target {
-    fn start(program: &str, dataset: &'static Dataset, scale: Scale) -> Target {
+    fn start(dataset: &'static Dataset, scale: Scale) -> Target {
         let args = ["--save", "", "--unixsocket", "socket", "--busy-reply-threshold", "0"];
-        let server = ServerProcess::start_in_temp_dir(program, &args, Readiness::Serving);
+        let server = ServerProcess::start_in_temp_dir(AIKV, &args, Readiness::Serving);
         let mut target = Target { control: server.connect(), server, dataset, scale, key_bytes: 0 };
         target.run_script(dataset.fill);
         if !dataset.restore.is_empty() {
@@ -151,8 +151,8 @@ fn commands() -> Vec<&'static Command> {
     all
 }
 
-fn run_dataset(program: &str, dataset: &'static Dataset, scale: Scale) -> Vec<Measurement> {
-    let (mut target, mut measurements) = (Target::start(program, dataset, scale), Vec::new());
+fn run_dataset(dataset: &'static Dataset, scale: Scale) -> Vec<Measurement> {
+    let (mut target, mut measurements) = (Target::start(dataset, scale), Vec::new());
     for command in commands().into_iter().filter(|command| is_listed(dataset.commands, command.spec)) {
         let requests = inflate(command.spec, scale.argument_bytes);
         measurements.extend(requests.iter().map(|request| target.run(command, request)));
@@ -170,7 +170,7 @@ fn no_command_allocates_much_more_than_its_budget() {
         work_limit: size * 100_000,
         abandon_after: TEST_TIMEOUT,
     };
-    let all: Vec<_> = DATASETS.iter().flat_map(|dataset| run_dataset(AIKV, dataset, scale)).collect();
+    let all: Vec<_> = DATASETS.iter().flat_map(|dataset| run_dataset(dataset, scale)).collect();
     // A buffer exists twice while it grows, and a result is copied into the reply.
     let excessive = all.iter().filter(|it| it.peak_bytes > 3 * scale.memory_limit || it.reply.is_none());
     let mut failures: Vec<_> =
@@ -202,11 +202,11 @@ fn longest_stalls() {
         work_limit: percent * aikv_config::Config::default().request_work_limit as usize / 100,
         abandon_after: Duration::from_millis(setting("AIKV_ABANDON_MS", "200").parse().unwrap()),
     };
-    let (names, program) = (setting("AIKV_DATASETS", inputs::BENCHMARKED), setting("AIKV_PROGRAM", AIKV));
+    let names = setting("AIKV_DATASETS", inputs::BENCHMARKED);
     let mut all = Vec::new();
     for name in names.split_whitespace() {
         println!("{name}");
-        all.extend(run_dataset(&program, DATASETS.iter().find(|it| it.name == name).expect(name), scale));
+        all.extend(run_dataset(DATASETS.iter().find(|it| it.name == name).expect(name), scale));
     }
     let abandoned = all.iter().filter(|it| it.reply.is_none()).count();
     println!("{} requests, of which {abandoned} were abandoned. Longest stall of each command:", all.len());
