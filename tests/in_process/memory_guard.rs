@@ -216,7 +216,7 @@ fn script_is_refused_until_it_has_changed_something() {
 
 #[test]
 fn small_write_waits_although_larger_ones_have_been_refused() {
-    let (mut test, _buffer) = (Fixture::in_container(LARGE, &[]), BufferMemory::new(100 * MIB));
+    let (mut test, _buffer) = (Fixture::in_container(LARGE, &[]), Buffer::with_capacity(100 * MIB));
     let _data = test.grow_to_nearly_out();
     test.advance(1000);
     assert_eq!(test.info("memory_guard_state"), "refusing");

@@ -65,12 +65,13 @@ fn free_port_range() -> u16 {
 #[ignore = "needs redis-cli"]
 fn getting_started_survives_a_crash_of_the_leader() {
     let (mut reader, first) = (Reader::new(GETTING_STARTED), free_port_range());
-    let (service, sentinel) = (first + 3, first + 6);
+    let (service, sentinel, reads) = (first + 3, first + 6, first + 2003);
     reader.replace("6381", service);
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/scripts/local-cluster");
     // The process group ends when its input is closed, even if the test panics.
     let line = format!(
-        "'{script}' ./aikv data/local-ha {first} {service} {sentinel} > ha.log 2>&1 & read || kill -KILL 0"
+        "'{script}' ./aikv data/local-ha {first} {service} {sentinel} {reads} > ha.log 2>&1 & \
+         read || kill -KILL 0"
     );
     let mut command = reader.shell.command(&line);
     command.env("AIKV_CLUSTER_ELECTION_TIMEOUT", ELECTION_TIMEOUT[1]);

@@ -171,7 +171,7 @@ fn each_limit_deletes_generations_and_nothing_else() {
         wait_until(limit, || shell.run("ls history") == "notes\n");
     }
     assert!(server.log().contains("for lack of space"));
-    for reason in ["history-max-size is 0", "older than history-max-age", "has no space"] {
+    for reason in ["history-max-size is 0", "older than history-max-age", "the disk has room for"] {
         assert!(server.log().lines().any(|line| line.contains("the whole history") && line.contains(reason)));
     }
     assert!(number(&server, "oldest_recoverable_time") > 0);

@@ -1,5 +1,6 @@
 //! Formats the lines of CLIENT LIST and CLIENT INFO. Monitoring tools parse them, so field names, order and
-//! meaning follow Redis 8.8, without `omem-shared` and `omem-unshared`. Also names a client in the server log.
+//! meaning follow Redis 8.8, without `omem-shared` and `omem-unshared`.
+//! Also names a client in the server log.
 
 use super::blocked::WatchedKeys;
 use super::{BlockReason, Client, ClientRole, CloseMode};

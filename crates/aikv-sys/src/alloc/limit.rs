@@ -159,7 +159,7 @@ pub fn simulate_fragmentation(bytes: usize) {
     SIMULATED_FRAGMENTATION.set(bytes);
 }
 
-/// Returns the bytes that defragmentation could free at best. Reads the allocator's statistics, which is slow.
+/// Returns the bytes that defragmentation could free at best. This is slow.
 pub fn fragmented_bytes() -> usize {
     if SIMULATED.get().is_some() { SIMULATED_FRAGMENTATION.get() } else { super::stats().fragmented }
 }
