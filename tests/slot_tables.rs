@@ -50,10 +50,11 @@ fn keys(ks: &Keyspace, db: usize) -> Keys {
 fn scanned(ks: &mut Keyspace, db: usize, count: usize) -> Keys {
     let (mut keys, mut cursor) = (Keys::new(), 0);
     loop {
-        cursor = ks.scan(db, cursor, count, &mut |entry| {
+        let step = ks.scan(db, cursor, count, &mut |entry| {
             let old = keys.insert(entry.key().to_vec(), entry.expiry());
             assert!(old.is_none(), "SCAN returned a key twice");
         });
+        cursor = step.next_cursor;
         if cursor == 0 {
             return keys;
         }

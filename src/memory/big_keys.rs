@@ -75,12 +75,13 @@ impl BigKeys {
         self.is_due = false;
         loop {
             let db = self.db;
-            self.cursor = keyspace.scan(db, self.cursor, KEYS_PER_STEP, &mut |entry| {
+            let step = keyspace.scan(db, self.cursor, KEYS_PER_STEP, &mut |entry| {
                 let bytes = entry.memory_bytes();
                 let persistent_bytes = if entry.expiry().is_none() { bytes } else { 0 };
                 self.totals.add_key(db, entry.key(), KeyUsage { keys: 1, bytes, persistent_bytes });
                 self.check_entry(db, &entry, bytes);
             });
+            self.cursor = step.next_cursor;
             if self.cursor == 0 {
                 self.totals.finish_database(db);
                 self.db += 1;

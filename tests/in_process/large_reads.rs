@@ -231,6 +231,19 @@ fn scan_with_a_pattern_skips_empty_pages_only_for_a_client_that_waits_for_it() {
 }
 
 #[test]
+fn scan_with_a_pattern_counts_expired_keys_and_long_names() {
+    for (name_bytes, expected_keys) in [(1, 1000..1100), (1280, 90..200)] {
+        let mut test = Fixture::with_options(&[]);
+        let script = "for i = 1, 5000 do redis.call('psetex', ARGV[1] .. i, 1, i) end";
+        test.run(&format!("EVAL \"{script}\" 0 {}", "a".repeat(name_bytes)));
+        test.server.advance_ms(5);
+        test.inline("SCAN 0 MATCH z*");
+        let left: usize = test.inline("DBSIZE")[1..].trim().parse().unwrap();
+        assert!(expected_keys.contains(&(5000 - left)), "{left}");
+    }
+}
+
+#[test]
 fn xread_of_many_entries_is_deferred_unless_it_was_blocked() {
     let mut test = Fixture::with_large_reads(50);
     let woken = test.start("XREAD BLOCK 0 STREAMS x 0");

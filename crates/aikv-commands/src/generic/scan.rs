@@ -228,17 +228,17 @@ fn write_key_pages(
 ) -> (u64, usize) {
     let mut found = 0;
     loop {
-        let (count, mut live_keys) = (options.count.min(keys_left), 0);
-        cursor = ks.scan(db, cursor, count, &mut |entry| {
-            live_keys += 1;
+        let count = options.count.min(keys_left);
+        let step = ks.scan(db, cursor, count, &mut |entry| {
             let type_matches = options.kind.is_none_or(|wanted| wanted == Some(entry.value_type()));
             if type_matches && options.is_match(entry.key()) {
                 reply.bulk(entry.key());
                 found += 1;
             }
         });
-        // Even the smallest page is a whole bucket, and expired keys cost time too.
-        keys_left = keys_left.saturating_sub(live_keys.max(count).max(DEFAULT_COUNT));
+        cursor = step.next_cursor;
+        // A page of empty buckets costs time too.
+        keys_left = keys_left.saturating_sub(step.visits.max(count));
         if cursor == 0 || found >= options.count || keys_left == 0 {
             return (cursor, found);
         }

@@ -13,6 +13,17 @@ use aikv_sys::util::hash_slot::{SLOTS, key_slot};
 /// that policy deletes no keys: if all keys had expired, RANDOMKEY would loop forever.
 pub(super) const MAX_RANDOM_TRIES: usize = 100;
 
+/// Matching a pattern against this much of a name takes about as long as visiting a key.
+const NAME_BYTES_PER_VISIT: usize = 128;
+
+/// The result of [`Keyspace::scan`].
+pub struct ScanStep {
+    /// 0 if the scan has ended.
+    pub next_cursor: u64,
+    /// The number of keys, including the skipped ones. A key with a long name counts several times.
+    pub visits: usize,
+}
+
 /// Returns true if the key's hash slot is set in `slots`.
 pub(super) fn is_key_in_slots(slots: &Option<Box<[bool]>>, key: &[u8]) -> bool {
     slots.as_ref().is_some_and(|slots| slots[usize::from(key_slot(key))])
@@ -63,20 +74,21 @@ impl Keyspace {
         }
     }
 
-    /// Visits about `count` entries from `cursor` onward and returns the next cursor; 0 is both the start and
-    /// the end. Skips the keys of invisible slots. Also skips expired keys, and deletes them if the expire
-    /// policy allows it.
+    /// Visits about `count` entries from `cursor` onward, which is 0 at the start. Skips the keys of
+    /// invisible slots. Also skips expired keys, and deletes them if the expire policy allows it.
     pub fn scan(
         &mut self,
         db: usize,
         cursor: u64,
         count: usize,
         visit: &mut dyn FnMut(StoredEntry<&Entry>),
-    ) -> u64 {
+    ) -> ScanStep {
         let cutoff_ms = self.expiry_cutoff_ms();
         let mut expired: Vec<Vec<u8>> = Vec::new();
         let invisible = &self.invisible_slots;
-        let next = self.dbs[db].scan(cursor, count, &mut |entry| {
+        let mut visits = 0;
+        let next_cursor = self.dbs[db].scan(cursor, count, &mut |entry| {
+            visits += 1 + entry.key().len() / NAME_BYTES_PER_VISIT;
             if is_key_in_slots(invisible, entry.key()) {
                 return;
             }
@@ -89,7 +101,7 @@ impl Keyspace {
         for key in expired {
             self.exists(db, HashedKey::new(&key));
         }
-        next
+        ScanStep { next_cursor, visits }
     }
 
     /// Iterates over all visible, unexpired entries.

@@ -35,6 +35,7 @@ use change_log::{ChangeKind, ChangeLog, KeyspaceEvent, Subscribers, event};
 use databases::Databases;
 pub use db::Db;
 pub use field_expire::{IfMissing, ModifiedHash, NotAHash};
+pub use keys::ScanStep;
 pub use lazy_free::LazyFreeHandle;
 use listing::ListingState;
 use lru_lfu::{AccessClock, AccessPolicy};
