@@ -2,6 +2,7 @@
 //! end of a connection" in `docs/design/request-handling.md`.
 
 use super::Server;
+use super::exec::checks::LOADING;
 use super::exec::request::BatchResult;
 use aikv_clients::client::waiting::WaitCause;
 use aikv_clients::client::{BlockReason, Client, ClientRole, CloseMode};
@@ -175,6 +176,12 @@ impl Server {
             Ending::Wait => self.clients.probe_after_eof(index),
             Ending::Flush => {
                 let mut client = self.clients.check_out(index).expect("the client was just found");
+                // A health check with `nc` closes only its sending side, and reads on.
+                if let Some(BlockReason::Waiting(ticket)) = client.blocked.as_deref()
+                    && ticket.cause() == WaitCause::Loading
+                {
+                    client.reply.error(LOADING.as_bytes());
+                }
                 self.clear_blocked_state(&mut client);
                 self.end_observing(&mut client);
                 self.clients.check_in(client);

@@ -32,9 +32,12 @@ fn requests_wait_only_for_the_first_three_seconds_of_a_primarys_first_load() {
     let options = [("appendonly", "yes"), ("loading-process-events-interval-bytes", "1024")];
     for (elapsed_ms, expected) in [(2999, ":1000"), (3000, "-LOADING")] {
         let server = &mut create_at(&options, Background::inline(), START_MS);
-        let [patient, gone] = [(); 2].map(|()| server.connect());
+        let [patient, gone, probe] = [(); 3].map(|()| server.connect());
         assert_eq!([server.request(patient, "STRLEN key"), server.request(gone, "DEL key")], ["", ""]);
         assert!(query(server, "INFO persistence").contains("\nloading:1"));
+        server.request(probe, "PING");
+        server.wind_down(probe, PeerState::HalfClosed);
+        assert!(server.output(probe).starts_with("-LOADING"));
         server.advance_ms(elapsed_ms);
         while server.is_loading() {
             server.begin_iteration();
