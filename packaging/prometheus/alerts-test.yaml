@@ -489,7 +489,7 @@ tests:
             exp_annotations:
               summary: >-
                 Clients of bad are paused. If it is the source of a finished cutover, stop it, and do
-                not unpause it. Otherwise run CLIENT UNPAUSE.
+                not unpause it. Otherwise run CLIENT UNPAUSE, or FAILOVER ABORT.
 
   # A crash loop with the longest back-off of Kubernetes has too few restarts for AiKvRestarting.
   - interval: 1m

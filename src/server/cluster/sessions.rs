@@ -455,7 +455,8 @@ impl Sessions<'_> {
 
     /// Closes a client at once. If it belongs to the service port, the relay still sends the replies that are
     /// not held, because its library would send each request without a reply again.
-    /// A reader gets those replies too, and then an error, because some libraries hang after a bare close.
+    /// A reader that is between two commands gets those replies too, and then an error, because some
+    /// libraries hang after a bare close.
     pub(super) fn close_after_released_replies(&mut self, index: ClientIndex) {
         let is_open =
             |client: &&mut Client| client.conn.port != PortKind::Node && client.close != Some(CloseMode::Now);

@@ -251,7 +251,7 @@ fn check_clients(count: usize, config: &Config) -> Option<Warning> {
     (count * 100 > limit * MAX_CLIENTS_PERCENT).then(|| {
         WarningKind::ClientsNearLimit.warn(format!(
             "{count} of {limit} connections are in use; look for a leak on the hosts that the server log \
-             names, or raise maxclients"
+             names (in HA mode, the leader's), or raise maxclients"
         ))
     })
 }

@@ -92,7 +92,7 @@ impl Clients {
             log::limited!(
                 Warn,
                 "input before AUTH",
-                "Closing client addr={}: too many connections have an unfinished request and no login. Block \
+                "Closing client from {}: too many connections have an unfinished request and no login. Block \
                  that address unless it is yours",
                 client.conn.addr
             );

@@ -97,7 +97,7 @@ groups:
         annotations:
           summary: >-
             Clients of {{ $labels.instance }} are paused. If it is the source of a finished cutover, stop it, and do
-            not unpause it. Otherwise run CLIENT UNPAUSE.
+            not unpause it. Otherwise run CLIENT UNPAUSE, or FAILOVER ABORT.
 
       - alert: AiKvMemoryNearLimit
         expr: aikv_warnings{kind="maxmemory_near_limit"} > 0
