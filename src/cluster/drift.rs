@@ -14,7 +14,6 @@ use aikv_config::{Config, OPTIONS, OptionSpec, Section};
 use aikv_sys::clock::MonoMs;
 use aikv_sys::log;
 use aikv_sys::util::checksum::{Crc64, crc64};
-use aikv_sys::util::sort::DynSort;
 use std::collections::BTreeMap;
 
 const SEND_INTERVAL_MS: u64 = 10_000;
@@ -72,7 +71,7 @@ fn users_digest(acl: &Acl) -> u64 {
     for line in acl.lines() {
         let mut words: Vec<&[u8]> = line.split(|byte| *byte == b' ').collect();
         for passwords in words.chunk_by_mut(|a, b| a.starts_with(b"#") && b.starts_with(b"#")) {
-            passwords.dyn_sort();
+            passwords.sort();
         }
         digest.update(&words.join(&b' '));
     }
@@ -92,7 +91,7 @@ fn functions_digest(functions: &Functions) -> u64 {
 fn renamed_commands_digest(config: &Config) -> u64 {
     let mut lines: Vec<String> =
         config.renamed_commands.iter().map(|(old, new)| format!("{old} {new}\n").to_lowercase()).collect();
-    lines.dyn_sort();
+    lines.sort();
     crc64(lines.concat().as_bytes())
 }
 

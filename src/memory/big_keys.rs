@@ -11,7 +11,6 @@ use aikv_db::value::cold::{StoredEntry, StoredRef};
 use aikv_db::value::{self, ValueType};
 use aikv_metrics::dashboard::KeyUsage;
 use aikv_sys::clock::{Clock, MonoMs};
-use aikv_sys::util::sort::DynSort;
 use std::ops::Deref;
 
 /// Number of keys tracked.
@@ -137,7 +136,7 @@ impl BigKeys {
     /// Returns the largest keys with their current sizes, largest first.
     pub(crate) fn top(&self, keyspace: &Keyspace) -> Vec<BigKey> {
         let mut keys = remeasure(&self.largest[..self.largest.len().min(MAX_REPORTED)], keyspace);
-        keys.dyn_sort_by_key(|big| std::cmp::Reverse(big.bytes));
+        keys.sort_by_key(|big| std::cmp::Reverse(big.bytes));
         keys
     }
 }

@@ -3,7 +3,6 @@
 use aikv_metrics::HttpAccess;
 use aikv_metrics::dashboard::{KeyGroup, KeyUsage, MemoryBreakdown, UsageRow, UsageTable};
 use aikv_sys::clock::MonoMs;
-use aikv_sys::util::sort::DynSort;
 use foldhash::HashMap;
 
 const SEPARATOR: u8 = b':';
@@ -142,7 +141,7 @@ impl LargestGroups {
 
     fn into_table(self) -> UsageTable {
         let mut counters = Vec::from_iter(self.counters);
-        counters.dyn_sort_by(|(a_group, a), (b_group, b)| {
+        counters.sort_by(|(a_group, a), (b_group, b)| {
             b.usage.bytes.cmp(&a.usage.bytes).then_with(|| a_group.cmp(b_group))
         });
         let mut table = UsageTable { rows: Vec::new(), other: self.other };

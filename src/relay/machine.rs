@@ -20,7 +20,6 @@ use aikv_cluster::timing::Timing;
 use aikv_db::handle::{Handle, HandleIssuer, HandleTable};
 use aikv_sys::clock::MonoMs;
 use aikv_sys::log;
-use aikv_sys::util::sort::DynSort;
 use aikv_tls::describe_error;
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -651,7 +650,7 @@ impl<N: Network> Relay<N> {
         let limit = CLOSING_RESERVE + 2 * self.status.client_room().saturating_sub(self.connection_count());
         if self.closing.len() > limit {
             let mut keys: Vec<SessionKey> = self.closing.iter().copied().collect();
-            keys.dyn_sort_by_key(|key| Reverse(self.sessions[*key].deadline));
+            keys.sort_by_key(|key| Reverse(self.sessions[*key].deadline));
             // Some more are dropped, so that not every close needs a sort.
             for key in keys.split_off(limit - limit / 8) {
                 drop(self.remove(key));

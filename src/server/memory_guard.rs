@@ -24,7 +24,6 @@ use aikv_sys::alloc::thresholds::{ORDINARY_INPUT_BYTES, SMALL_REQUEST_BYTES};
 use aikv_sys::clock::Now;
 use aikv_sys::log;
 use aikv_sys::util::memsize::human_bytes;
-use aikv_sys::util::sort::DynSort;
 
 /// Libraries recognize the first sentence, which is the error of Redis.
 const CONTAINER_FULL: CmdError =
@@ -54,7 +53,7 @@ fn list_buffers(clients: &Clients, replication: &Replication, stream: &ReplStrea
         Some(HeldBuffer { owner: Owner::Replica(id), bytes })
     });
     let mut buffers: Vec<_> = inputs.chain(streams).filter(|it| it.bytes > ORDINARY_INPUT_BYTES).collect();
-    buffers.dyn_sort_by_key(|buffer| buffer.bytes);
+    buffers.sort_by_key(|buffer| buffer.bytes);
     buffers
 }
 

@@ -4,7 +4,6 @@ use super::environment::variable_name;
 use super::rewrite::value;
 use super::spec::{HIDDEN, IMMUTABLE, OptionSpec, PROTECTED, SENSITIVE, Section};
 use super::{Config, OPTIONS};
-use aikv_sys::util::sort::DynSort;
 
 const MARKDOWN_HEADER: &str = "\
 # Configuration
@@ -131,6 +130,6 @@ fn ignored_table(default: &Config) -> String {
         Some(format!("| {} | `[{section}]` | `{value}` | {} |\n", names.join(", "), option.note?))
     };
     let mut rows: Vec<String> = OPTIONS.iter().filter_map(row).collect();
-    rows.dyn_sort();
+    rows.sort();
     IGNORED_HEADER.to_owned() + &rows.concat()
 }

@@ -47,7 +47,6 @@ pub(crate) use setting::{Occurrence, ValueError};
 pub use spec::*;
 
 use aikv_sys::util::glob::{Case, matches};
-use aikv_sys::util::sort::DynSort;
 use std::fmt::{self, Display};
 use std::sync::LazyLock;
 
@@ -56,7 +55,7 @@ pub fn lookup(name: &[u8]) -> Option<&'static OptionSpec> {
     static BY_NAME: LazyLock<Box<[(&str, &OptionSpec)]>> = LazyLock::new(|| {
         let names = OPTIONS.iter().flat_map(|option| option.names().map(move |name| (name, option)));
         let mut names = Vec::from_iter(names);
-        names.dyn_sort_by_key(|(name, _)| *name);
+        names.sort_by_key(|(name, _)| *name);
         names.into()
     });
     let found =

@@ -9,7 +9,6 @@ use super::spec::{MULTI_ARG, OptionSpec};
 use super::{lookup, lossy};
 use aikv_sys::util::glob::{Case, matches};
 use aikv_sys::util::quote::{join_args, split_args};
-use aikv_sys::util::sort::DynSort;
 use std::path::{Path, PathBuf};
 
 /// Maximum nesting of `include`. Anything deeper is assumed to be a cycle.
@@ -225,7 +224,7 @@ fn expand_glob(pattern: &Path) -> Vec<PathBuf> {
                 !hidden && matches(name, entry, Case::Sensitive)
             }));
         }
-        next.dyn_sort();
+        next.sort();
         found = next;
     }
     found.retain(|path| path.exists());

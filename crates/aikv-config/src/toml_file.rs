@@ -7,7 +7,6 @@ use super::load::Loader;
 use super::setting::ValueError;
 use super::spec::{OptionSpec, Section};
 use super::{OPTIONS, redis_conf};
-use aikv_sys::util::sort::DynSort;
 use std::ops::Range;
 use std::path::Path;
 use toml::de::{DeTable, DeValue};
@@ -86,7 +85,7 @@ pub(super) fn read(loader: &mut Loader, text: &str, path: &Path) -> Result<(), C
     let file = SourceFile { path, text };
     let table = DeTable::parse(text).map_err(|error| file.syntax_error(&error))?;
     let mut sections: Vec<_> = table.get_ref().iter().collect();
-    sections.dyn_sort_by_key(|(name, _)| name.span().start);
+    sections.sort_by_key(|(name, _)| name.span().start);
     for (name, value) in sections {
         let location = file.location(name.span());
         let found = Section::ALL.iter().find(|(_, known, _)| known == name.get_ref());
@@ -105,7 +104,7 @@ fn read_section(
     table: &DeTable,
 ) -> Result<(), ConfigError> {
     let mut keys: Vec<_> = table.iter().collect();
-    keys.dyn_sort_by_key(|(key, _)| key.span().start);
+    keys.sort_by_key(|(key, _)| key.span().start);
     let mut seen: Vec<(&str, &str)> = Vec::new();
     for (key, value) in keys {
         let (location, value) = (file.location(key.span()), value.get_ref());

@@ -7,7 +7,6 @@ use crate::schema::FieldId;
 use crate::text_clauses::{TextClause, text_clauses};
 use crate::work::Progress;
 use aikv_sys::budget::Budget;
-use aikv_sys::util::sort::DynSort;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::rc::Rc;
@@ -101,7 +100,7 @@ impl Misspelling {
     pub fn corrections(&self) -> Vec<Correction<'_>> {
         let mut corrections: Vec<_> =
             self.scores.iter().map(|(word, score)| Correction { word, score: *score }).collect();
-        corrections.dyn_sort_by(|a, b| b.score.total_cmp(&a.score));
+        corrections.sort_by(|a, b| b.score.total_cmp(&a.score));
         corrections
     }
 
@@ -128,7 +127,7 @@ impl SpellCheck {
     /// Collects the words of `query`.
     pub fn new(index: &Index, query: &Query, mut options: SpellCheckOptions) -> Self {
         for names in [&mut options.include, &mut options.exclude] {
-            names.dyn_sort();
+            names.sort();
             names.dedup();
         }
         let mut words = Vec::new();

@@ -2,7 +2,6 @@
 
 use crate::query::{Node, NodeKind, Pattern, Query};
 use crate::schema::{FieldId, Schema};
-use aikv_sys::util::sort::DynSort;
 use std::rc::Rc;
 
 /// A leaf of a query that matches words in text fields.
@@ -59,7 +58,7 @@ fn collect<'a>(
         NodeKind::InFields { fields: names, child } => {
             let named = names.iter().filter_map(|field| schema.field_id(field.name.as_bytes()));
             let mut allowed: Vec<_> = named.filter(|id| fields.is_none_or(|all| all.contains(id))).collect();
-            allowed.dyn_sort();
+            allowed.sort();
             allowed.dedup();
             return collect(child, schema, Some(&allowed.into()), is_negated, clauses);
         }

@@ -1,7 +1,5 @@
 //! The labels of a series, and the filters that select series by them.
 
-use aikv_sys::util::sort::DynSort;
-
 /// Each label name and value is stored after its length. A length below this constant takes one byte. Any
 /// other length is written as this marker plus eight bytes.
 const LONG_LENGTH: u8 = u8::MAX;
@@ -107,7 +105,7 @@ impl Matcher {
             value => Some(vec![value.into()]),
         };
         if let Some(values) = &mut values {
-            values.dyn_sort();
+            values.sort();
             values.dedup();
         }
         let is_valid = !name.is_empty() && values.iter().flatten().all(|value| !value.is_empty());

@@ -4,7 +4,6 @@
 
 use super::TlsError;
 use aikv_sys::log;
-use aikv_sys::util::sort::DynSort;
 use rustls::crypto::ring::{self, cipher_suite as suite, kx_group};
 use rustls::crypto::{CipherSuiteCommon, CryptoProvider};
 use rustls::{SupportedCipherSuite, SupportedProtocolVersion, Tls12CipherSuite, version};
@@ -168,7 +167,7 @@ fn select_tls12_suites(list: &str) -> Result<Vec<SupportedCipherSuite>, String> 
                     matched.into_iter().filter(|i| !chosen.contains(i) && !banned.contains(i)).collect();
                 chosen.extend(new);
             }
-            b'+' => chosen.dyn_sort_by_key(|i| matched.contains(i)),
+            b'+' => chosen.sort_by_key(|i| matched.contains(i)),
             _ => {
                 chosen.retain(|i| !matched.contains(i));
                 banned.extend(matched.into_iter().filter(|_| sign == b'!'));

@@ -4,7 +4,6 @@
 use super::ToolResult;
 use crate::connection::{Address, AddressKind, Connection};
 use aikv_sys::util::hash_slot::SLOTS;
-use aikv_sys::util::sort::DynSort;
 use std::ops::RangeInclusive;
 
 /// The reply of INFO.
@@ -185,7 +184,7 @@ impl Layout {
         let has_shards = nodes.iter().filter(|node| node.id == node.primary_id).count() > 1;
         let own_address = if has_shards && info.is_aikv() { None } else { Some(&address) };
         let mut primaries: Vec<_> = lines.filter_map(|line| parse_primary(line, kind, own_address)).collect();
-        primaries.dyn_sort_by(|a, b| a.id.cmp(&b.id));
+        primaries.sort_by(|a, b| a.id.cmp(&b.id));
         Ok(Layout { is_cluster: true, is_valkey, primaries, nodes })
     }
 

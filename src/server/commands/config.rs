@@ -20,7 +20,6 @@ use aikv_db::keyspace::lru_lfu::AccessPolicy;
 use aikv_persistence::manager::Persistence;
 use aikv_sys::log;
 use aikv_sys::process;
-use aikv_sys::util::sort::DynSort;
 use std::collections::BTreeSet;
 use std::path::Path;
 
@@ -195,7 +194,7 @@ pub(crate) fn set_options(
     // Start with the hooks that can fail. The other hooks have effects that cannot be undone, such as
     // disconnecting clients or trimming the slow log. Among the hooks that can fail, `appendonly` comes last,
     // because it is hard to roll back: once the AOF is disabled, it cannot be re-enabled immediately.
-    pending.dyn_sort_by_key(|hook| hook.apply == ApplyHook::Appendonly);
+    pending.sort_by_key(|hook| hook.apply == ApplyHook::Appendonly);
     for (i, hook) in pending.iter().enumerate() {
         if let Err(reason) = server.apply_fallible(hook.apply) {
             server.config = previous;

@@ -15,7 +15,6 @@ use aikv_persistence::manager::kept::{KeptDir, restore_command, shell_word};
 use aikv_persistence::manager::{AofState, PersistCtx, Persistence, aof_dir_in};
 use aikv_persistence::rdb::check::has_live_key;
 use aikv_sys::log;
-use aikv_sys::util::sort::DynSort;
 use aikv_sys::util::text::io_error_text;
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, VecDeque};
@@ -353,7 +352,7 @@ fn dir_next_to_config_file(config: &Config) -> Option<PathBuf> {
 /// Sorts the newest backup first, because the log names only a few. Leaves out the snapshots without keys,
 /// unless there is nothing else.
 fn best_backups(mut backups: Vec<PathBuf>, config: &Config, now_ms: i64) -> Vec<PathBuf> {
-    backups.dyn_sort_by_key(|path| Reverse(path.metadata().and_then(|file| file.modified()).ok()));
+    backups.sort_by_key(|path| Reverse(path.metadata().and_then(|file| file.modified()).ok()));
     let limits = EncodingLimits::from_config(config);
     let (empty, others): (Vec<_>, Vec<_>) = backups.into_iter().partition(|path| {
         let rdb = if entries(path).count() == 1 { path.join(&config.dbfilename) } else { path.clone() };

@@ -13,7 +13,6 @@ use aikv_sys::alloc::headroom;
 use aikv_sys::alloc::ledger::OutputMemory;
 use aikv_sys::clock::MonoMs;
 use aikv_sys::log;
-use aikv_sys::util::sort::DynSort;
 
 /// A client with less unsent output is never paused. A batch of requests ends once it has added this much.
 pub const BACKLOG_BYTES: usize = 1 << 20;
@@ -214,7 +213,7 @@ impl Clients {
     pub fn release_largest_outputs(&mut self) -> Vec<ClientIndex> {
         let clients = self.iter().filter(|client| client.role != ClientRole::Replica);
         let mut sizes: Vec<_> = clients.map(|client| (client.reply.memory_bytes(), client.index)).collect();
-        sizes.dyn_sort();
+        sizes.sort();
         let (now, spared) = (self.limits.now, std::mem::take(&mut self.spared_readers));
         let (mut total_bytes, mut released) =
             (sizes.iter().map(|(bytes, _)| bytes).sum::<usize>(), Vec::new());

@@ -12,7 +12,6 @@ use aikv_db::propagation::ReplOffset;
 use aikv_db::value::ValueType;
 use aikv_sys::clock::MonoMs;
 use aikv_sys::util::shrink::shrink_if_sparse;
-use aikv_sys::util::sort::DynSort;
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 
@@ -371,7 +370,7 @@ impl BlockedClients {
         let first = |entry: &KeyWaiters| entry.waiters.keys().map(|(_, seq)| *seq).min();
         let blocked_keys = keys.iter().filter_map(|(key, entry)| Some((first(entry)?, key.clone())));
         let mut blocked_keys: Vec<(BlockSeq, Box<[u8]>)> = blocked_keys.collect();
-        blocked_keys.dyn_sort();
+        blocked_keys.sort();
         for (_, key) in &blocked_keys {
             self.mark_key_ready(db, key);
         }

@@ -10,7 +10,6 @@ use aikv_sys::alloc::ledger::OutputMemory;
 use aikv_sys::alloc::thresholds::ORDINARY_INPUT_BYTES;
 use aikv_sys::clock::MonoMs;
 use aikv_sys::log;
-use aikv_sys::util::sort::DynSort;
 
 /// After a client has been idle for this long, its query buffer is shrunk.
 const IDLE_SHRINK_MS: u64 = 2000;
@@ -418,7 +417,7 @@ impl Clients {
         let evictable = remaining.iter().filter(|c| !c.flags.no_evict && !is_repl_link(c));
         let mut sizes: Vec<(usize, ClientIndex)> =
             evictable.map(|c| (c.buffer_stats.accounted_bytes, c.index)).collect();
-        sizes.dyn_sort();
+        sizes.sort();
         let mut total = self.memory.bytes.saturating_sub(closing_bytes) as u64;
         let mut largest = Vec::new();
         while total > max

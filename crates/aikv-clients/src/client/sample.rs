@@ -3,7 +3,6 @@
 use super::{Client, Clients};
 use aikv_db::client_id::ClientIndex;
 use aikv_sys::clock::MonoMs;
-use aikv_sys::util::sort::DynSort;
 use std::cmp::Reverse;
 
 const LISTED_MAX: usize = 20;
@@ -52,7 +51,7 @@ impl Clients {
         indexes.append(&mut self.sample.listed);
         let clients = indexes.into_iter().filter_map(|index| self.get(index));
         let mut ranks: Vec<Rank> = clients.map(|client| Rank::of(client, now)).collect();
-        ranks.dyn_sort();
+        ranks.sort();
         ranks.dedup();
         self.sample.listed = ranks.iter().take(LISTED_MAX).map(|rank| rank.index).collect();
         self.sample.listed.iter().filter_map(|index| self.get(*index)).collect()

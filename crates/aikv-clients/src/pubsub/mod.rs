@@ -6,7 +6,6 @@ use aikv_db::client_id::ClientIndex;
 use aikv_sys::defrag::Defragger;
 use aikv_sys::util::glob::{self, Case};
 use aikv_sys::util::shrink::shrink_if_sparse;
-use aikv_sys::util::sort::DynSort;
 use std::collections::{BTreeSet, HashMap};
 use std::ops::Bound;
 use std::sync::Arc;
@@ -215,7 +214,7 @@ impl Pubsub {
     ) -> Vec<&ChannelName> {
         let mut names: Vec<&ChannelName> =
             self.names[kind as usize].keys().filter(|name| is_wanted(name)).collect();
-        names.dyn_sort();
+        names.sort();
         names
     }
 

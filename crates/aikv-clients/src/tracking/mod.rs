@@ -11,7 +11,6 @@ use aikv_collections::element::HashField;
 use aikv_collections::hash::hash_bytes;
 use aikv_db::client_id::ClientId;
 use aikv_sys::util::rng::Rng;
-use aikv_sys::util::sort::DynSort;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Bound::{Excluded, Included, Unbounded};
@@ -198,7 +197,7 @@ impl Tracking {
     /// Returns the IDs of all tracking clients, sorted.
     pub fn ids(&self) -> Vec<ClientId> {
         let mut ids: Vec<ClientId> = self.clients.keys().copied().collect();
-        ids.dyn_sort();
+        ids.sort();
         ids
     }
 

@@ -8,7 +8,6 @@ use crate::raft_group::{MemberKind, MemberLog};
 use crate::topology::{JoiningNode, Origin, Shard, Topology, TopologyChange};
 use aikv_sys::util::hash_slot::SLOTS;
 use aikv_sys::util::rng::Rng;
-use aikv_sys::util::sort::DynSort;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -72,7 +71,7 @@ impl Plan {
     /// primary, shard 1 its second, and so on, which spreads the primaries over the zones.
     fn shard_members(&self) -> Vec<Vec<&NodeProfile>> {
         let mut founders: Vec<&NodeProfile> = self.founders.iter().collect();
-        founders.dyn_sort_by_key(|founder| (&founder.zone, &founder.address.host, founder.address.port));
+        founders.sort_by_key(|founder| (&founder.zone, &founder.address.host, founder.address.port));
         let count = self.settings.shards.min(founders.len());
         let members_of = |index: usize| {
             let mut members: Vec<&NodeProfile> =

@@ -6,7 +6,6 @@ use crate::ids::{ClusterId, ClusterVersion, NodeId};
 use crate::meet::MeetError;
 use crate::topology::merge::{NodeContact, NodeSecret};
 use crate::topology::{NodeAddress, TopologyMode};
-use aikv_sys::util::sort::DynSort;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -191,7 +190,7 @@ impl Round {
     pub fn new(mut replies: Vec<SeedReply>) -> Round {
         // Sort the replies, so that their arrival order affects neither which address is kept for a node nor
         // the text of the operator's messages.
-        replies.dyn_sort_by_key(|reply| (reply.host.parse::<IpAddr>().ok(), reply.host.clone(), reply.port));
+        replies.sort_by_key(|reply| (reply.host.parse::<IpAddr>().ok(), reply.host.clone(), reply.port));
         let size = replies.len();
         let mut round = Round {
             peers: BTreeMap::new(),

@@ -16,7 +16,6 @@ use super::lease::read_index::ReadRequest;
 use super::safety_rules::SafetyRule;
 use super::{GroupEvent, GroupReady, MemberKind, RaftGroup};
 use crate::ids::{LogIndex, MemberId, Term};
-use aikv_sys::util::sort::DynSort;
 use raft::StateRole;
 use raft::eraftpb::{Message, MessageType};
 use std::collections::{BTreeMap, BTreeSet};
@@ -302,7 +301,7 @@ impl RaftGroup {
             id: MemberId(*id),
         });
         let mut candidates: Vec<Successor> = members.filter(|member| is_eligible(member.id)).collect();
-        candidates.dyn_sort_by(|a, b| b.cmp(a));
+        candidates.sort_by(|a, b| b.cmp(a));
         candidates
     }
 

@@ -2,7 +2,6 @@
 
 use super::{ClusterNode, Shard, Topology};
 use crate::ids::{NodeId, ShardId};
-use aikv_sys::util::sort::DynSort;
 use std::collections::BTreeSet;
 use std::fmt;
 
@@ -68,7 +67,7 @@ impl Topology {
                 }
             }
         }
-        risks.dyn_sort_by(|a, b| a.domain.cmp(&b.domain));
+        risks.sort_by(|a, b| a.domain.cmp(&b.domain));
         risks
     }
 

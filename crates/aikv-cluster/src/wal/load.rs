@@ -12,7 +12,6 @@ use crate::ids::{GroupId, MemberId};
 use crate::multi_raft::{GroupMember, RecoveredMember, recover_topology};
 use crate::node_file::DiskIntegrity;
 use crate::raft_group::MemberKind;
-use aikv_sys::util::sort::DynSort;
 use aikv_sys::{file, log};
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -58,7 +57,7 @@ pub fn load_members(dir: &Path, integrity: DiskIntegrity) -> io::Result<Vec<Reco
     }
     // If the metadata member is corrupt, report that error first. The checks of the other members need the
     // topology, which the metadata member stores.
-    corrupt_members.dyn_sort_by_key(|corrupt| corrupt.state.kind != MemberKind::Meta);
+    corrupt_members.sort_by_key(|corrupt| corrupt.state.kind != MemberKind::Meta);
     corrupt_members.iter().try_for_each(|corrupt| corrupt.check_repairable(&members))?;
     torn_tails.iter().try_for_each(|(tail, state)| remove_torn_tail(&OsFiles, tail, *state))?;
     for corrupt in corrupt_members {

@@ -54,7 +54,6 @@ use crate::raft_group::{Chunk, GroupSnapshot, MemberKind, MemberLog, WalBatch};
 use crate::version::FORMAT_FILE;
 use aikv_sys::file;
 use aikv_sys::log;
-use aikv_sys::util::sort::DynSort;
 use file_system::{FileSystem, OsFiles};
 #[cfg(test)]
 pub(crate) use load::load_member;
@@ -269,7 +268,7 @@ fn list_segments(files: &impl FileSystem, member_dir: &Path) -> io::Result<Vec<S
             });
         }
     }
-    segments.dyn_sort_by_key(|segment| segment.seq);
+    segments.sort_by_key(|segment| segment.seq);
     Ok(segments)
 }
 

@@ -28,7 +28,6 @@ mod tests;
 
 pub use defrag::WheelDefragCursor;
 
-use aikv_sys::util::sort::DynSort;
 use chain::{CHUNK_BYTES, Chain, ChunkDelta};
 use std::collections::VecDeque;
 
@@ -459,7 +458,7 @@ impl TimingWheel {
         if !self.overflow.is_empty() {
             chains.push((at.unwrap_or(self.overflow_event), std::mem::take(&mut self.overflow)));
         }
-        chains.dyn_sort_by_key(|&(event, _)| event);
+        chains.sort_by_key(|&(event, _)| event);
         self.rescheduling.chains.extend(chains);
         self.overflow_event = i64::MAX;
         self.next_event = i64::MAX;

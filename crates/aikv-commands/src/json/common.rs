@@ -10,7 +10,6 @@ use aikv_db::keyspace::change_log::{EventClass, KeyspaceEvent};
 use aikv_db::value::json::NodeExt;
 use aikv_db::value::json::{self, DEPTH_MAX, Found, JsonError, JsonPath, Node, NodeLocation};
 use aikv_db::value::{Entry, Object};
-use aikv_sys::util::sort::DynSort;
 use std::borrow::Cow;
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -221,7 +220,7 @@ pub(super) fn modify_each<T>(
     }
     if update.order == VisitOrder::InnermostFirst {
         indexes.reverse();
-        indexes.dyn_sort_by_key(|at| Reverse(locations[*at].0.depth()));
+        indexes.sort_by_key(|at| Reverse(locations[*at].0.depth()));
     }
     let mut results: Vec<Option<T>> = Vec::new();
     results.resize_with(locations.len(), || None);

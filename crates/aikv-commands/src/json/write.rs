@@ -13,7 +13,6 @@ use aikv_db::value::json::NodeExt;
 use aikv_db::value::json::cost::{CopyCost, add_member_change, add_merge};
 use aikv_db::value::json::{Found, JsonPath, JsonString, Node, NodeLocation, PathSegment};
 use aikv_db::value::{Object, ValueType};
-use aikv_sys::util::sort::DynSort;
 use std::cmp::Ordering;
 
 const SET: KeyspaceEvent = event("json.set");
@@ -335,7 +334,7 @@ fn delete_at(document: &mut Node, mut locations: Vec<NodeLocation>) -> usize {
         }
     }
     // Process the innermost arrays first, so that the paths to the others stay valid.
-    arrays.dyn_sort_by(|(a, _), (b, _)| b.depth().cmp(&a.depth()).then_with(|| deletion_order(a, b)));
+    arrays.sort_by(|(a, _), (b, _)| b.depth().cmp(&a.depth()).then_with(|| deletion_order(a, b)));
     arrays.dedup_by(|(location, more), (kept, all)| {
         let same = location == kept;
         if same {

@@ -25,7 +25,6 @@ use aikv_search::highlight::Highlighter;
 use aikv_search::index::DocId;
 use aikv_search::query::{Node, NodeKind, Query};
 use aikv_search::schema::{KeyType, Schema};
-use aikv_sys::util::sort::DynSort;
 use foldhash::HashMap;
 
 pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[(
@@ -393,7 +392,7 @@ fn plan_columns<'a>(
         }
         Content::Fields(fields) => {
             let mut fields: Vec<_> = fields.iter().collect();
-            fields.dyn_sort_by_key(|field| {
+            fields.sort_by_key(|field| {
                 (
                     distances.iter().take_while(|name| **name != field.name).count(),
                     Some(&field.name) != sort_name,

@@ -12,7 +12,6 @@ use aikv_db::command::{Ctx, DataFn, Outcome, Propagate, check_type};
 use aikv_db::resp::{Args, OwnedArgs};
 use aikv_db::value::ValueType;
 use aikv_db::value::stream::{self, RefPolicy, RemovedIds, Stream, StreamId};
-use aikv_sys::util::sort::DynSort;
 
 pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
     (
@@ -124,7 +123,7 @@ fn delete(stream: &mut Stream, id: StreamId, refs: RefPolicy, removed: &mut Remo
 pub(crate) fn removal_commands(key: &[u8], stream: &Stream, removed: &RemovedIds) -> Vec<OwnedArgs> {
     let mut commands = Vec::new();
     let mut pending = removed.pending.clone();
-    pending.dyn_sort_by_key(|(group, _)| *group);
+    pending.sort_by_key(|(group, _)| *group);
     for of_group in pending.chunk_by(|a, b| a.0 == b.0) {
         let mut argv = OwnedArgs::from_slices(&[b"XACK", key, stream.group_at(of_group[0].0).name()]);
         for (_, id) in of_group {

@@ -7,7 +7,6 @@ use aikv_db::command::args::is_keyword;
 use aikv_db::command::{CmdError, Ctx, error};
 use aikv_db::resp::Args;
 use aikv_sys::util::num::{parse_f64, parse_i64};
-use aikv_sys::util::sort::DynSort;
 use aikv_timeseries::{
     Aggregation, Aggregator, BucketTimestamp, Buckets, Direction, RangeQuery, SampleFilter, Span,
 };
@@ -237,7 +236,7 @@ fn parse_timestamp_filter(words: Words<'_>) -> Result<Option<Vec<u64>>, CmdError
     let Some(at) = words.find("FILTER_BY_TS") else { return Ok(None) };
     let mut timestamps: Vec<u64> =
         words.after(at).take(MAX_FILTER_TIMESTAMPS).map_while(non_negative).collect();
-    timestamps.dyn_sort();
+    timestamps.sort();
     if timestamps.is_empty() {
         Err(fail("FILTER_BY_TS one or more arguments are missing"))
     } else {

@@ -11,7 +11,6 @@ use crate::command::key_specs::fixed_first_key;
 use crate::command::script_flags::ScriptFlags;
 use crate::command::spec::{Acl, Flags, Spec};
 use crate::resp::{Args, OwnedArgs};
-use aikv_sys::util::sort::DynSort;
 use aikv_sys::util::text::lowercase;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Mutex, PoisonError};
@@ -235,7 +234,7 @@ impl CommandTable {
     pub fn named(&self) -> Vec<(String, &'static Command)> {
         let mut named: Vec<_> = self.long.iter().map(|(name, c)| (name.clone(), *c)).collect();
         named.extend(self.slots.iter().flatten().map(|(folded, c)| (unfold(*folded), *c)));
-        named.dyn_sort_by(|a, b| a.0.cmp(&b.0));
+        named.sort_by(|a, b| a.0.cmp(&b.0));
         named
     }
 }

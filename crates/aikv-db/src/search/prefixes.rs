@@ -2,7 +2,6 @@
 //! not on the number of indexes. This matters because a server may have one index per tenant.
 
 use super::IndexId;
-use aikv_sys::util::sort::DynSort;
 use foldhash::HashMap;
 use std::collections::BTreeMap;
 
@@ -17,7 +16,7 @@ impl PrefixTable {
     pub(super) fn insert(&mut self, prefixes: &[Vec<u8>], id: IndexId) {
         // Leave out each prefix that a shorter one covers, so that a key matches the index at most once.
         let mut prefixes: Vec<_> = prefixes.iter().collect();
-        prefixes.dyn_sort();
+        prefixes.sort();
         prefixes.dedup_by(|longer, shorter| longer.starts_with(shorter));
         for prefix in prefixes {
             let ids = self.indexes.entry(prefix.clone()).or_default();

@@ -3,7 +3,6 @@
 //! total weight is guaranteed to be present, and weights are never underestimated.
 
 use aikv_collections::hash::hash_key;
-use aikv_sys::util::sort::DynSort;
 use std::collections::HashMap;
 
 /// Longer key names are truncated to this many bytes.
@@ -83,7 +82,7 @@ impl TopK {
     pub(crate) fn top(&self, count: usize) -> Vec<WeightedKey> {
         let mut order: Vec<usize> =
             (0..self.weights.len()).filter(|index| self.weights[*index] > 0).collect();
-        order.dyn_sort_by_key(|index| std::cmp::Reverse(self.weights[*index]));
+        order.sort_by_key(|index| std::cmp::Reverse(self.weights[*index]));
         let to_entry = |index: usize| {
             let KeyName { db, key, inherited, .. } = &self.names[index];
             WeightedKey { db: *db, key: key.clone(), weight: self.weights[index], inherited: *inherited }

@@ -8,7 +8,6 @@ use super::{Object, ValueType};
 use aikv_collections::shared::{Share, SharedBytes, SharedMap};
 use aikv_collections::size_class;
 use aikv_sys::defrag::Defragger;
-use aikv_sys::util::sort::DynSort;
 use aikv_sys::util::text::lowercase_chars;
 
 /// The suggestion module type.
@@ -188,7 +187,7 @@ impl Suggestions {
                 variants.extend([format!("{head}{other}{tail}"), format!("{head}{other}{current}{tail}")]);
             }
         }
-        variants.dyn_sort();
+        variants.sort();
         variants.dedup_by(|later, earlier| later.starts_with(earlier.as_str()));
         variants
     }

@@ -3,7 +3,6 @@
 use crate::HttpAccess;
 use aikv_clients::client::{Client, ClientRole, Clients};
 use aikv_sys::clock::MonoMs;
-use aikv_sys::util::sort::DynSort;
 use serde::Serialize;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -28,7 +27,7 @@ pub fn busiest_hosts(clients: &Clients) -> Vec<HostRow> {
         *counts.entry(host).or_default() += 1;
     }
     let mut counts = Vec::from_iter(counts);
-    counts.dyn_sort_by_key(|(_, connections)| Reverse(*connections));
+    counts.sort_by_key(|(_, connections)| Reverse(*connections));
     counts.truncate(MAX_LISTED_HOSTS);
     counts.into_iter().map(|(host, connections)| HostRow { host: host.to_owned(), connections }).collect()
 }

@@ -4,7 +4,6 @@
 use aikv_cluster::health::{ClusterHealth, GroupHealth, MemberHealth, node_name};
 use aikv_cluster::ids::{GroupId, NodeId, SlotRange, Term};
 use aikv_cluster::topology::{ShardSlots, Topology};
-use aikv_sys::util::sort::DynSort;
 use serde::Serialize;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -74,7 +73,7 @@ impl<'a> ClusterView<'a> {
         let groups =
             snapshot.health.groups.iter().map(|(id, group)| GroupView::new(snapshot, &slots, *id, group));
         let (mut shards, mut metadata): (Vec<_>, Vec<_>) = groups.partition(|group| group.id.is_some());
-        shards.dyn_sort_by_key(|shard| shard.slots.first().map_or(u16::MAX, |range| range.first));
+        shards.sort_by_key(|shard| shard.slots.first().map_or(u16::MAX, |range| range.first));
         let risks = snapshot.topology.failure_risks();
         let critical_domains = risks.iter().map(|risk| risk.domain.to_string()).collect();
         ClusterView { metadata: metadata.pop(), shards, critical_domains }
@@ -98,7 +97,7 @@ impl<'a> GroupView<'a> {
         let mut members: Vec<_> =
             group.members.iter().map(|member| MemberView::new(snapshot, group, member)).collect();
         // Sort by address, so that the rows keep their places during a failover.
-        members.dyn_sort_by(|a, b| a.address.cmp(&b.address));
+        members.sort_by(|a, b| a.address.cmp(&b.address));
         GroupView {
             id: id.shard_id().map(|id| format!("{id:x}")),
             slots: id.shard_id().map(|id| slots.ranges(id).to_vec()).unwrap_or_default(),

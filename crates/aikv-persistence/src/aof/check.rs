@@ -14,7 +14,6 @@ use aikv_config::Config;
 use aikv_db::resp::OwnedArgs;
 use aikv_db::value::EncodingLimits;
 use aikv_sys::file;
-use aikv_sys::util::sort::DynSort;
 use std::fs::File;
 use std::io::{self, Read, Seek, Write};
 use std::path::{Path, PathBuf};
@@ -408,7 +407,7 @@ fn resolve_path(path: &Path) -> io::Result<PathBuf> {
             .filter_map(|entry| Some(entry.ok()?.path()))
             .filter(|path| path.extension().is_some_and(|extension| extension == "manifest"))
             .collect();
-        manifests.dyn_sort();
+        manifests.sort();
         match manifests.as_slice() {
             [] => {}
             [one] => return Ok(one.clone()),

@@ -7,7 +7,6 @@
 
 use aikv_sys::file::{self, LockProbe};
 use aikv_sys::log;
-use aikv_sys::util::sort::DynSort;
 use aikv_sys::util::{num, quote};
 use std::fmt;
 use std::io;
@@ -337,7 +336,7 @@ impl Manifest {
             Some(AofFile { name, seq, kind: AofFileKind::Incr })
         };
         let mut incrs: Vec<AofFile> = others.into_iter().map(incr).collect::<Option<_>>()?;
-        incrs.dyn_sort_by_key(|entry| entry.seq);
+        incrs.sort_by_key(|entry| entry.seq);
         let (first_seq, incr_seq) = (incrs.first()?.seq, incrs.last()?.seq);
         let has_no_gap = incr_seq - first_seq == incrs.len() as u64 - 1;
         let base_seq = seq.parse().ok()?;

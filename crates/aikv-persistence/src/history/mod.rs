@@ -14,7 +14,6 @@ mod retention;
 use aikv_config::Config;
 use aikv_sys::clock::UnixMs;
 use aikv_sys::util::memsize::human_bytes;
-use aikv_sys::util::sort::DynSort;
 use aikv_sys::{file, log};
 use retention::SpaceCap;
 use std::fs::{self, DirBuilder};
@@ -65,7 +64,7 @@ impl KeptGeneration {
         let entries = fs::read_dir(dir).into_iter().flatten().flatten();
         let dirs = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
         let mut found: Vec<_> = dirs.filter_map(|entry| KeptGeneration::read(&entry.path())).collect();
-        found.dyn_sort_by_key(|generation| generation.replaced_at);
+        found.sort_by_key(|generation| generation.replaced_at);
         found
     }
 

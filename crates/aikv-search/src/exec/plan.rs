@@ -16,7 +16,6 @@ use crate::index::vector::decode_blob;
 use crate::query::{self, Attributes, Dialect, FieldName, NodeKind, Pattern, PatternKind, TagValue};
 use crate::schema::{Field, FieldFlags, FieldId, FieldKind, IndexFlags, VectorAlgorithm};
 use aikv_sys::budget::Budget;
-use aikv_sys::util::sort::DynSort;
 
 /// Matching a pattern against one term can take time proportional to the product of their lengths, and cannot
 /// be interrupted.
@@ -295,7 +294,7 @@ impl<'a> Planner<'a> {
     fn intersection(&mut self, mut children: Vec<Node>, proximity: Option<Proximity>) -> Node {
         self.has_proximity |= proximity.is_some();
         if !proximity.is_some_and(|proximity| proximity.in_order) {
-            children.dyn_sort_by_key(|child| child.estimate);
+            children.sort_by_key(|child| child.estimate);
         }
         let Some(estimate) = children.iter().map(|child| child.estimate).min() else { return nothing() };
         Node::new(Kind::And(Box::new(Intersection::new(children, proximity))), estimate)

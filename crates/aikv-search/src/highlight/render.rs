@@ -4,7 +4,6 @@
 
 use super::matcher::Match;
 use super::{Summary, Tags};
-use aikv_sys::util::sort::DynSort;
 use std::cmp::Reverse;
 use std::collections::HashSet;
 use std::ops::Range;
@@ -61,7 +60,7 @@ pub(super) fn summarize(text: &[u8], matches: &[Match], tags: &Tags, summary: &S
     let mut fragments: Vec<_> = groups.map(Fragment).collect();
     fragments.sort_by_cached_key(|fragment| Reverse(fragment.distinct_words(text)));
     fragments.truncate(summary.fragments);
-    fragments.dyn_sort_by_key(|fragment| fragment.bytes().start);
+    fragments.sort_by_key(|fragment| fragment.bytes().start);
     let mut out = Vec::new();
     for (i, fragment) in fragments.iter().enumerate() {
         let core = fragment.bytes();

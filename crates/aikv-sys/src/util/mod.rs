@@ -13,7 +13,6 @@ pub mod num;
 pub mod quote;
 pub mod rng;
 pub mod shrink;
-pub mod sort;
 pub mod text;
 
 /// Like `buffer.resize(len, 0)`, which writes one byte at a time in a crate that is not optimized.

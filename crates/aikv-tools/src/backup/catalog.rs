@@ -9,7 +9,6 @@ use super::store::{self, Listed, Store, is_remote, join, write_file};
 use crate::{ToolResult, warn};
 use aikv_persistence::progress_bar::ProgressReader;
 use aikv_sys::clock::UnixMs;
-use aikv_sys::util::sort::DynSort;
 use jiff::{SignedDuration, Timestamp};
 use std::fmt;
 use std::io::{self, Read};
@@ -37,7 +36,7 @@ fn list_with_sizes(store: &dyn Store, dir: &str) -> ToolResult<Vec<Listed>> {
 
 fn list(store: &dyn Store, dir: &str) -> ToolResult<Vec<String>> {
     let mut names: Vec<String> = list_with_sizes(store, dir)?.into_iter().map(|file| file.name).collect();
-    names.dyn_sort();
+    names.sort();
     Ok(names)
 }
 
@@ -76,7 +75,7 @@ fn backup_names(store: &dyn Store) -> ToolResult<Vec<String>> {
     let dirs = list_with_sizes(store, "")?.into_iter().filter(|entry| entry.bytes.is_none());
     let mut names: Vec<String> =
         dirs.map(|dir| dir.name).filter(|name| BackupName::parse(name).is_some()).collect();
-    names.dyn_sort();
+    names.sort();
     Ok(names)
 }
 
@@ -125,7 +124,7 @@ pub(super) fn mark_incomplete(store: &dyn Store, name: &str) -> ToolResult<()> {
 /// Deletes the files for which `is_own` holds, the manifest first and the mark last. Other files stay.
 pub(super) fn delete(store: &dyn Store, name: &str, is_own: impl Fn(&str) -> bool) -> ToolResult<()> {
     let mut files = list(store, name)?;
-    files.dyn_sort_by_key(|file| (file != MANIFEST_FILE, file == INCOMPLETE_FILE));
+    files.sort_by_key(|file| (file != MANIFEST_FILE, file == INCOMPLETE_FILE));
     for file in files {
         let path = join(name, &file);
         if is_own(&file) {

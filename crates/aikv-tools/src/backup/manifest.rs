@@ -2,7 +2,6 @@
 
 use aikv_sys::util::hash_slot::SLOTS;
 use aikv_sys::util::memsize::human_bytes;
-use aikv_sys::util::sort::DynSort;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::ops::RangeInclusive;
@@ -114,7 +113,7 @@ impl FileHasher {
 
 pub(super) fn covers_each_slot_once(slots: impl Iterator<Item = u16>) -> bool {
     let mut slots: Vec<u16> = slots.take(usize::from(SLOTS) + 1).collect();
-    slots.dyn_sort();
+    slots.sort();
     slots.into_iter().eq(0..SLOTS)
 }
 

@@ -1,6 +1,5 @@
 //! Computes the fewest slot moves that give all shards an equal share.
 
-use aikv_sys::util::sort::DynSort;
 use std::cmp::Reverse;
 
 /// Maximum number of slots in one migration. A failover repeats only the current migration, and the source
@@ -27,7 +26,7 @@ pub(super) fn plan(mut shards: Vec<Shard>) -> Option<Vec<Move>> {
     let mut staying: Vec<usize> = (0..shards.len()).filter(|pos| !shards[*pos].is_drained).collect();
     let share = total.checked_div(staying.len())?;
     // The largest shards get the remainder, so that a balanced cluster needs no move.
-    staying.dyn_sort_by_key(|pos| Reverse(shards[*pos].slots.len()));
+    staying.sort_by_key(|pos| Reverse(shards[*pos].slots.len()));
     let mut shares = vec![0; shards.len()];
     for (rank, pos) in staying.iter().enumerate() {
         shares[*pos] = share + usize::from(rank < total % staying.len());

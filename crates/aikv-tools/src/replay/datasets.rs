@@ -12,7 +12,6 @@ use aikv_persistence::manager::data_dir::has_data_files;
 use aikv_persistence::progress_bar::ProgressReader;
 use aikv_persistence::rdb::format::has_rdb_signature;
 use aikv_sys::file;
-use aikv_sys::util::sort::DynSort;
 use aikv_sys::util::text::io_error_text;
 use flate2::read::MultiGzDecoder;
 use std::fs;
@@ -294,8 +293,8 @@ impl Listing {
         } else {
             listing.add_dir(root, MAX_DEPTH)?;
         }
-        listing.files.dyn_sort();
-        listing.members.dyn_sort();
+        listing.files.sort();
+        listing.members.sort();
         Ok(listing)
     }
 
@@ -372,7 +371,7 @@ impl Listing {
 
     /// Returns the generations, oldest first, provided that they are those of one server.
     fn history(mut self, root: &Path) -> io::Result<Vec<KeptGeneration>> {
-        self.generations.dyn_sort_by_key(|kept| kept.path.clone());
+        self.generations.sort_by_key(|kept| kept.path.clone());
         let is_one_server =
             |a: &KeptGeneration, b: &KeptGeneration| a.owner == b.owner && a.path.parent() == b.path.parent();
         if !self.generations.windows(2).all(|pair| is_one_server(&pair[0], &pair[1])) {

@@ -15,7 +15,6 @@ use aikv_db::command::args::{int, is_keyword};
 use aikv_db::command::error::{self, CmdError, CmdResult};
 use aikv_db::command::spec::{Acl, Flags, OnReaderPort, SPEC, Scope, Spec};
 use aikv_sys::util::num;
-use aikv_sys::util::sort::DynSort;
 use filter::{ClientFilter, FilterCommand};
 
 const BASE_FLAGS: Flags = Flags::NOSCRIPT.with(Flags::LOADING).with(Flags::STALE).with(Flags::KEEPS_CACHING);
@@ -376,7 +375,7 @@ fn list(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let running = RunningCommand { argv_bytes: ctx.args.bytes() };
     let caller_id = ctx.client.id;
     let mut clients = open_clients(ctx);
-    clients.dyn_sort_by_key(|client| client.id);
+    clients.sort_by_key(|client| client.id);
     if let Some(ids) = filter.ids() {
         // Keep the order and the duplicates of the ID list.
         let at = |id: &i64| clients.binary_search_by_key(id, |client| client.id.get() as i64).ok();

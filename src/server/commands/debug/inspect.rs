@@ -21,7 +21,6 @@ use aikv_sys::alloc;
 use aikv_sys::log;
 use aikv_sys::util::digest::hex;
 use aikv_sys::util::glob::{self, Case};
-use aikv_sys::util::sort::DynSort;
 use std::ffi::CString;
 
 /// Looks up the key in argument `i`, even if it has expired.
@@ -360,7 +359,7 @@ pub(crate) fn quicklist(ctx: &mut ServerCtx<'_>) -> CmdResult {
 
 pub(crate) fn client_eviction(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let mut sizes: Vec<usize> = ctx.server.clients.iter().map(|c| c.buffer_stats.accounted_bytes()).collect();
-    sizes.dyn_sort();
+    sizes.sort();
     let (total, largest) = (ctx.server.clients.memory.bytes, sizes.last().copied().unwrap_or(0));
     let text = format!("clients: {}, tot-mem: {total}, largest: {largest}\n", sizes.len());
     ctx.client.reply.verbatim("txt", text.as_bytes());

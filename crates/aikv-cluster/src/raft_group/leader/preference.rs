@@ -7,7 +7,6 @@
 use super::Successor;
 use crate::ids::MemberId;
 use crate::raft_group::RaftGroup;
-use aikv_sys::util::sort::DynSort;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -85,7 +84,7 @@ impl RaftGroup {
     pub(in crate::raft_group) fn successors_above(&self, rank: Rank) -> Vec<Successor> {
         let mut successors = self.successors();
         successors.retain(|successor| successor.rank > rank && self.can_store_entries(successor.id));
-        successors.dyn_sort_by_key(|successor| Reverse((successor.rank, *successor)));
+        successors.sort_by_key(|successor| Reverse((successor.rank, *successor)));
         successors
     }
 

@@ -6,7 +6,6 @@
 use super::{LeaderState, Successor};
 use crate::ids::{MemberId, Term};
 use crate::raft_group::{GroupEvent, GroupReady, MemberKind, RaftGroup};
-use aikv_sys::util::sort::DynSort;
 use raft::eraftpb::MessageType;
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
@@ -274,7 +273,7 @@ impl RaftGroup {
         if is_stuck && let Some(source) = self.witness_with_older_entries().or_else(halted_voter) {
             return self.set_transfer(source, TransferStage::WithoutPause);
         }
-        candidates.dyn_sort_by_key(|candidate| Reverse((candidate.rank, *candidate)));
+        candidates.sort_by_key(|candidate| Reverse((candidate.rank, *candidate)));
         self.transfer_to_next_of(&candidates);
     }
 

@@ -4,7 +4,6 @@
 
 use super::{ClusterNode, Shard, Topology, TopologyChange};
 use crate::ids::{MemberId, NodeId};
-use aikv_sys::util::sort::DynSort;
 use std::collections::{BTreeMap, BTreeSet};
 
 #[cfg(test)]
@@ -64,9 +63,8 @@ impl Topology {
     pub(crate) fn meta_voters(&self) -> Vec<MemberId> {
         let sites = self.sites();
         let mut ranked: Vec<(usize, &Site<'_>)> = sites.iter().map(|site| (0, site)).collect();
-        ranked.dyn_sort_by_key(|(_, site)| {
-            (site.node.failed, site.node.joined_version, site.node.meta_member_id)
-        });
+        ranked
+            .sort_by_key(|(_, site)| (site.node.failed, site.node.joined_version, site.node.meta_member_id));
         // The sort is stable, so the last pass has the highest priority.
         let domains: [fn(&Site<'_>) -> usize; 3] = [|site| site.subnet, |site| site.host, |site| site.zone];
         for domain_of in domains {
@@ -74,7 +72,7 @@ impl Topology {
             for (nth, site) in &mut ranked {
                 *nth = count_up(&mut counts, domain_of(site));
             }
-            ranked.dyn_sort_by_key(|(nth, site)| (site.node.failed, *nth));
+            ranked.sort_by_key(|(nth, site)| (site.node.failed, *nth));
         }
         let is_spread = |count: &usize| ranked[..*count].iter().all(|(nth, _)| 2 * nth < *count);
         let mut counts =
@@ -126,7 +124,7 @@ impl Topology {
     pub(crate) fn data_voters(&self, shard: &Shard) -> Vec<MemberId> {
         let mut members: Vec<_> =
             shard.members.iter().map(|(id, node_id)| (self.is_failed(node_id), *id)).collect();
-        members.dyn_sort();
+        members.sort();
         let can_be_witness = |(node_id, node): (&NodeId, &ClusterNode)| {
             !node.failed && !shard.members.values().any(|member| member == node_id)
         };

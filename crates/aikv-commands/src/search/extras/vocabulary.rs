@@ -13,7 +13,6 @@ use aikv_db::command::{Ctx, DataFn, Outcome};
 use aikv_db::search::{IndexId, Readiness};
 use aikv_search::args::Arguments;
 use aikv_search::schema::{FieldId, FieldKind};
-use aikv_sys::util::sort::DynSort;
 
 /// Each word stores the ID of its synonym group. This leaves room to save and to dump those IDs too.
 const COPIES_OF_A_GROUP_ID: usize = 4;
@@ -123,13 +122,13 @@ fn synupdate(ctx: &mut Ctx<'_>) -> CmdResult {
 fn syndump(ctx: &mut Ctx<'_>) -> CmdResult {
     let id = find_index(ctx, ctx.args.get(1))?;
     let mut words: Vec<_> = ctx.search.get(id).ok_or(UNKNOWN_INDEX)?.index().synonyms().iter().collect();
-    words.dyn_sort();
+    words.sort();
     ctx.reply.map(words.len());
     for (word, groups) in words {
         ctx.reply.bulk(word);
         // Files do not keep the order in which a word joined its groups.
         let mut groups: Vec<_> = groups.iter().collect();
-        groups.dyn_sort();
+        groups.sort();
         ctx.reply.array(groups.len());
         for group in &groups {
             ctx.reply.bulk(group);

@@ -3,7 +3,6 @@
 
 use super::{ColdStats, Count};
 use aikv_sys::file::direct::{self, BLOCK_BYTES, Blocks, MAX_READS};
-use aikv_sys::util::sort::DynSort;
 use aikv_sys::{file, log, process};
 use std::borrow::Cow;
 use std::fs::File;
@@ -270,7 +269,7 @@ impl Tier {
         }
         // Other threads change the counts, and sorting needs a consistent order.
         let mut ranked: Vec<_> = segments.iter().map(|segment| (segment.live_percent(), segment)).collect();
-        ranked.dyn_sort_by_key(|(percent, _)| *percent);
+        ranked.sort_by_key(|(percent, _)| *percent);
         // After the limit was lowered, there may be no free space. Compact one segment at a time then.
         let emptiest_bytes = ranked.first().map_or(0, |(_, segment)| segment.live_bytes.get());
         let mut budget =

@@ -5,7 +5,6 @@
 
 use super::path::{Condition, Filter, JsonPath, Operand, Operator, Selector};
 use super::{JsonError, JsonString};
-use aikv_sys::util::sort::DynSort;
 
 /// Maximum nesting depth of filters and parentheses.
 const NESTED_MAX: usize = 8;
@@ -120,7 +119,7 @@ struct PathParser<'t> {
 
 impl<'t> PathParser<'t> {
     fn syntax_error(&mut self, text: &str) -> JsonError {
-        self.tried.dyn_sort();
+        self.tried.sort();
         self.tried.dedup();
         let names: Vec<&str> = self.tried.iter().map(|rule| rule.name()).collect();
         let expected = if names.is_empty() {

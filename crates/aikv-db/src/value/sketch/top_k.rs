@@ -18,7 +18,6 @@ use aikv_collections::defrag::defrag_slice;
 use aikv_collections::shared::{PagedBytes, Share};
 use aikv_sys::defrag::Defragger;
 use aikv_sys::util::rng::Rng;
-use aikv_sys::util::sort::DynSort;
 use std::cmp::Reverse;
 
 pub(crate) static TYPE: ModuleType = ModuleType {
@@ -192,7 +191,7 @@ impl TopK {
         let mut list: Vec<_> = counted
             .filter_map(|entry| Some(Ranked { item: entry.item.as_deref()?, count: entry.counter.count }))
             .collect();
-        list.dyn_sort_by_key(|ranked| Reverse(ranked.count));
+        list.sort_by_key(|ranked| Reverse(ranked.count));
         list
     }
 

@@ -10,7 +10,6 @@ use crate::value::CorruptValue;
 use aikv_collections::defrag::defrag_vec;
 use aikv_collections::shared::{Share, SharedBytes, SharedMap, SharedSet, SharedVec};
 use aikv_sys::defrag::Defragger;
-use aikv_sys::util::sort::DynSort;
 use std::ops::Bound;
 
 /// Identifies a consumer within its group. The ID may be reused after the consumer is removed.
@@ -299,7 +298,7 @@ impl ConsumerGroup {
         let by_time = self.by_time.get_or_insert_with(|| {
             let mut times: Vec<_> = pending.iter().map(|(id, pending)| (pending.delivered_ms, *id)).collect();
             // Inserting in order leaves the pages full.
-            times.dyn_sort();
+            times.sort();
             let mut by_time = SharedSet::new();
             for time in times {
                 by_time.insert(time, ());
@@ -325,7 +324,7 @@ impl ConsumerGroup {
         let nacked = self.pending.iter().filter(|(_, pending)| pending.consumer().is_none());
         let mut nacked: Vec<(i64, StreamId)> =
             nacked.map(|(id, pending)| (pending.delivered_ms, *id)).collect();
-        nacked.dyn_sort();
+        nacked.sort();
         nacked.into_iter().map(|(_, id)| id).collect()
     }
 

@@ -4,7 +4,6 @@ use aikv_collections::defrag::defrag_slice;
 use aikv_collections::shared::Share;
 use aikv_collections::size_class;
 use aikv_sys::defrag::Defragger;
-use aikv_sys::util::sort::DynSort;
 use serde_json::Value as Json;
 use std::ops::Deref;
 
@@ -82,7 +81,7 @@ impl Attributes {
             Some(Field { name: name.into_bytes().into(), value: Value::from_json(json)? })
         };
         let mut fields: Vec<Field> = object.into_iter().filter_map(field).collect();
-        fields.dyn_sort_by(|a, b| a.name.cmp(&b.name));
+        fields.sort_by(|a, b| a.name.cmp(&b.name));
         Attributes { text: text.into(), fields: fields.into() }
     }
 
