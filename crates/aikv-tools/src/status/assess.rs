@@ -11,6 +11,8 @@ use std::fmt;
 
 const NO_SPARE_NODE: &str = "tolerates no failure; it needs three running voters that reach each other, and \
                              a follower without cluster-replica-no-failover";
+/// In a large cluster, every node repeats the same warning. Only `--json` then names them all.
+const MAX_NAMED_SUBJECTS: usize = 5;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
@@ -116,7 +118,11 @@ pub(super) struct Finding {
 
 impl fmt::Display for Finding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.subjects.join(", "), self.text)
+        let (named, others) = self.subjects.split_at(self.subjects.len().min(MAX_NAMED_SUBJECTS));
+        match others.len() {
+            0 => write!(f, "{}: {}", named.join(", "), self.text),
+            more => write!(f, "{} and {more} more: {}", named.join(", "), self.text),
+        }
     }
 }
 
@@ -351,5 +357,15 @@ mod tests {
         assert!(judge.assess(&survey(10, Some(5))).is_only_behind);
         assert_eq!(judge.assess(&survey(20, Some(9))).problems[0].to_string(), "b:1: 1 log entry behind");
         assert_eq!(judge.assess(&survey(30, Some(10))).verdict, Verdict::Ok);
+    }
+
+    #[test]
+    fn finding_of_many_nodes_names_only_a_few() {
+        let finding = Finding {
+            subjects: ('a'..='z').map(String::from).collect(),
+            name: None,
+            text: "slow".to_owned(),
+        };
+        assert_eq!(finding.to_string(), "a, b, c, d, e and 21 more: slow");
     }
 }
