@@ -114,7 +114,8 @@ impl Fleet {
     fn wait_for_reason(&self, index: usize, reason: &str) {
         wait_until(reason, || {
             let is_logged = |line: &str| line.contains("Waiting for") && line.contains(reason);
-            self.cluster_info(index, "cluster_waiting_for").is_some_and(|shown| shown.contains(reason))
+            self.cluster_info(index, "cluster_waiting_for")
+                .is_some_and(|shown| shown.contains(&reason.replace(':', " ")))
                 && self.node(index).log().lines().any(is_logged)
         });
     }

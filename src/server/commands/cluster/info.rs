@@ -464,7 +464,8 @@ pub(crate) fn add_info_fields(server: &Server, info: &mut Info) {
     let is_trimming = cluster.is_primary() && cluster.has_slots_to_trim();
     info.add("cluster_slot_migration_active_trim_running", u8::from(is_trimming));
     match server.cluster.wait_reason() {
-        Some(reason) => info.add("cluster_waiting_for", reason.to_string()),
+        // redis-py fails to parse the reply if a line has a second colon.
+        Some(reason) => info.add("cluster_waiting_for", reason.to_string().replace(':', " ")),
         None => info.add("cluster_id", format!("{:016x}", topology.cluster_id())),
     }
 }
