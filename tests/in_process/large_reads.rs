@@ -233,7 +233,8 @@ fn scan_with_a_pattern_skips_empty_pages_only_for_a_client_that_waits_for_it() {
 #[test]
 fn scan_with_a_pattern_counts_expired_keys_and_long_names() {
     for (name_bytes, expected_keys) in [(1, 1000..1100), (1280, 90..200)] {
-        let mut test = Fixture::with_options(&[]);
+        let mut test = Fixture::with_options(&[("enable-debug-command", "yes")]);
+        test.run("DEBUG SET-ACTIVE-EXPIRE 0");
         let script = "for i = 1, 5000 do redis.call('psetex', ARGV[1] .. i, 1, i) end";
         test.run(&format!("EVAL \"{script}\" 0 {}", "a".repeat(name_bytes)));
         test.server.advance_ms(5);

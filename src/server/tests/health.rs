@@ -212,7 +212,7 @@ fn request_that_is_postponed_again_counts_as_one_wait() {
         server.send_raw(client, b"");
     }
     assert!(field(server, "total_waits_by_cause").starts_with("pause=1,loading=0,"));
-    assert!(field(server, "total_wait_usec_by_cause").starts_with("pause=1000000,throttle=0,"));
+    assert!(field(server, "total_wait_usec_by_cause").starts_with("pause=1000000,loading=0,"));
     query(server, "CONFIG RESETSTAT");
     assert!(field(server, "total_wait_usec_by_cause").starts_with("pause=0,"));
 }
