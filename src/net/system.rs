@@ -369,7 +369,7 @@ impl Reactor<System> {
         self.server.if_node(|node, ctx| node.announce(ctx));
     }
 
-    /// After a failure, the server's cron asks for the port again.
+    /// After a failure, the server's cron requests the port again.
     fn update_reader_port(&mut self) {
         self.host.reader_listeners = Listeners::default();
         let reader = &mut self.server.cluster.service_mut().reader;

@@ -317,7 +317,7 @@ fn check_can_sync(ctx: &mut ServerCtx<'_>) -> Result<(), CmdError> {
     if ctx.server.replication.failover.is_some() {
         return Err(FAILING_OVER);
     }
-    // A follower that has skipped a write has other data than its shard's replication ID stands for.
+    // A follower that has skipped a write has other data than its shard's replication ID identifies.
     let has_skipped = ctx.server.repl_stream.skipped_writes() > 0;
     let is_outdated = ctx.server.cluster.node().is_some_and(|node| has_skipped || !node.can_serve_sync());
     if is_outdated || !ctx.server.replication.is_primary_or_connected() {

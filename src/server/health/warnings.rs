@@ -84,7 +84,7 @@ pub(in crate::server) struct Warnings {
     placement: Option<Placement>,
     /// The start of the period in which every estimate has found `maxmemory` nearly full.
     full_since: Option<MonoMs>,
-    /// The latest CLIENT PAUSE, or one that it overlaps, has asked for over [`MAX_SHORT_PAUSE_MS`].
+    /// The latest CLIENT PAUSE, or one that it overlaps, has requested over [`MAX_SHORT_PAUSE_MS`].
     is_pause_long: bool,
 }
 

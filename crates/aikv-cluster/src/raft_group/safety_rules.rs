@@ -46,7 +46,7 @@ pub enum SafetyRule {
     ReadIndexWait,
     /// That index must come from a round that started after the read had arrived.
     ReadIndexAfterRequest,
-    /// A leader gives out a read index only under its lease, or after a later heartbeat round.
+    /// A leader returns a read index only under its lease, or after a later heartbeat round.
     ReadIndexLease,
 }
 

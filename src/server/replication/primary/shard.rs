@@ -25,7 +25,7 @@ impl Primary<'_> {
     }
 
     /// Continues the stream under the ID of a new term, which starts at `offset`. The previous ID stays valid
-    /// up to that offset, unless this node's offset or data may differ from what that ID stands for.
+    /// up to that offset, unless this node's offset or data may differ from what that ID identifies.
     pub(crate) fn switch_repl_id(&mut self, replid: ReplId, offset: ReplOffset) {
         // A replica learns the new ID when it reconnects. A backup takes no stream, and so can finish.
         let streams = self.replication.replicas.iter().filter(|(_, replica)| replica.filter.stream);
