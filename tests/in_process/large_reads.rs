@@ -238,7 +238,7 @@ fn scan_with_a_pattern_counts_expired_keys_and_long_names() {
         let script = "for i = 1, 5000 do redis.call('psetex', ARGV[1] .. i, 1, i) end";
         test.run(&format!("EVAL \"{script}\" 0 {}", "a".repeat(name_bytes)));
         test.server.advance_ms(5);
-        test.inline("SCAN 0 MATCH z*");
+        test.run("SCAN 0 MATCH z*");
         let left: usize = test.inline("DBSIZE")[1..].trim().parse().unwrap();
         assert!(expected_keys.contains(&(5000 - left)), "{left}");
     }
