@@ -493,7 +493,7 @@ fn replconf_option(ctx: &mut ServerCtx<'_>, option: &[u8], value: &[u8]) -> Resu
 /// `None`, which waits indefinitely.
 pub(super) fn parse_wait_deadline(timeout: &[u8], ctx: &ServerCtx<'_>) -> Result<Option<MonoMs>, CmdError> {
     let ms = args::timeout_in_ms(timeout, ctx.server.time.now.wall_ms)?;
-    Ok(deadline_after(ctx.server.time.now.mono(), ms))
+    Ok(deadline_after(ctx.server.time.now.mono_ns, ms))
 }
 
 fn wait(ctx: &mut ServerCtx<'_>) -> CmdResult {

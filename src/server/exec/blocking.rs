@@ -39,7 +39,8 @@ impl Server {
         let args = on.args.take().map_or(args, |stored| *stored);
         let now = self.time.now.mono();
         let resumed_deadline = client.take_resumed_deadline();
-        let deadline = deadline_after(now, on.timeout_ms).map(|full| resumed_deadline.unwrap_or(full));
+        let deadline =
+            deadline_after(self.time.now.mono_ns, on.timeout_ms).map(|full| resumed_deadline.unwrap_or(full));
         let retry_at = retry_time(now, &on);
         let seq = BlockSeq::default();
         let blocked = BlockedOnKeys { command, args, on, db: client.db, deadline, retry_at, seq };
@@ -370,7 +371,9 @@ impl Server {
 }
 
 /// Converts a timeout to a monotonic deadline. A timeout of 0 means no deadline.
-pub(crate) fn deadline_after(now: MonoMs, timeout_ms: i64) -> Option<MonoMs> {
+pub(crate) fn deadline_after(now_ns: u64, timeout_ms: i64) -> Option<MonoMs> {
+    // Rounding down would end the wait up to a millisecond early.
+    let now = MonoMs::from_ms(now_ns.div_ceil(1_000_000));
     (timeout_ms > 0).then(|| now.plus_ms(timeout_ms.unsigned_abs()))
 }
 
@@ -398,6 +401,19 @@ mod tests {
         server.send(index, request);
         server.before_sleep();
         server.output(index)
+    }
+
+    #[test]
+    fn timeout_does_not_end_early() {
+        let mut server = TestServer::new(Config::default());
+        let [blocked, other] = [server.connect(), server.connect()];
+        server.time.clock.advance(900_000);
+        assert_eq!(send(&mut server, blocked, "BLPOP k 1"), "");
+        for (advance_ns, reply) in [(999_500_000, ""), (1_000_000, "*-1\r\n")] {
+            server.time.clock.advance(advance_ns);
+            send(&mut server, other, "PING");
+            assert_eq!(server.output(blocked), reply);
+        }
     }
 
     #[test]
