@@ -32,6 +32,9 @@ const PARSED_PART_BYTES: usize = 256 << 10;
 impl Server {
     /// Runs the queued apply tasks. Stops while data is loading or a busy script is suspended.
     pub(crate) fn run_apply_tasks(&mut self) {
+        // No event reports that a follower has caught up. Without this check, a new change of a user would
+        // count as one that the node has missed while it was down, and a read round would not end.
+        self.with_users(|users| users.update_stored_users());
         while !self.lifecycle.is_loading()
             && !self.scripting.is_suspended()
             && let Some(task) = self.cluster.node_mut().and_then(|node| node.shard.pop_apply_task())

@@ -5,6 +5,7 @@ use crate::fuzz_persistence::generator::{Generator, Request, Timeouts};
 use aikv::testing::server::cluster::NodeBootstrap;
 use aikv::testing::server::command_table;
 use aikv::testing::{TestServer, config_with};
+use aikv_clients::acl::StoredUsers;
 use aikv_clients::client::{CloseMode, ConnInfo, PortKind};
 use aikv_cluster::ids::{LogIndex, Term};
 use aikv_cluster::multi_raft::{ClusterEvent, ClusterRequest};
@@ -423,6 +424,20 @@ fn replayed_index_makes_a_node_unready_but_a_new_index_does_not() {
     node.apply_entries(&["FT.CREATE new SCHEMA t TEXT"]);
     assert_eq!(node.server.search.iter().filter(|index| index.is_building()).count(), 1);
     assert_eq!(node.server.search.unready_reason(), None);
+}
+
+#[test]
+fn new_password_closes_the_clients_of_a_follower_only_until_it_has_caught_up() {
+    for has_caught_up in [false, true] {
+        let mut node = Leader::new("ha");
+        node.replay(&[]);
+        node.server.acl.stored = StoredUsers::Recovering(Default::default());
+        let status = &node.server.cluster.node().expect("a node").raft_status;
+        status.has_caught_up.store(has_caught_up, Ordering::Relaxed);
+        let client = node.server.connect();
+        node.apply_entries(&["REPLCONF GETACK aikv-acl-user default >secret"]);
+        assert_eq!(node.server.clients.get(client).is_some_and(|it| it.close.is_none()), has_caught_up);
+    }
 }
 
 #[test]
