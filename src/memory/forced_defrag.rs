@@ -34,7 +34,8 @@ impl ForcedDefrag {
         now_ns: u64,
         fragmented: impl Fn() -> usize,
     ) {
-        // A refused write makes no further holes, so the fragmentation would never reach a high threshold.
+        // Writes are blocked, or soon will be. A refused write makes no further holes, so the fragmentation
+        // would never reach a high threshold.
         let (share, threshold_bytes) = if pressure >= Pressure::Out {
             (OUT_CPU_PERCENT, usage.margin().step())
         } else {

@@ -146,15 +146,10 @@ impl MemoryGuard {
             .is_some_and(|(mark, usage)| ledger::counted_bytes() < mark + usage.margin().tolerated_growth())
     }
 
-    /// Returns the pressure below which no request is blocked.
+    /// Returns the pressure below which no request is blocked. Writes that add no data only make holes, and
+    /// defragmentation has the range from `Critical` to `Exhausted` to reclaim those before a write waits.
     fn lowest_blocking_pressure(&self) -> Pressure {
-        if self.is_capped {
-            Pressure::Exhausted
-        } else if self.is_steady {
-            Pressure::Critical
-        } else {
-            Pressure::Out
-        }
+        if self.is_capped || self.is_steady { Pressure::Exhausted } else { Pressure::Out }
     }
 
     /// Returns the pressure for defragmentation. A server that takes all writes can stay at `Out` for good.

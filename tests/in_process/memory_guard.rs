@@ -13,6 +13,7 @@ const SHORT: usize = 300 * MIB;
 /// After growth, only small requests are admitted here, and none at `OUT`.
 const NEARLY_OUT: usize = 200 * MIB;
 const OUT: usize = 80 * MIB;
+/// No write is admitted here, even without growth.
 const EXHAUSTED: usize = 40 * MIB;
 const OK: &str = "+OK\r\n";
 
@@ -72,13 +73,13 @@ fn full_container_refuses_only_growth_and_only_until_memory_is_free() {
     let mut test = Fixture::in_container(LARGE, &[]);
     test.set_free(SHORT);
     assert!(!test.request("MSET a 1 b 1; RPUSH queue 1").contains("OOM"));
-    test.set_free(OUT);
+    test.set_free(EXHAUSTED);
     assert!(!test.request("SCRIPT LOAD return; RPOPLPUSH queue taken").contains("OOM"));
     test.set_free(SHORT);
     for number in 0..20 {
         test.run(&format!("SCRIPT LOAD --{number}{}", "x".repeat(60_000)));
     }
-    test.set_free(OUT);
+    test.set_free(EXHAUSTED);
     for growth in
         ["SET c 1", "SCRIPT LOAD 'return 1'", "EVAL \"redis.call('set', 'c', 1)\" 0", "MULTI; SET c 1; EXEC"]
     {
@@ -97,7 +98,7 @@ fn full_container_refuses_only_growth_and_only_until_memory_is_free() {
 fn nothing_is_refused_without_the_option_or_on_a_replica() {
     for change in ["CONFIG SET memory-guard no", "REPLICAOF 127.0.0.1 1"] {
         let mut test = Fixture::in_container(LARGE, &[("replica-read-only", "no")]);
-        test.set_free(OUT);
+        test.set_free(EXHAUSTED);
         assert_eq!(test.request(&format!("{change}; SET a 1")), OK.repeat(2), "{change}");
     }
 }
@@ -147,7 +148,7 @@ fn short_container_collects_the_garbage_of_scripts() {
 }
 
 #[test]
-fn server_near_its_smallest_size_takes_ordinary_writes_until_memory_is_critical() {
+fn server_near_its_smallest_size_takes_ordinary_writes_until_memory_is_exhausted() {
     let mut test = Fixture::in_container(LARGE, &[]);
     for (free_mib, is_accepted, step) in [
         (200, true, "memory runs out"),
@@ -156,8 +157,8 @@ fn server_near_its_smallest_size_takes_ordinary_writes_until_memory_is_critical(
         (240, true, "a lower mark"),
         (200, false, "growth since that mark"),
         (300, true, "the mark is forgotten"),
-        (140, true, "memory runs out again"),
-        (120, false, "memory is critical"),
+        (80, true, "memory runs out again, and is critical"),
+        (60, false, "memory is exhausted"),
     ] {
         // The allocator would round the size of one large block.
         let _data = Vec::from_iter((free_mib..300).map(|_| Vec::<u8>::with_capacity(MIB)));
@@ -208,7 +209,7 @@ fn worker_can_save_a_large_job_again_while_even_small_new_jobs_are_refused() {
 fn script_is_refused_until_it_has_changed_something() {
     let mut test = Fixture::in_container(LARGE, &[]);
     test.run("ZADD old 0 a");
-    test.set_free(OUT);
+    test.set_free(EXHAUSTED);
     let script = "redis.call('zremrangebyscore', KEYS[1], 0, 0) return redis.call('zadd', KEYS[1], 1, 'b')";
     assert!(test.request(&format!("EVAL \"{script}\" 1 new")).starts_with("-OOM"));
     assert_eq!(test.request(&format!("EVAL \"{script}\" 1 old")), ":1\r\n");
@@ -322,7 +323,7 @@ fn tracked_keys_are_small_and_are_invalidated_early_only_while_memory_is_out() {
 /// Returns a server on which a write waits, because the returned buffer is expected to be freed.
 fn waiting_write(options: &[(&str, &str)]) -> (Fixture, BufferMemory) {
     let (mut test, buffer) = (Fixture::in_container(LARGE, options), BufferMemory::new(100 * MIB));
-    test.set_free(OUT);
+    test.set_free(EXHAUSTED);
     assert_eq!(test.request("EXISTS a; SET a 1"), ":0\r\n");
     (test, buffer)
 }
@@ -333,7 +334,7 @@ fn write_waits_for_as_long_as_memory_is_being_freed() {
     for compression in ["no", "yes"] {
         let (mut test, _buffer) = waiting_write(&[("value-compression", compression)]);
         for step in 1..4 {
-            test.set_free(OUT + step * 10 * MIB);
+            test.set_free(EXHAUSTED + step * 10 * MIB);
             assert_eq!(test.server.output(test.client), "");
         }
         test.set_free(SHORT);
@@ -348,10 +349,10 @@ fn after_a_second_without_progress_writes_fail_at_once_until_the_episode_ends() 
     assert_eq!(test.server.output(test.client), "");
     test.advance(10);
     assert!(test.server.output(test.client).starts_with("-OOM"));
-    test.set_free(OUT + 20 * MIB);
+    test.set_free(EXHAUSTED + 20 * MIB);
     assert!(test.request("SET a 1").starts_with("-OOM"));
     test.set_free(SHORT);
-    test.set_free(OUT);
+    test.set_free(EXHAUSTED);
     assert_eq!(test.request("SET a 1"), "");
 }
 
@@ -371,12 +372,13 @@ fn short_container_is_defragmented_without_activedefrag() {
 #[test]
 fn fragmentation_is_no_growth_and_even_a_little_is_reclaimed_before_a_refusal() {
     let mut test = Fixture::in_container(LARGE, &[]);
-    for (fragmented_mib, expected) in [(0, ":1\r\n"), (50, ":2\r\n"), (80, "")] {
+    // Holes that are too small for a pass make memory critical, and larger ones then exhaust it.
+    for (fragmented_mib, expected) in [(0, ":1\r\n"), (10, ":2\r\n"), (70, "")] {
         limit::simulate_fragmentation(fragmented_mib * MIB);
-        test.set_free(NEARLY_OUT - fragmented_mib * MIB);
+        test.set_free((130 - fragmented_mib) * MIB);
         assert_eq!(test.request("LPUSH jobs job"), expected);
     }
-    test.set_free(NEARLY_OUT);
+    test.set_free(130 * MIB);
     assert_eq!(test.server.output(test.client), ":3\r\n");
 }
 
