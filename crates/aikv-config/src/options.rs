@@ -673,7 +673,7 @@ options_with_ignored! {
         /// AiKv always does this, regardless of this option.
         "replica-lazy-flush" replica_lazy_flush: bool = false, YesNo, MODIFIABLE,
             aliases: &["slave-lazy-flush"];
-        /// List this replica in the INFO and ROLE output of its primary.
+        /// Let Redis Sentinel announce this replica to clients. AiKv only reports the value in INFO.
         "replica-announced" replica_announced: bool = true, YesNo, MODIFIABLE;
         /// Let a replica keep applying writes when it cannot write its AOF or RDB file.
         /// If disabled, replication pauses until the disk error clears.
