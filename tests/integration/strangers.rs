@@ -80,9 +80,11 @@ fn partial_tls_records_evict_no_keys() {
 
 #[test]
 fn pipelines_that_wait_for_their_turn_evict_no_keys() {
-    const REQUESTS: usize = 100;
+    // A small reply buffer counts, as in Redis, and grows while an I/O thread lags. The requests are few, so
+    // that even all their replies fit in the spare memory.
+    const REQUESTS: usize = 20;
     let (dir, _) = certificate_dir();
-    let pipeline = format!("GET {}\r\n", "k".repeat(300)).repeat(REQUESTS);
+    let pipeline = format!("GET {}\r\n", "k".repeat(1500)).repeat(REQUESTS);
     for io_threads in ["1", "3"] {
         let mut cache = Cache::start(dir.path(), io_threads);
         let connect = |_| cache.server.process.connect().into_stream();

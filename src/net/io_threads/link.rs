@@ -277,6 +277,10 @@ impl<H: Host> Reactor<H> {
             client.query_buf.feed(bytes);
             client.record_read(bytes.len());
         }
+        // The input of all ready clients arrives before any of them runs, so another client may evict first.
+        if client.needs_auth(&self.server.acl) {
+            self.server.clients.count_anonymous_backlog(index);
+        }
         self.server.clients.check_query_buffer(index, self.server.config.client_query_buffer_limit);
     }
 

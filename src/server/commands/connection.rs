@@ -190,7 +190,7 @@ fn hello(ctx: &mut ServerCtx<'_>) -> CmdResult {
     if let Some((user, password)) = hello.auth {
         ctx.server.auth().authenticate(ctx.client, ctx.args, user, password)?;
     }
-    if !ctx.client.is_authenticated() && ctx.server.acl.must_authenticate() {
+    if ctx.client.needs_auth(&ctx.server.acl) {
         return Err(HELLO_NO_AUTH);
     }
     if let Some(name) = hello.name {

@@ -259,7 +259,7 @@ fn check_auth(
     command: &Command,
     _: &Args<'_>,
 ) -> Result<(), Rejection> {
-    if client.is_authenticated() || command.has_flag(Flags::NO_AUTH) || !server.acl.must_authenticate() {
+    if !client.needs_auth(&server.acl) || command.has_flag(Flags::NO_AUTH) {
         return Ok(());
     }
     Err(Rejection::Error(error::NO_AUTH))

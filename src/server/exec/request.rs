@@ -419,6 +419,6 @@ fn only_reads(client: &Client, command: &Command) -> bool {
 fn request_limits(config: &Config, acl: &Acl, client: &Client) -> RequestLimits {
     RequestLimits {
         bulk_bytes_max: config.proto_max_bulk_len as u64,
-        unauthenticated: !client.is_authenticated() && acl.must_authenticate(),
+        unauthenticated: client.needs_auth(acl),
     }
 }

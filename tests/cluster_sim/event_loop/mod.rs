@@ -14,14 +14,14 @@
 mod client;
 mod system;
 
-use crate::world::tcp::{Faults, Tcp};
+use crate::world::tcp::{Faults, Tcp, TcpLink};
 use aikv::testing::net::{ClientSocket, Poller, Reactor, Worker};
 use aikv::testing::relay::Link;
 use aikv::testing::{START_MS, TestServer, config_with};
 use aikv_clients::client::ConnInfo;
 use aikv_config::{Config, TlsAuthClients};
 use aikv_db::propagation::{SinkAck, SinkId, SinkKind};
-use aikv_sys::alloc::ledger::OutputMemory;
+use aikv_sys::alloc::ledger::{self, OutputMemory};
 use aikv_sys::background::Background;
 use aikv_sys::clock::Clock;
 use aikv_sys::util::rng::{Rng, test_size};
@@ -208,6 +208,29 @@ impl Simulation {
         self.visitors.push(Visitor::new(wire, buffer_bytes == FAST_BUFFER_BYTES && !is_tls, rng));
     }
 
+    /// Returns an accepted connection without faults, whose bytes the caller sends and checks.
+    fn connect_raw(&mut self) -> TcpLink {
+        self.last_id += 1;
+        let [own, accepted] = self.tcp.connect_with_buffers(FAST_BUFFER_BYTES);
+        self.listeners.push(accepted, conn_info(self.last_id, false));
+        // After a failed accept, only a timer retries.
+        while self.reactor.server_mut().clients.len() <= self.last_id {
+            self.clock.advance(1_000_000);
+            self.tick(Pace::FULL);
+        }
+        own
+    }
+
+    /// Lets the I/O threads read all that has been sent.
+    fn run_without_main_thread(&mut self) {
+        while self.tcp.has_packets() {
+            self.tcp.transmit(0, &mut self.rng, 0);
+        }
+        for thread in &mut self.io_threads {
+            while thread.step(&self.clock) {}
+        }
+    }
+
     fn commands(&mut self) -> u64 {
         self.reactor.server_mut().stats.counters.commands
     }
@@ -369,14 +392,7 @@ fn every_client_gets_its_exact_replies_under_faults() {
 fn pipeline_gets_as_much_time_as_a_slow_client() {
     for io_threads in [0, 1] {
         let mut sim = Simulation::new(1, io_threads);
-        let mut links = [1, 2].map(|id| {
-            let [own, accepted] = sim.tcp.connect_with_buffers(FAST_BUFFER_BYTES);
-            sim.listeners.push(accepted, conn_info(id, false));
-            own
-        });
-        while sim.reactor.server_mut().clients.len() < 3 {
-            sim.tick(Pace::FULL);
-        }
+        let mut links = [(); 2].map(|()| sim.connect_raw());
         // A poll may report the two requests separately, so they are sent several times.
         for _ in 0..5 {
             links[0].write(b"DEBUG SLEEP 0.01\r\n").unwrap();
@@ -386,4 +402,30 @@ fn pipeline_gets_as_much_time_as_a_slow_client() {
         let most = sim.reactor.server_mut().stats.counters.loop_commands_max;
         assert!((200..400).contains(&most), "{most} commands in an iteration with {io_threads} I/O threads");
     }
+}
+
+#[test]
+fn input_before_auth_does_not_count_for_a_request_that_runs_before_it() {
+    const STRANGERS: usize = 50;
+    const INPUT_BYTES: usize = 12_000;
+    let mut sim = Simulation::new(1, 1);
+    let mut admin = sim.connect_raw();
+    admin.write(b"CONFIG SET requirepass secret\r\n").unwrap();
+    while sim.tick(Pace::FULL) {}
+    let mut strangers = Vec::from_iter((0..STRANGERS).map(|_| sim.connect_raw()));
+    while sim.tick(Pace::FULL) {}
+
+    admin.write(b"INFO memory\r\n").unwrap();
+    sim.run_without_main_thread();
+    for stranger in &mut strangers {
+        stranger.write(&b"PING\r\n".repeat(INPUT_BYTES / 6)).unwrap();
+    }
+    sim.run_without_main_thread();
+    let old_bytes = ledger::total_bytes();
+    while sim.tick(Pace::FULL) {}
+
+    let len = admin.read(&mut sim.buffer).unwrap();
+    let info = String::from_utf8_lossy(&sim.buffer[..len]);
+    let uncounted = info.lines().find_map(|line| line.strip_prefix("mem_not_counted_for_evict:")).unwrap();
+    assert!(uncounted.parse::<usize>().unwrap() >= old_bytes + STRANGERS * INPUT_BYTES, "{uncounted}");
 }

@@ -61,6 +61,15 @@ impl Client {
 }
 
 impl Clients {
+    /// Keeps the input of a client without authentication from causing evictions until its next batch.
+    #[cold]
+    pub fn count_anonymous_backlog(&mut self, index: ClientIndex) {
+        let Some(client) = self.get(index) else { return };
+        let (id, bytes) = (client.id, client.query_buf.memory_bytes());
+        self.anonymous_input.set(id, 0);
+        self.anonymous_backlog.set(id, bytes);
+    }
+
     /// Counts the unfinished request of a client that began its batch without authentication, and closes the
     /// oldest holders beyond the budget.
     #[cold]

@@ -32,7 +32,7 @@ use self::limits::{BufferStats, UNLIMITED_OUTPUT_BYTES};
 use self::multi::MultiQueue;
 use self::session::ResumedWait;
 use self::waiting::{Hangup, ReadStamp, Ticket, WaitHistory};
-use crate::acl::{AclRequest, User};
+use crate::acl::{Acl, AclRequest, User};
 use crate::pubsub::Subscriptions;
 use aikv_config::{BufferLimit, BufferLimits};
 use aikv_db::client_id::{ClientId, ClientIndex};
@@ -486,6 +486,12 @@ impl Client {
     #[inline]
     pub fn is_authenticated(&self) -> bool {
         self.authenticated
+    }
+
+    /// Returns true if the client must log in before it may run commands.
+    #[inline]
+    pub fn needs_auth(&self, acl: &Acl) -> bool {
+        !self.is_authenticated() && acl.must_authenticate()
     }
 
     /// Returns the ACL user. `None` has all permissions.
