@@ -171,7 +171,11 @@ impl Server {
         // A client that is checked out for a busy script is woken when the script ends.
         let is_open = |client: &&Client| client.close != Some(CloseMode::Now);
         let Some(client) = self.clients.get(index).filter(is_open) else { return result };
-        match decide_ending(Remaining::of(client, &self.replication), peer) {
+        // The rest of a pipeline that has received `LOADING` would otherwise run once the load ends.
+        let has_given_up = !peer.can_write() && self.lifecycle.is_in_startup_wait();
+        let remaining =
+            if has_given_up { Remaining::Canceled } else { Remaining::of(client, &self.replication) };
+        match decide_ending(remaining, peer) {
             Ending::Run => self.clients.end_backpressure(index),
             Ending::Wait => self.clients.probe_after_eof(index),
             Ending::Flush => {

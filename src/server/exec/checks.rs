@@ -7,7 +7,7 @@ use super::limits::check_large_request;
 use super::reader_port::{CANNOT_READ, check_read_index};
 use crate::cluster::fan_out::check_cluster_scope;
 use crate::cluster::service::reader::check_reader_command;
-use crate::lifecycle::Accessor;
+use crate::lifecycle::{Accessor, STARTUP_WAIT_INPUT_BYTES};
 use crate::rejection::{Rejection, queued_commands};
 use crate::server::Server;
 use crate::server::memory::MemoryStatus;
@@ -424,11 +424,12 @@ fn check_loading(
     server: &mut Server,
     client: &Client,
     command: &Command,
-    _: &Args<'_>,
+    args: &Args<'_>,
 ) -> Result<(), Rejection> {
     let needs_data = |command: &Command| !command.has_flag(Flags::LOADING);
     if needs_data(command) || any_queued(client, command, needs_data) {
-        if server.lifecycle.is_in_startup_wait() {
+        let other_bytes = client.bytes_in.saturating_sub(args.bytes() as u64);
+        if server.lifecycle.is_in_startup_wait() && other_bytes <= STARTUP_WAIT_INPUT_BYTES {
             return Err(Rejection::Wait(WaitCause::Loading));
         }
         return Err(Rejection::Error(LOADING));

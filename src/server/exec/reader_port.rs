@@ -2,6 +2,7 @@
 //! the node learns the leader's commit index and applies the log up to there. The port closes while rounds
 //! fail. The state is in `cluster::service::reader`.
 
+use super::waiting::Waits;
 use crate::cluster::service::reader::{Closure, reader_clients};
 use crate::environment::NetOp;
 use crate::rejection::Rejection;
@@ -78,12 +79,9 @@ impl Server {
         }
         let rounds = &mut self.cluster.service_mut().reader.rounds;
         rounds.end(result, self.time.now.mono());
-        let waiting = self.blocked.waiting().of(WaitCause::ReadIndex);
-        let clients = waiting.filter_map(|waiter| self.clients.get(self.clients.index_of(waiter.client_id)?));
-        let covered = clients.filter(|client| rounds.index_for(client).is_some()).map(|client| client.id);
-        for id in Vec::from_iter(covered) {
-            self.waits().wake_client(id, WaitCause::ReadIndex);
-        }
+        let mut waits =
+            Waits { clients: &mut self.clients, blocked: &mut self.blocked, tasks: &mut self.tasks };
+        waits.wake_if(WaitCause::ReadIndex, |client| rounds.index_for(client).is_some());
     }
 
     #[inline]

@@ -94,6 +94,15 @@ impl Waits<'_> {
         }
     }
 
+    /// Like [`Waits::wake`], for the clients that pass `test`.
+    pub(in crate::server) fn wake_if(&mut self, cause: WaitCause, test: impl Fn(&Client) -> bool) {
+        let waiting = self.blocked.waiting().of(cause);
+        let clients = waiting.filter_map(|waiter| self.clients.get(self.clients.index_of(waiter.client_id)?));
+        for id in Vec::from_iter(clients.filter(|client| test(client)).map(|client| client.id)) {
+            self.wake_client(id, cause);
+        }
+    }
+
     /// Like [`Waits::wake`], for one client. Returns the client's index if it has a request to run.
     pub(super) fn wake_client(&mut self, id: ClientId, cause: WaitCause) -> Option<ClientIndex> {
         let mut client = self.clients.check_out_by_id(id)?;

@@ -7,7 +7,7 @@ use super::state::{LoadInput, LoadJob, LoadRequester};
 use crate::cluster::bootstrap::should_start_in_cluster_mode;
 use crate::cluster::data_files::check_node_dirs;
 use crate::environment::NetOp;
-use crate::lifecycle::LoadSource;
+use crate::lifecycle::{LoadSource, STARTUP_WAIT_INPUT_BYTES};
 use crate::server::Server;
 use crate::server::replication::primary::new_repl_id;
 use crate::server::replication::replica::apply::{OVERSIZED_VALUE, selects_missing_db};
@@ -88,11 +88,12 @@ impl Server {
         self.check_startup_wait();
     }
 
-    /// Lets the waiting requests run if the load has finished, or fail if it takes too long.
+    /// Lets the waiting requests run if the load has finished, or fail if it takes too long or their client
+    /// has sent too much.
     pub(in crate::server) fn check_startup_wait(&mut self) {
-        if self.lifecycle.end_startup_wait_if_due(self.time.now.mono()) {
-            self.waits().wake(WaitCause::Loading);
-        }
+        let has_ended = self.lifecycle.end_startup_wait_if_due(self.time.now.mono());
+        let must_retry = |client: &Client| has_ended || client.bytes_in > STARTUP_WAIT_INPUT_BYTES;
+        self.waits().wake_if(WaitCause::Loading, must_retry);
     }
 
     fn start_first_load(&mut self, requester: LoadRequester) {

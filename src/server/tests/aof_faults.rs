@@ -53,6 +53,39 @@ fn requests_wait_only_for_the_first_three_seconds_of_a_primarys_first_load() {
 }
 
 #[test]
+fn long_pipeline_ends_the_wait_for_the_first_load_but_a_large_value_does_not() {
+    let mut env = TestEnv::new(&[]);
+    let client = env.client();
+    env.send(client, &[&*format!("SET key {}", "v".repeat(1000)); 10]);
+    let options = [("appendonly", "yes"), ("loading-process-events-interval-bytes", "1024")];
+    let server = &mut create_at(&options, Background::inline(), START_MS);
+    let [pipeline, upload] = [(); 2].map(|()| server.connect());
+    assert_eq!(server.request(pipeline, "DEL key"), "");
+    assert!(server.clients.get(pipeline).is_some_and(|client| client.wants_input()));
+    let set = aikv_testkit::encode_request(&["SET", "large", &"v".repeat(200_000)]);
+    for client in [pipeline, upload] {
+        server.clients.get_mut(client).unwrap().record_read(set.len());
+        server.send_raw(client, &set);
+    }
+    let run_iteration = |server: &mut TestServer| {
+        server.begin_iteration();
+        server.before_sleep();
+        for client in server.clients.take_woken() {
+            server.process_input(client);
+        }
+    };
+    run_iteration(server);
+    assert!(server.is_loading() && server.output(pipeline).starts_with("-LOADING"));
+    server.feed(pipeline, &b"DEL key\r\n".repeat(1000));
+    server.wind_down(pipeline, PeerState::Reset);
+    assert!(server.clients.get(pipeline).is_some_and(|client| client.close.is_some()));
+    while server.is_loading() {
+        run_iteration(server);
+    }
+    assert_eq!([server.output(upload), query(server, "EXISTS key")], ["+OK\r\n", ":1\r\n"]);
+}
+
+#[test]
 fn debug_loadaof_succeeds_in_every_rewrite_phase() {
     let values = |range: std::ops::Range<usize>| -> Vec<String> {
         range.map(|i| format!("SET key:{i} {}", "v".repeat(100))).collect()

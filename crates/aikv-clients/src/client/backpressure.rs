@@ -83,10 +83,11 @@ impl Client {
     }
 
     /// Returns false while requests wait for their turn, so that a client cannot fill the memory by sending
-    /// faster than it is served.
+    /// faster than it is served. A client that waits for the load at startup is still read, because TCP
+    /// delivers a close only after all input. Much input ends that wait.
     #[inline]
     pub fn wants_input(&self) -> bool {
-        !self.query_buf.needs_processing() || self.is_paused()
+        !self.query_buf.needs_processing() || self.is_paused() || self.has_waited_for_load()
     }
 
     /// Called when a batch ends early because of its output. Redis would have run the remaining requests.

@@ -163,7 +163,7 @@ impl Client {
     /// would run a request of such a client that Redis would have refused with `LOADING`.
     #[cold]
     pub fn has_abandoned(&self, command: &Command) -> bool {
-        if self.is_blocking_pop(command) || self.last_wait_cause() == Some(WaitCause::Loading) {
+        if self.is_blocking_pop(command) || self.has_waited_for_load() {
             return self.hangup >= Hangup::WithShortWait;
         }
         let takes_data = match &self.multi {
@@ -181,7 +181,14 @@ impl Client {
         command.has_flag(Flags::TAKES_DATA | Flags::BLOCKING) && self.multi.is_none()
     }
 
+    /// Returns true if the current request waits for the load at startup, or has just been woken from that.
+    #[inline]
+    pub(super) fn has_waited_for_load(&self) -> bool {
+        self.last_wait_cause() == Some(WaitCause::Loading)
+    }
+
     /// Returns the cause of the current request's latest wait.
+    #[inline]
     fn last_wait_cause(&self) -> Option<WaitCause> {
         let history = self.wait_history.filter(|history| history.request == self.current_request())?;
         Some(history.last_cause)
