@@ -327,7 +327,7 @@ impl State {
     }
 
     /// Takes the hits from the ranking, without those that are no longer visible. Returns false if the
-    /// ranking must run again to replace the lost hits.
+    /// ranking must run again to replace the lost hits or neighbors.
     fn take_ranked(&mut self, index: &Index) -> bool {
         self.ranked = self.ranking.take();
         if self.request.keeps_changed_hits && !self.plan.has_vector_search() {
@@ -342,7 +342,8 @@ impl State {
             return true;
         }
         let is_visible = |id| index.is_visible(id, self.request.expiry_cutoff_ms);
-        let ids = self.ranked.hits.iter().map(|hit| hit.id);
+        // `catch_up` chooses among the neighbors, so those beyond the request's limit must be replaced too.
+        let ids = self.ranked.hits.iter().map(|hit| hit.id).chain(self.neighbors.iter().map(DocId));
         let lost: RoaringBitmap = ids.filter(|id| !is_visible(*id)).map(|id| id.0).collect();
         if lost.is_empty() {
             return true;

@@ -276,3 +276,22 @@ fn documents_that_change_during_a_query_stay_in_its_result() {
     let results = execution.finish(&db.index);
     assert_eq!((results.total(), db.keys(&results).join(" ").as_str()), (2, "2 0"));
 }
+
+#[test]
+fn neighbor_beyond_the_limit_is_replaced_if_it_changes_during_the_query() {
+    let at = |position: usize| Doc::default().with("v", vec![string(blob(&[position as f32]))]);
+    for steps in 1.. {
+        let mut db = Db::new(vec![vector("v", VectorAlgorithm::Flat, 1)]);
+        for key in 0..5 {
+            db.put(key, at(key));
+        }
+        let request = Request { limit: 1, ..db.request_with("*=>[KNN 3 @v $p]", &blob(&[0.0])) };
+        let mut execution = Execution::new(&db.index, request).unwrap();
+        if (0..steps).any(|_| execution.step(&db.index, &db, &Budget::with_steps(1)) == Ok(Progress::Done)) {
+            return assert!(steps > 1);
+        }
+        db.put(2, Doc::default());
+        assert_eq!(execution.step(&db.index, &db, &Budget::unlimited()), Ok(Progress::Done));
+        assert_eq!(execution.finish(&db.index).total(), 3, "after {steps} steps");
+    }
+}
