@@ -184,4 +184,12 @@ class LargeRequests(ComposeTest):
         self.up()
         self.check(NODE_PORTS["aikv-1"], [0.1, 1, 8], [30])
         self.check_parallel_writers(NODE_PORTS["aikv-1"])
+        # Short arguments take more memory in a follower's transaction than in the leader's stream.
+        members = "local t = {} for i = 1, 1000 do t[i] = 1 end"
+        loop = "while true do redis.call('SADD', 's', unpack(t)) redis.call('DEL', 's') end"
+        client = self.connect(NODE_PORTS["aikv-1"])
+        with self.assertRaisesRegex(ErrorReply, "more memory"):
+            client(f'EVAL "{members} {loop}" 0')
+        for node in NODE_PORTS:
+            wait_until("a current read", lambda: self.container(node).cli("-p 6390 EXISTS a00000000") == "1")
         self.assertEqual([self.container(node).health() for node in NODE_PORTS], ["healthy"] * 3)

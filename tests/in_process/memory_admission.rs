@@ -128,6 +128,18 @@ fn large_script_leaves_room_for_a_health_check() {
 }
 
 #[test]
+fn endless_script_leaves_a_copy_of_its_writes_for_followers() {
+    let mut test = Fixture::guarded();
+    test.server.keyspace.has_raft_log = true;
+    headroom::simulate(FREE_BYTES);
+    let script = "for i = 1, 1e9 do redis.call('set', i, ARGV[1]) end";
+    assert!(test.send_in_parts(&encode_request(&["EVAL", script, "0", &value()])).contains(NO_MEMORY));
+    // The copies are the stored values, the propagated commands, the Raft entry and the reserve.
+    let (keys, most) = (test.server.keyspace.db(0).len(), FREE_BYTES / VALUE_BYTES / 4);
+    assert!((most * 9 / 10..=most).contains(&keys), "{keys} keys");
+}
+
+#[test]
 fn large_string_is_copied_only_for_propagation() {
     for (percent, expected) in [(42, Applied::Whole), (55, Applied::Nothing)] {
         let request = encode_request(&["SET", "0", &"x".repeat(FREE_BYTES * percent / 100)]);

@@ -329,10 +329,13 @@ impl Limits<'_> {
         let (has_written, capacity) = (self.has_written(), client.reply.buffer_capacity());
         self.usage().has_written = has_written;
         let spare_reply_bytes = alloc::spare_bytes(capacity, capacity - client.reply.spare_bytes());
+        // A follower queues the writes of a script as a transaction. The leader has no such queue, so a
+        // script that took all its memory would take more than that on a follower.
+        let may_use_reserve = has_written && client.role != ClientRole::Script;
         let request = headroom::Request {
             has_written,
             spare_bytes: spare_reply_bytes + self.repl_stream.spare_queue_bytes(),
-            owed_bytes: PropagatedCopies::of(self.keyspace, has_written).later()
+            owed_bytes: PropagatedCopies::of(self.keyspace, may_use_reserve).later()
                 * self.repl_stream.queued_bytes(),
         };
         let spare_bytes = request.spare_bytes + self.usage().spare_input_bytes;

@@ -25,15 +25,16 @@ pub struct PropagatedCopies {
 }
 
 impl PropagatedCopies {
-    /// Returns the copies for a command whose unit has written already, or can still be refused.
+    /// Returns the copies for a command. A unit that was admitted with a reserve for followers may use that
+    /// reserve once it has written.
     #[inline]
-    pub fn of(keyspace: &Keyspace, has_written: bool) -> PropagatedCopies {
+    pub fn of(keyspace: &Keyspace, may_use_reserve: bool) -> PropagatedCopies {
         if !keyspace.is_propagating() {
             return PropagatedCopies { encoded: 0, later: 0 };
         }
         let raft_entry = usize::from(keyspace.has_raft_log);
         // A follower needs as much as its leader, but cannot refuse. So admission leaves it one copy more.
-        let follower_reserve = if has_written { 0 } else { raft_entry };
+        let follower_reserve = if may_use_reserve { 0 } else { raft_entry };
         PropagatedCopies { encoded: 1, later: raft_entry + follower_reserve }
     }
 
