@@ -420,6 +420,22 @@ fn append_does_not_keep_outgrown_buffers() {
 }
 
 #[test]
+fn replay_of_a_script_keeps_no_replies() {
+    let primary = start("--appendonly yes");
+    let replica = start("");
+    let (mut client, mut reader) = (primary.connect(), replica.connect());
+    reader.line(&format!("REPLICAOF 127.0.0.1 {}", primary.port));
+    wait_until("the replica to sync", || reader.info("master_link_status") == "up");
+    let script = "for~i=1,30000~do~redis.call('rpoplpush','k','k')~end";
+    run(&mut client, &format!("RPUSH k «x»10000 ; EVAL {script} 0"));
+    assert_eq!(run(&mut client, "WAIT 1 0"), Reply::Int(1));
+    run(&mut client, "DEBUG LOADAOF ; PING");
+    for server in [&primary, &replica] {
+        assert!(peak_rss_mb(server) < 200, "{} MB", peak_rss_mb(server));
+    }
+}
+
+#[test]
 fn restore_rejects_overstated_lzf_length() {
     let server = start("--request-memory-limit 4mb");
     let mut client = server.connect();

@@ -103,7 +103,7 @@ impl Server {
         args: &Args<'_>,
     ) -> Result<(), Rejection> {
         // Commands from the AOF or a primary were admitted when they first ran.
-        if matches!(client.role, ClientRole::Internal | ClientRole::Primary) {
+        if client.role.is_replaying() {
             return Ok(());
         }
         if client.active_checks().contains(AdmissionFlags::ACL) {

@@ -388,6 +388,7 @@ impl Server {
             // Cluster mode hashes keys differently, and may have been enabled since the command was queued.
             let hash_hint =
                 if self.cluster.is_sharded(&self.config) { KeyHashHint::default() } else { hash_hint };
+            let (mark, errors) = (client.reply.mark(), self.stats.counters.error_replies);
             match self.admit_queued(client, command, &args) {
                 Err(Rejection::Error(error)) => self.reply_error(client, &error),
                 _ => {
@@ -396,6 +397,10 @@ impl Server {
                         return Outcome::Suspend;
                     }
                 }
+            }
+            if client.role.is_replaying() && errors == self.stats.counters.error_replies {
+                // The replies can be far larger than the commands, and a script never held them all at once.
+                client.reply.rewind(mark);
             }
             self.clients.drop_excess_output(client);
         }

@@ -386,6 +386,15 @@ pub enum ClientRole {
     Script,
 }
 
+impl ClientRole {
+    /// Returns true if the commands have run before, as those from the AOF or a primary. Their replies are
+    /// only checked for errors.
+    #[inline]
+    pub fn is_replaying(self) -> bool {
+        matches!(self, ClientRole::Internal | ClientRole::Primary)
+    }
+}
+
 /// When a client's connection is closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CloseMode {
