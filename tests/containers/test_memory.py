@@ -39,6 +39,16 @@ class Memory(ComposeTest):
             self.assertEqual(client("FLUSHALL SYNC"), "OK")
             write_keys(client, b"b", 4000, 50)
 
+    def test_endless_script_of_small_writes_survives_a_restart(self):
+        server = self.start_limited("--appendonly yes --auto-aof-rewrite-percentage 0")
+        with Client(6379, timeout=60) as client, self.assertRaisesRegex(ErrorReply, "more memory"):
+            write_keys(client, b"a", 4000, 150)
+            client("EVAL \"for i = 1, 1e9 do redis.call('SET', i, 1) end\" 0")
+        keys = server.cli("DBSIZE")
+        server.stop_cleanly()
+        self.up()
+        wait_until("all keys", lambda: server.cli("DBSIZE") == keys)
+
     def test_index_of_a_full_server_follows_updates_and_survives_a_restart(self):
         server, query = self.start_limited("--appendonly yes"), "FT.SEARCH pages @state:{read} LIMIT 0 0"
         with Client(6379, timeout=60) as client:

@@ -1,7 +1,10 @@
 //! Requests under a simulated limit: what fits is applied whole, and a known excess is refused whole.
 
 use crate::fixture::Fixture;
+use aikv_clients::client::multi::MultiQueue;
+use aikv_db::command::KeyHashHint;
 use aikv_db::propagation::{ReplOffset, SinkKind};
+use aikv_db::resp::OwnedArgs;
 use aikv_sys::alloc::{headroom, limit};
 use aikv_testkit::encode_request;
 
@@ -137,6 +140,21 @@ fn endless_script_leaves_a_copy_of_its_writes_for_followers() {
     // The copies are the stored values, the propagated commands, the Raft entry and the reserve.
     let (keys, most) = (test.server.keyspace.db(0).len(), FREE_BYTES / VALUE_BYTES / 4);
     assert!((most * 9 / 10..=most).contains(&keys), "{keys} keys");
+}
+
+#[test]
+fn endless_script_leaves_room_for_its_replay() {
+    let mut test = Fixture::guarded();
+    headroom::simulate(FREE_BYTES / 4);
+    let script = "while true do redis.call('incr', 'n') end";
+    assert!(test.send_in_parts(&encode_request(&["EVAL", script, "0"])).contains(NO_MEMORY));
+    let writes: usize = test.request("GET n").lines().nth(1).unwrap().parse().unwrap();
+    let (mut queue, incr) = (MultiQueue::default(), OwnedArgs::from_slices(&[b"incr", b"n"]));
+    let command = test.server.table.resolve_original(&incr.as_args()).unwrap();
+    for _ in 0..writes {
+        queue.push(command, &incr.as_args(), KeyHashHint::default());
+    }
+    assert!((FREE_BYTES / 5..=FREE_BYTES / 4).contains(&queue.used_bytes()), "{writes} writes");
 }
 
 #[test]

@@ -204,7 +204,7 @@ impl Limits<'_> {
         self.budget.set_exempt(
             self.active_checks.contains(AdmissionFlags::LOADING)
                 || self.lifecycle.is_applying()
-                || matches!(client.role, ClientRole::Internal | ClientRole::Primary)
+                || client.role.is_replaying()
                 || (client.flags.is_import_source && self.active_checks.contains(AdmissionFlags::IMPORT)),
         );
     }
@@ -214,7 +214,7 @@ impl Limits<'_> {
     #[inline(always)]
     pub(super) fn begin_top_level_command(&mut self, client: &mut Client, command: &Command) -> usize {
         self.update_exemption(client);
-        if matches!(client.role, ClientRole::Internal | ClientRole::Primary) {
+        if client.role.is_replaying() {
             // The reply is discarded, so it needs no limit.
             return usize::MAX;
         }
@@ -329,18 +329,26 @@ impl Limits<'_> {
         let (has_written, capacity) = (self.has_written(), client.reply.buffer_capacity());
         self.usage().has_written = has_written;
         let spare_reply_bytes = alloc::spare_bytes(capacity, capacity - client.reply.spare_bytes());
-        // A follower queues the writes of a script as a transaction. The leader has no such queue, so a
-        // script that took all its memory would take more than that on a follower.
-        let may_use_reserve = has_written && client.role != ClientRole::Script;
         let request = headroom::Request {
             has_written,
             spare_bytes: spare_reply_bytes + self.repl_stream.spare_queue_bytes(),
-            owed_bytes: PropagatedCopies::of(self.keyspace, may_use_reserve).later()
-                * self.repl_stream.queued_bytes(),
+            owed_bytes: self.owed_bytes(client, has_written),
         };
         let spare_bytes = request.spare_bytes + self.usage().spare_input_bytes;
         headroom::set_request(headroom::Request { spare_bytes, ..request });
         request
+    }
+
+    /// Returns the memory that the unit must leave free for the propagation of its writes.
+    #[inline]
+    fn owed_bytes(&self, client: &Client, has_written: bool) -> usize {
+        // A restart or a follower queues the writes of a script as a transaction. The script has no such
+        // queue, so if it took all free memory, its replay would need more than there is.
+        let is_script = client.role == ClientRole::Script;
+        let replay_bytes =
+            if is_script { MultiQueue::overhead_bytes(self.repl_stream.queued_count()) } else { 0 };
+        let copies = PropagatedCopies::of(self.keyspace, has_written && !is_script).later();
+        copies * self.repl_stream.queued_bytes() + replay_bytes
     }
 
     /// Returns the bytes that the next command of a transaction or script may allocate.

@@ -4,6 +4,7 @@ use aikv_db::command::KeyHashHint;
 use aikv_db::command::args::db_index;
 use aikv_db::command::spec::DbAccess;
 use aikv_db::command::table::Command;
+use aikv_db::propagation::CommandCount;
 use aikv_db::resp::{Args, OwnedArgs};
 
 /// A queue that uses more memory than this is not reused for the next transaction.
@@ -80,6 +81,13 @@ impl MultiQueue {
         self.commands.len() * size_of::<QueuedCommand>()
             + self.args.len() * size_of::<usize>()
             + self.args.bytes()
+    }
+
+    /// Returns an upper bound of the bytes by which a queue of these commands exceeds their size in RESP.
+    #[inline]
+    pub fn overhead_bytes(count: CommandCount) -> usize {
+        const MIN_FRAMING_BYTES: usize = "$0\r\n\r\n".len();
+        count.commands * size_of::<QueuedCommand>() + count.args * (size_of::<usize>() - MIN_FRAMING_BYTES)
     }
 
     /// Returns the allocated bytes that hold no command.

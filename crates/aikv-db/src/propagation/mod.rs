@@ -30,7 +30,7 @@ pub use aikv_collections::append_block::BlockSlice;
 use backlog::ReplBuffer;
 use durability::PolicyHistory;
 pub use durability::{Durability, DurabilityPolicy};
-pub use pending::Atomicity;
+pub use pending::{Atomicity, CommandCount};
 use pending::{MAX_RETAINED_CAPACITY, PendingCommands};
 use std::ops::{Add, AddAssign, Sub};
 use unsynced_keys::UnsyncedKeys;
@@ -192,6 +192,12 @@ impl ReplStream {
     #[inline]
     pub fn queued_bytes(&self) -> usize {
         self.pending.bytes()
+    }
+
+    /// Counts the commands of [`ReplStream::queued_bytes`].
+    #[inline]
+    pub fn queued_count(&self) -> CommandCount {
+        self.pending.count
     }
 
     /// Returns the unused capacity of the buffer for [`ReplStream::queued_bytes`].

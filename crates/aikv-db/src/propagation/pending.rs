@@ -23,13 +23,22 @@ pub enum Atomicity {
     Individual,
 }
 
+/// A number of commands, and of all their arguments.
+#[derive(Clone, Copy, Default)]
+pub struct CommandCount {
+    /// The number of commands.
+    pub commands: usize,
+    /// The number of arguments, including the names of the commands.
+    pub args: usize,
+}
+
 /// The commands that the running execution unit has queued for propagation.
 #[derive(Default)]
 pub(super) struct PendingCommands {
     /// The commands in RESP. A leading `MULTI` or `SELECT` is inserted only when the unit ends.
     buffer: Buffer,
-    /// Number of commands in `buffer`.
-    count: usize,
+    /// The contents of `buffer`.
+    pub(super) count: CommandCount,
     /// The databases of the first and the last command.
     first_db: usize,
     last_db: usize,
@@ -72,9 +81,12 @@ impl PendingCommands {
             self.first_db = db;
         } else if db != self.last_db {
             self.buffer.edit(|buffer| push_select(buffer, db));
+            self.count.commands += 1;
+            self.count.args += 2;
         }
         self.buffer.edit(|buffer| push_request(buffer, args.iter()));
-        self.count += 1;
+        self.count.commands += 1;
+        self.count.args += args.len();
         self.last_db = db;
     }
 
@@ -88,7 +100,7 @@ impl PendingCommands {
 
     #[inline]
     pub(super) fn is_empty(&self) -> bool {
-        self.count == 0
+        self.count.commands == 0
     }
 
     #[inline]
@@ -115,7 +127,7 @@ impl PendingCommands {
             return;
         }
         let mut prefix = Vec::new();
-        if std::mem::take(&mut self.count) > 1 && !individual {
+        if std::mem::take(&mut self.count).commands > 1 && !individual {
             push_request(&mut prefix, [&b"MULTI"[..]].into_iter());
             self.buffer.edit(|buffer| push_request(buffer, [&b"EXEC"[..]].into_iter()));
         }
