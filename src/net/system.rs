@@ -17,6 +17,7 @@ use crate::environment::{NetOp, RaftStartParams};
 use crate::relay::ServiceConn;
 use crate::server::Server;
 use aikv_clients::client::{ConnInfo, PortKind};
+use aikv_cluster::multi_raft::LocalInput;
 use aikv_config::Config;
 use aikv_db::client_id::ClientIndex;
 use aikv_sys::blocking_socket::BlockingSocket;
@@ -429,7 +430,8 @@ impl Reactor<System> {
         let requests =
             self.server.cluster.node_mut().map(|cluster| cluster.take_outbox()).unwrap_or_default();
         if let Some(raft_thread) = self.host.raft_thread.as_ref().filter(|_| !requests.is_empty()) {
-            raft_thread.send(requests.into_iter().map(cluster::RaftThreadMsg::Request));
+            raft_thread
+                .send(requests.into_iter().map(LocalInput::Request).map(cluster::RaftThreadMsg::Local));
         }
     }
 

@@ -94,6 +94,7 @@ impl Inbox {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use aikv_cluster::multi_raft::LocalInput;
     use mio::{Events, Poll, Token};
     use std::time::Duration;
 
@@ -107,7 +108,8 @@ mod tests {
             poll.poll(&mut events, Some(Duration::ZERO)).expect("poll");
             !events.is_empty()
         };
-        let (urgent, report) = (|| RaftThreadMsg::Shutdown, || RaftThreadMsg::WalWritten(Vec::new()));
+        let urgent = || RaftThreadMsg::Shutdown;
+        let report = || RaftThreadMsg::Local(LocalInput::WalWritten(Vec::new()));
         assert!(!send_wakes(report()) && !inbox.try_sleep(WakeOn::UrgentMessage));
         inbox.mark_awake();
         assert_eq!(inbox.messages().count(), 1);

@@ -44,10 +44,11 @@ mod wal_writer;
 use crate::environment::RaftStartParams;
 use crate::net::relay::RelayLink;
 use aikv_cluster::address_book::{AddressChange, ProbeResult};
-use aikv_cluster::ids::{LogIndex, MemberId, NodeId};
+use aikv_cluster::ids::NodeId;
 use aikv_cluster::message::{ClusterMessage, EncodedMessage};
 use aikv_cluster::multi_raft::{
-    ClusterEvent, ClusterRequest, GroupMember, MemberBatch, MultiRaft, MultiRaftReady, SharedRaftStatus,
+    ClusterEvent, DriverState, LocalInput, MultiRaft, MultiRaftReady, RaftDriver, SharedRaftStatus, WalJob,
+    run_pass,
 };
 use aikv_cluster::node_file::{self, NodeIdentity};
 use aikv_cluster::timing::Timing;
@@ -68,6 +69,7 @@ pub(super) use relay_link::{RelayDial, RelayTarget};
 pub(super) use seeds::SeedProber;
 use std::io::{self, ErrorKind};
 use std::net::IpAddr;
+use std::ops::ControlFlow;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
@@ -75,7 +77,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 use ticker::Ticker;
 use wal_reader::{DelayedAppend, WalReader};
-use wal_writer::{DirectWrite, WalCompletion, WalJob, WalWriter};
+use wal_writer::{DirectWrite, WalWriter};
 
 const LISTENER: Token = Token(usize::MAX - 1);
 const WAKER: Token = Token(usize::MAX - 2);
@@ -104,22 +106,16 @@ const FRAME_FENCE_PASSED: u8 = b'b';
 
 /// Input to the Raft thread, from the main thread or a helper thread.
 pub(super) enum RaftThreadMsg {
-    /// A request from the main thread.
-    Request(ClusterRequest),
+    /// An input of the Raft groups.
+    Local(LocalInput),
     /// From the main thread: connect to the given node.
     Connect(NodeContact),
     /// From the main thread: new TLS settings for node-to-node connections.
     SetTls(ClusterTls),
     /// From the main thread: this node has a relay thread.
     SetRelay(RelayLink),
-    /// From the WAL writer: these batches have been written.
-    WalWritten(Vec<WalCompletion>),
-    /// A member's own snapshot at this index is durable.
-    SnapshotDurable(MemberId, LogIndex),
     /// From the WAL reader: the entries of this append are in memory.
     AppendRead(Box<DelayedAppend>),
-    /// An outgoing snapshot transfer between two members has finished.
-    SnapshotSent { from: MemberId, to: MemberId, is_delivered: bool },
     /// A snapshot file turned out to be missing or corrupt. Holds the Raft snapshot data that refers to the
     /// file.
     SnapshotCorrupt(bytes::Bytes),
@@ -137,11 +133,7 @@ pub(super) enum RaftThreadMsg {
 impl RaftThreadMsg {
     /// Returns true if the message can stay unread unless [`MultiRaft::awaits_local_progress`].
     fn is_progress_report(&self) -> bool {
-        match self {
-            RaftThreadMsg::Request(request) => request.is_progress_report(),
-            RaftThreadMsg::WalWritten(batches) => batches.iter().all(|batch| batch.is_plain_append),
-            _ => false,
-        }
+        matches!(self, RaftThreadMsg::Local(input) if input.is_progress_report())
     }
 }
 
@@ -196,7 +188,6 @@ impl RaftThreadHandle {
             duplicates: Duplicates::default(),
             relay: None,
             ticker: Ticker::new(boot_time_us()),
-            pending_batches: 0,
             last_conn_warning_us: 0,
             last_snapshot_warning_us: 0,
             last_conn_id: 0,
@@ -280,8 +271,6 @@ struct RaftThread {
     /// `None` unless `cluster-mode` is `ha`.
     relay: Option<RelayFeed>,
     ticker: Ticker,
-    /// The number of WAL batches that were submitted and are not completed yet.
-    pending_batches: usize,
     /// When the last warning about a failed connection was logged.
     last_conn_warning_us: u64,
     last_snapshot_warning_us: u64,
@@ -327,44 +316,13 @@ impl RaftThread {
             return;
         }
         self.inbox.mark_awake();
-        let mut output = std::mem::take(&mut self.spare_output);
-        let (woken_us, mut is_tick) = (boot_time_us(), false);
-        while let Some(tick_us) = self.ticker.take_skipped(woken_us) {
-            self.multi_raft.tick(tick_us, &mut output);
-            is_tick = true;
-        }
-        self.serve_connections(events, &mut output);
-        self.handle_inbox(&mut output);
-        if !self.is_running() {
-            return;
-        }
-        let now_us = boot_time_us();
-        if let Some(previous_us) = self.ticker.take_due(now_us) {
-            warn_if_stalled("The Raft thread", previous_us, now_us, self.multi_raft.timing());
-            self.multi_raft.tick(now_us, &mut output);
-            is_tick = true;
-        }
-        if is_tick {
-            self.listener.maybe_retry(self.poll.registry(), LISTENER, now_us);
-            self.time_out_handshakes(now_us);
-            self.raft_status.vitals.report_fsync_time(aikv_cluster::wal::latest_fsync_time_us());
-            self.publish_connection_count();
-            self.reconcile_addresses(now_us);
-        }
-        self.multi_raft.handle_ready(now_us, &mut output);
-        self.complete_empty_batches(&mut output);
-        let timing = self.multi_raft.timing();
-        self.multi_raft.publish_status(&self.raft_status, &mut output);
+        let (timing, mut output) = (self.multi_raft.timing(), std::mem::take(&mut self.spare_output));
+        run_pass(&mut Pass { thread: self, events, has_ticked: false }, &mut output);
+        self.spare_output = output;
         if self.multi_raft.timing() != timing {
             for conn in self.connections.values() {
                 self.set_tcp_timeout(conn);
             }
-        }
-        self.dispatch(&mut output);
-        self.spare_output = output;
-        self.publish_relay_target(now_us);
-        if is_tick && let Some(writer) = &mut self.writer {
-            writer.expedite_deferred_jobs();
         }
         // This thread frees buffers that the main thread allocated. If this thread did not publish its
         // allocation counter, `used_memory` would only grow.
@@ -375,21 +333,11 @@ impl RaftThread {
         let mut next = self.inbox.messages().next();
         while let Some(mut message) = next.filter(|_| self.is_running()) {
             next = self.inbox.messages().find(|later| match (&mut message, later) {
-                (RaftThreadMsg::Request(request), RaftThreadMsg::Request(later)) => !request.try_merge(later),
+                (RaftThreadMsg::Local(input), RaftThreadMsg::Local(later)) => !input.try_merge(later),
                 _ => true,
             });
             self.handle_message(message, output);
             next = next.or_else(|| self.inbox.messages().next());
-        }
-    }
-
-    /// Completes the batches of heartbeats and commits without waking the WAL thread. If a write is
-    /// pending, such batches must queue behind it, which is how an idle group detects a stalled disk.
-    fn complete_empty_batches(&mut self, output: &mut MultiRaftReady) {
-        if self.pending_batches == 0 && output.wal_batches.iter().all(|write| write.batch.is_empty()) {
-            for MemberBatch { member_id, batch, .. } in std::mem::take(&mut output.wal_batches) {
-                self.multi_raft.on_persisted(member_id, batch.ready_number, output);
-            }
         }
     }
 
@@ -443,26 +391,10 @@ impl RaftThread {
 
     fn handle_message(&mut self, message: RaftThreadMsg, output: &mut MultiRaftReady) {
         match message {
-            RaftThreadMsg::Request(request) => self.multi_raft.handle_request(request, output),
+            RaftThreadMsg::Local(input) => self.multi_raft.handle_input(input, output),
             RaftThreadMsg::Connect(contact) => self.connect_to_node(contact),
             RaftThreadMsg::SetTls(tls) => self.set_tls(tls),
             RaftThreadMsg::SetRelay(link) => self.relay = Some(RelayFeed::new(link)),
-            RaftThreadMsg::WalWritten(results) => {
-                self.pending_batches -= results.len();
-                for WalCompletion { group_id, member_id, number, messages, offloaded, .. } in results {
-                    self.multi_raft.offload(member_id, offloaded);
-                    self.multi_raft.on_persisted(member_id, number, output);
-                    for message in messages {
-                        self.multi_raft.route(group_id, message, output);
-                    }
-                }
-            }
-            RaftThreadMsg::SnapshotSent { from, to, is_delivered } => {
-                self.multi_raft.report_snapshot(from, to, is_delivered, output)
-            }
-            RaftThreadMsg::SnapshotDurable(member, index) => {
-                self.multi_raft.on_snapshot_durable(member, index)
-            }
             RaftThreadMsg::AppendRead(append) => self.on_append_read(*append),
             RaftThreadMsg::SnapshotCorrupt(data) => self.multi_raft.reject_snapshot(&data),
             // Dropping the connection closes it. The sender of the snapshot waits for that close.
@@ -475,23 +407,10 @@ impl RaftThread {
         }
     }
 
-    /// Does the work in `output`, and leaves it empty.
+    /// Sends the messages, log lines and events in `output`.
     fn dispatch(&mut self, output: &mut MultiRaftReady) {
         for (node_id, message) in output.messages.drain(..) {
             self.send_when_read(node_id, message);
-        }
-        self.pending_batches += output.wal_batches.len();
-        for member in output.kept_members.drain(..) {
-            self.submit_wal_job(WalJob::KeepMember(member));
-        }
-        for MemberBatch { group_id, member_id, kind, batch } in output.wal_batches.drain(..) {
-            self.submit_wal_job(WalJob::Write { group_id, member_id, kind, batch: Box::new(batch) });
-        }
-        for GroupMember { group_id, member_id } in output.dropped_members.drain(..) {
-            self.submit_wal_job(WalJob::RemoveMember { group_id, member_id });
-        }
-        for path in output.obsolete_files.drain(..) {
-            self.submit_wal_job(WalJob::RemoveSnapshot(path));
         }
         for line in output.log_warnings.drain(..) {
             log::warn!("{line}");
@@ -510,8 +429,64 @@ impl RaftThread {
             self.flush(id);
         }
     }
+}
 
-    fn submit_wal_job(&mut self, job: WalJob) {
-        self.writer.as_mut().expect("the WAL writer runs until shutdown").submit(job);
+/// The Raft thread during one pass.
+struct Pass<'a> {
+    thread: &'a mut RaftThread,
+    events: &'a Events,
+    has_ticked: bool,
+}
+
+impl RaftDriver for Pass<'_> {
+    fn state(&mut self) -> DriverState<'_> {
+        DriverState { raft: &mut self.thread.multi_raft, status: &self.thread.raft_status }
+    }
+
+    fn now_us(&self) -> u64 {
+        boot_time_us()
+    }
+
+    fn take_skipped_tick(&mut self, now_us: u64) -> Option<u64> {
+        self.thread.ticker.take_skipped(now_us)
+    }
+
+    fn take_due_tick(&mut self, now_us: u64) -> bool {
+        let Some(previous_us) = self.thread.ticker.take_due(now_us) else { return false };
+        warn_if_stalled("The Raft thread", previous_us, now_us, self.thread.multi_raft.timing());
+        true
+    }
+
+    fn on_tick(&mut self, now_us: u64) {
+        self.has_ticked = true;
+        let thread = &mut *self.thread;
+        thread.listener.maybe_retry(thread.poll.registry(), LISTENER, now_us);
+        thread.time_out_handshakes(now_us);
+        thread.raft_status.vitals.report_fsync_time(aikv_cluster::wal::latest_fsync_time_us());
+        thread.publish_connection_count();
+        thread.reconcile_addresses(now_us);
+    }
+
+    fn receive_messages(&mut self, output: &mut MultiRaftReady) {
+        self.thread.serve_connections(self.events, output);
+    }
+
+    fn receive_inputs(&mut self, output: &mut MultiRaftReady) -> ControlFlow<()> {
+        self.thread.handle_inbox(output);
+        if self.thread.is_running() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+    }
+
+    fn submit(&mut self, job: WalJob) {
+        self.thread.writer.as_mut().expect("the WAL writer runs until shutdown").submit(job);
+    }
+
+    fn dispatch(&mut self, now_us: u64, output: &mut MultiRaftReady) {
+        self.thread.dispatch(output);
+        self.thread.publish_relay_target(now_us);
+        if self.has_ticked
+            && let Some(writer) = &mut self.thread.writer
+        {
+            writer.expedite_deferred_jobs();
+        }
     }
 }

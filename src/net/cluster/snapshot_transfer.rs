@@ -5,6 +5,7 @@ use super::connection::NodeConn;
 use super::{FRAME_SNAPSHOT_CHUNK, FRAME_SNAPSHOT_END, RaftThread, RaftThreadMsg, WARNING_LOG_INTERVAL_US};
 use aikv_cluster::ids::{GroupId, NodeId};
 use aikv_cluster::message::{ClusterMessage, EncodedMessage};
+use aikv_cluster::multi_raft::LocalInput;
 use aikv_cluster::raft_group::RaftMessage;
 use aikv_cluster::wal;
 use aikv_sys::clock::boot_time_us;
@@ -61,7 +62,8 @@ impl RaftThread {
     /// Sends a Raft snapshot on a separate thread and connection, because the transfer can take a long time.
     pub(super) fn send_snapshot(&mut self, node_id: &NodeId, group_id: GroupId, message: RaftMessage) {
         let (from, to, thread_sender) = (message.from, message.to, self.thread_sender.clone());
-        let failure = move || RaftThreadMsg::SnapshotSent { from, to, is_delivered: false };
+        let failure =
+            move || RaftThreadMsg::Local(LocalInput::SnapshotSent { from, to, is_delivered: false });
         let (Some(address), Some(data)) = (self.address_of(node_id), message.snapshot_data().cloned()) else {
             return thread_sender.send(failure());
         };
@@ -70,7 +72,11 @@ impl RaftThread {
         let work = move || {
             let Err(error) = send_snapshot(&params, &wal::snapshot_data_path(&data), group_id, message)
             else {
-                return thread_sender.send(RaftThreadMsg::SnapshotSent { from, to, is_delivered: true });
+                return thread_sender.send(RaftThreadMsg::Local(LocalInput::SnapshotSent {
+                    from,
+                    to,
+                    is_delivered: true,
+                }));
             };
             if should_warn {
                 log::warn!("Failed to send snapshot to node at {address}: {error}");

@@ -11,7 +11,7 @@ use crate::environment::loopback_alias;
 use crate::relay::Link;
 use aikv_cluster::ids::NodeId;
 use aikv_cluster::message::ClusterMessage;
-use aikv_cluster::multi_raft::MultiRaftReady;
+use aikv_cluster::multi_raft::{LocalInput, MultiRaftReady};
 use aikv_sys::blocking_socket;
 use aikv_sys::clock::boot_time_us;
 use aikv_sys::log;
@@ -166,7 +166,11 @@ impl RaftThread {
             if !group_id.is_meta() && !data.is_empty() {
                 return self.send_snapshot(node_id, *group_id, raft_message.clone());
             }
-            self.thread_sender.send(RaftThreadMsg::SnapshotSent { from, to, is_delivered: true });
+            self.thread_sender.send(RaftThreadMsg::Local(LocalInput::SnapshotSent {
+                from,
+                to,
+                is_delivered: true,
+            }));
         }
         let Some(id) = self.connection_for(node_id, &message) else { return };
         let Some(conn) = self.connections.get_mut(&id) else { return };

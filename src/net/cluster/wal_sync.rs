@@ -3,6 +3,7 @@
 
 use super::{RaftThreadMsg, RaftThreadSender};
 use aikv_cluster::ids::MemberId;
+use aikv_cluster::multi_raft::LocalInput;
 use aikv_cluster::wal::{self, ReplacedLog, SnapshotJob, SyncTarget, Wal, WalPosition};
 use aikv_persistence::history::History;
 use aikv_sys::clock::boot_time_us;
@@ -190,7 +191,7 @@ impl SnapshotStorer {
                         let Some(index) = retrier.run("Failed to store a snapshot", || job.run()) else {
                             return;
                         };
-                        raft_thread.send(RaftThreadMsg::SnapshotDurable(member_id, index));
+                        raft_thread.send(RaftThreadMsg::Local(LocalInput::SnapshotDurable(member_id, index)));
                     }
                     SnapshotTask::Keep(replaced) => {
                         history.keep(replaced.last_index.map(|index| index.0), |dir| replaced.link_into(dir));

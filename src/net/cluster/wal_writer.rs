@@ -7,14 +7,14 @@ use super::disk_gauge::DiskGauge;
 use super::wal_sync::{Fsyncer, Retrier, SnapshotStorer, Wals};
 use super::{RaftThreadMsg, RaftThreadSender};
 use crate::environment::RaftStartParams;
-use aikv_cluster::ids::{GroupId, MemberId};
-use aikv_cluster::multi_raft::{GroupMember, RecoveredMember, SharedRaftStatus};
+use aikv_cluster::multi_raft::{
+    GroupMember, LocalInput, MemberBatch, RecoveredMember, SharedRaftStatus, WalCompletion, WalJob,
+};
 use aikv_cluster::node_file;
-use aikv_cluster::raft_group::{Chunk, MemberKind, MemberLog, RaftMessage, WalBatch};
+use aikv_cluster::raft_group::MemberLog;
 use aikv_cluster::wal::{self, FsyncPolicy, Wal};
 use aikv_sys::clock::boot_time_us;
 use aikv_sys::{alloc, file, log};
-use bytes::Bytes;
 use std::collections::btree_map::Entry;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -32,32 +32,6 @@ const BATCH_WINDOW_US: u64 = 10_000;
 /// context switches that it would save.
 const DIRECT_WRITE_MAX_BYTES: usize = 256 << 10;
 
-/// The completion of one WAL batch.
-pub(crate) struct WalCompletion {
-    pub member_id: MemberId,
-    /// See [`WalBatch::ready_number`].
-    pub number: Option<u64>,
-    pub group_id: GroupId,
-    /// Messages that had to wait for this batch.
-    pub messages: Vec<RaftMessage>,
-    /// See [`WalBatch::is_plain_append`].
-    pub is_plain_append: bool,
-    /// Entries in the mapped WAL file, which can replace the copies on the heap.
-    pub offloaded: Vec<Chunk>,
-}
-
-/// Work for the WAL writer thread.
-pub(super) enum WalJob {
-    /// Write a batch to a member's WAL.
-    Write { group_id: GroupId, member_id: MemberId, kind: MemberKind, batch: Box<WalBatch> },
-    /// Keep a copy of a member's files.
-    KeepMember(GroupMember),
-    /// Delete all files of a member.
-    RemoveMember { group_id: GroupId, member_id: MemberId },
-    /// Delete an obsolete snapshot file.
-    RemoveSnapshot(Bytes),
-}
-
 /// How queued jobs get started. The variants are in order of urgency, and the most urgent job decides for the
 /// whole queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -72,9 +46,10 @@ enum Scheduling {
     WalThread,
 }
 
-impl WalJob {
-    fn scheduling(&self) -> Scheduling {
-        let WalJob::Write { batch, .. } = self else { return Scheduling::WalThread };
+impl Scheduling {
+    fn of(job: &WalJob) -> Scheduling {
+        let WalJob::Write(write) = job else { return Scheduling::WalThread };
+        let batch = &write.batch;
         let bytes: usize = batch.entries.iter().map(|entry| entry.data.len()).sum();
         match (batch.entries.len(), batch.messages.len()) {
             _ if !batch.is_quick() => Scheduling::WalThread,
@@ -98,7 +73,7 @@ pub(super) struct WalWriter {
 impl WalWriter {
     /// Queues a job without starting it. Jobs run in submission order.
     pub(super) fn submit(&mut self, job: WalJob) {
-        self.scheduling = self.scheduling.max(job.scheduling());
+        self.scheduling = self.scheduling.max(Scheduling::of(&job));
         self.jobs.send(job).expect("the WAL writer runs until shutdown");
     }
 
@@ -241,7 +216,7 @@ impl JobRunner {
                     self.has_failed = true;
                     return Progress::Failed;
                 };
-                self.thread_sender.send(RaftThreadMsg::WalWritten(written));
+                self.thread_sender.send(RaftThreadMsg::Local(LocalInput::WalWritten(written)));
                 alloc::publish();
                 Progress::Ran
             }
@@ -276,15 +251,13 @@ impl JobRunner {
 
     fn run_job(&mut self, job: WalJob, written: &mut Vec<WalCompletion>) -> Option<()> {
         match job {
-            WalJob::Write { group_id, member_id, kind, batch } => {
-                written.push(self.write(GroupMember { group_id, member_id }, kind, *batch)?);
-            }
+            WalJob::Write(write) => written.push(self.write(*write)?),
             WalJob::KeepMember(member) => {
                 self.make_all_durable()?;
                 self.retrier
                     .run("Failed to keep a copy of discarded data", || wal::keep_member(&self.dir, member))?;
             }
-            WalJob::RemoveMember { group_id, member_id } => {
+            WalJob::RemoveMember(GroupMember { group_id, member_id }) => {
                 // The member that replaces this one must be durable first.
                 self.make_all_durable()?;
                 self.files.remove(&member_id);
@@ -297,9 +270,9 @@ impl JobRunner {
         Some(())
     }
 
-    fn write(&mut self, member: GroupMember, kind: MemberKind, batch: WalBatch) -> Option<WalCompletion> {
-        let GroupMember { group_id, member_id } = member;
-        if let Some(replaced) = self.files.get(&member_id).and_then(|wal| wal.log_replaced_by(&batch)) {
+    fn write(&mut self, write: MemberBatch) -> Option<WalCompletion> {
+        let MemberBatch { group_id, member_id, kind, ref batch } = write;
+        if let Some(replaced) = self.files.get(&member_id).and_then(|wal| wal.log_replaced_by(batch)) {
             self.snapshots.keep(replaced)?;
         }
         if batch.install_snapshot.is_some() {
@@ -312,18 +285,11 @@ impl JobRunner {
                 vacant.insert(self.retrier.run("Failed to create WAL files", open)?)
             }
         };
-        if let Some(job) = write_or_retry(&self.retrier, &self.dir, || wal.write(&batch))? {
+        if let Some(job) = write_or_retry(&self.retrier, &self.dir, || wal.write(batch))? {
             self.snapshots.submit(member_id, job)?;
         }
-        self.gauge.record_write(&batch);
-        Some(WalCompletion {
-            member_id,
-            number: batch.ready_number,
-            group_id,
-            is_plain_append: batch.is_plain_append(),
-            messages: batch.messages,
-            offloaded: wal.take_offloaded(),
-        })
+        self.gauge.record_write(batch);
+        Some(WalCompletion::new(write, wal.take_offloaded()))
     }
 
     /// Afterward, no other thread uses the files.
@@ -352,6 +318,8 @@ mod tests {
     use super::*;
 
     use crate::net::cluster::inbox::Inbox;
+    use aikv_cluster::ids::{GroupId, MemberId};
+    use aikv_cluster::raft_group::{MemberKind, WalBatch};
     use mio::{Poll, Token, Waker};
     use raft::eraftpb;
 
@@ -380,8 +348,9 @@ mod tests {
 
     fn entry(index: u64) -> WalJob {
         let entries = vec![eraftpb::Entry { index, term: 1, ..eraftpb::Entry::default() }];
-        let batch = Box::new(WalBatch { ready_number: Some(index), entries, ..WalBatch::default() });
-        WalJob::Write { group_id: GroupId(1), member_id: MemberId(1), kind: MemberKind::Witness, batch }
+        let batch = WalBatch { ready_number: Some(index), entries, ..WalBatch::default() };
+        let (group_id, member_id) = (GroupId(1), MemberId(1));
+        WalJob::Write(Box::new(MemberBatch { group_id, member_id, kind: MemberKind::Witness, batch }))
     }
 
     /// Under load, the writer is never idle for a second. The periodic fsync must start anyway, and the

@@ -240,6 +240,9 @@ pub fn run_with_stalled_disk(seed: u64) -> Result<SimStats, String> {
         world(|world| world.stall_disk(stalled));
         if is_replaced {
             append_to_all(stalled)?;
+        } else {
+            // A node notices a stalled disk only once it has something to write.
+            send_command(stalled, &["FUNCTION", "FLUSH"]);
         }
         const LAST_ROUND: usize = 49;
         for round in 0..=LAST_ROUND {

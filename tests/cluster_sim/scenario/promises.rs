@@ -1,11 +1,12 @@
-//! Scenarios that check what a reply promises: `CLUSTER FAILOVER`, `WAIT` and reads of functions.
+//! Scenarios that check what a reply promises: to a write, a read, `CLUSTER FAILOVER` and `WAIT`.
 
-use super::operator::{call, make_cluster, send_command, shard_primary_of, wait_for_reply};
+use super::liveness::sleep_ms;
+use super::operator::{NO_REPLY, call, make_cluster, send_command, shard_primary_of, wait_for_reply};
 use super::{ScenarioConfig, run_in_world};
 use crate::client::RespReply;
 use crate::run_seeds;
 use crate::world::faults::Direction;
-use crate::world::{SimStats, step_until, world};
+use crate::world::{SimStats, World, step_until, world};
 use aikv_testkit::encode_request;
 use std::time::Duration;
 
@@ -46,6 +47,47 @@ fn expect_primary(idx: usize) -> Result<(), String> {
     step_until(Duration::from_secs(2), || false);
     let primary = shard_primary_of(idx);
     if primary == Some(idx) { Ok(()) } else { Err(format!("the primary is {primary:?}, not {idx}")) }
+}
+
+#[test]
+fn write_on_one_disk_of_three_is_not_acknowledged() {
+    run_seeds(2, 1000, |seed| {
+        run_in_shard(seed, 3, || {
+            world(|world| world.stall_disk(0));
+            world(|world| world.nodes[2].paused_until = u64::MAX / 2);
+            expect_error(call(0, &["SET", "key", "value"]), NO_REPLY)
+        })
+    });
+}
+
+#[test]
+fn primary_that_sleeps_through_an_election_returns_no_stale_value() {
+    run_seeds(2, 1000, |seed| {
+        run_in_shard(seed, 3, || {
+            call(0, &["SET", "key", "old"])?;
+            // A pause counts as one tick, so the node awakes as a primary whose lease lies in the past.
+            world(|world| world.isolate(0, Direction::Both));
+            world(|world| world.nodes[0].paused_until = world.now + 3_000_000);
+            sleep_ms(2_900);
+            call(shard_primary_of(1).ok_or("no primary")?, &["SET", "key", "new"])?;
+            expect_error(call(0, &["GET", "key"]), NO_REPLY)
+        })
+    });
+}
+
+#[test]
+fn deposed_primary_never_releases_a_held_reply() {
+    run_seeds(2, 1000, |seed| {
+        run_in_shard(seed, 3, || {
+            world(|world| world.isolate(0, Direction::Both));
+            let args = ["SET", "key", "lost"];
+            let conn_id = send_command(0, &args);
+            sleep_ms(2_000);
+            call(shard_primary_of(1).ok_or("no primary")?, &["SET", "key", "another value"])?;
+            world(World::heal);
+            expect_error(wait_for_reply(conn_id, 0, &args), NO_REPLY)
+        })
+    });
 }
 
 #[test]

@@ -1,8 +1,8 @@
 //! The simulated disks, which complete WAL writes after a delay.
 
-use super::{DiskJob, MemberDisk, SimEvent, World, WrittenBatch};
+use super::{DiskJob, MemberDisk, SimEvent, World};
 use aikv_cluster::ids::MemberId;
-use aikv_cluster::multi_raft::MemberBatch;
+use aikv_cluster::multi_raft::{LocalInput, MemberBatch, WalCompletion};
 use aikv_cluster::raft_group::{MemberLog, WalBatch};
 use std::collections::BTreeMap;
 
@@ -82,7 +82,7 @@ impl World {
             None => {}
             Some(DiskJob::Drop(member)) => drop(node.disk.members.remove(&member)),
             Some(DiskJob::Write(write)) => {
-                let MemberBatch { group_id, member_id, kind, batch } = *write;
+                let MemberBatch { group_id, member_id, kind, ref batch } = *write;
                 let new = || MemberDisk {
                     group_id,
                     kind,
@@ -90,7 +90,7 @@ impl World {
                     synced: MemberLog::default(),
                 };
                 let stored = node.disk.members.entry(member_id).or_insert_with(new);
-                stored.written.apply_batch(&batch);
+                stored.written.apply_batch(batch);
                 let must_sync =
                     batch.must_sync || batch.snapshot.is_some() || batch.install_snapshot.is_some();
                 if !everysec || must_sync || batch.lost_tail == Some(false) {
@@ -102,17 +102,11 @@ impl World {
                     stored.synced.hard_state.vote = state.vote;
                     stored.synced.lost_tail = stored.written.lost_tail;
                 }
-                let is_plain_append = batch.is_plain_append();
-                let (ready_number, messages) = (batch.ready_number, batch.messages);
-                let snapshot_index = batch.snapshot.map(|snapshot| snapshot.last_included.index);
-                node.written.push(WrittenBatch {
-                    group_id,
-                    member_id,
-                    ready_number,
-                    messages,
-                    snapshot_index,
-                    is_plain_append,
-                });
+                if let Some(snapshot) = &batch.snapshot {
+                    node.local_inputs
+                        .push(LocalInput::SnapshotDurable(member_id, snapshot.last_included.index));
+                }
+                node.local_inputs.push(LocalInput::WalWritten(vec![WalCompletion::new(*write, Vec::new())]));
             }
         }
     }

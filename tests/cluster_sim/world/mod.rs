@@ -23,9 +23,9 @@ use aikv_clients::client::PortKind;
 use aikv_cluster::ids::{ClusterVersion, GroupId, LogIndex, MemberId, NodeId};
 use aikv_cluster::linearizability::Op;
 use aikv_cluster::message::ClusterMessage;
-use aikv_cluster::multi_raft::{ClusterRequest, MemberBatch, MultiRaft, SharedRaftStatus};
+use aikv_cluster::multi_raft::{LocalInput, MemberBatch, MultiRaft, SharedRaftStatus};
 use aikv_cluster::raft_group::safety_rules::SafetyRules;
-use aikv_cluster::raft_group::{MemberKind, MemberLog, RaftConfig, RaftMessage};
+use aikv_cluster::raft_group::{MemberKind, MemberLog, RaftConfig};
 use aikv_cluster::version::PROTOCOL_VERSION;
 use aikv_cluster::wal::ResetMode;
 use aikv_db::keyspace::HashedKey;
@@ -61,7 +61,7 @@ pub enum SimEvent {
     DiskDone(usize, u64),
     Fsync(usize, u64),
     /// A snapshot transfer ended.
-    SnapshotSent(usize, u64, SnapshotReport),
+    SnapshotSent(usize, u64, LocalInput),
     /// `(receiver, sender_node_id, message)`: a cluster message arrives.
     Deliver(usize, NodeId, Box<ClusterMessage>),
     /// `(conn_id, bytes)`: request bytes reach the server.
@@ -93,13 +93,6 @@ pub enum SimEvent {
     Boot(usize),
     /// Completes `CLUSTER RESET`.
     Reset(usize, ResetMode),
-}
-
-/// The result of a snapshot transfer between two members.
-pub struct SnapshotReport {
-    from: MemberId,
-    to: MemberId,
-    succeeded: bool,
 }
 
 /// The client side of a connection.
@@ -152,16 +145,6 @@ struct Disk {
     measured_at: Option<u64>,
 }
 
-/// A written WAL batch, and the messages that waited for it.
-struct WrittenBatch {
-    group_id: GroupId,
-    member_id: MemberId,
-    ready_number: Option<u64>,
-    messages: Vec<RaftMessage>,
-    snapshot_index: Option<LogIndex>,
-    is_plain_append: bool,
-}
-
 /// A simulated machine with one server process.
 pub struct SimNode {
     pub node_id: NodeId,
@@ -185,9 +168,8 @@ pub struct SimNode {
     links: Links,
     input: LoopInput,
     inbox: Vec<(NodeId, ClusterMessage)>,
-    cluster_requests: Vec<ClusterRequest>,
-    written: Vec<WrittenBatch>,
-    snapshot_reports: Vec<SnapshotReport>,
+    /// What the other threads have sent to the Raft thread.
+    local_inputs: Vec<LocalInput>,
     tick_due: bool,
     raft_scheduled: bool,
     /// When the main thread's next iteration is scheduled.
@@ -523,7 +505,7 @@ impl World {
                 self.schedule(400_000, SimEvent::Fsync(idx, incarnation));
             }
             SimEvent::SnapshotSent(idx, _, report) => {
-                self.nodes[idx].snapshot_reports.push(report);
+                self.nodes[idx].local_inputs.push(report);
                 self.wake_raft_thread(idx, 0);
             }
             SimEvent::Deliver(to, from, message) => {
@@ -577,9 +559,7 @@ impl SimNode {
             links: Links::default(),
             input: LoopInput::default(),
             inbox: Vec::new(),
-            cluster_requests: Vec::new(),
-            written: Vec::new(),
-            snapshot_reports: Vec::new(),
+            local_inputs: Vec::new(),
             tick_due: false,
             raft_scheduled: false,
             main_due_at: u64::MAX,

@@ -1,11 +1,12 @@
 //! The simulated network: messages between nodes, and client connections.
 
-use super::{ConnOwner, Connection, SimEvent, SnapshotReport, World};
+use super::{ConnOwner, Connection, SimEvent, World};
 use crate::node::host;
 use aikv_clients::client::PortKind;
 use aikv_cluster::ids::NodeId;
 use aikv_cluster::meet::MeetError;
 use aikv_cluster::message::ClusterMessage;
+use aikv_cluster::multi_raft::LocalInput;
 use std::path::PathBuf;
 
 impl World {
@@ -38,7 +39,8 @@ impl World {
             self.log_trace(|| {
                 format!("node {idx} sends a snapshot of {group:x} to node {to:?}: {succeeded}")
             });
-            let report = SnapshotReport { from: envelope.from, to: envelope.to, succeeded };
+            let report =
+                LocalInput::SnapshotSent { from: envelope.from, to: envelope.to, is_delivered: succeeded };
             self.schedule(after, SimEvent::SnapshotSent(idx, incarnation, report));
         }
         let Some(to) = to else { return };

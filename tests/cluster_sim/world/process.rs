@@ -3,14 +3,15 @@
 use super::outages::DISK_BYTES;
 use super::relay::SimRelay;
 use super::{
-    ConnOwner, Connection, DiskJob, MAX_BUSY_ITERATIONS, MemberDisk, SimEvent, SimNode, SnapshotReport,
-    TICK_US, World, WrittenBatch,
+    ConnOwner, Connection, DiskJob, MAX_BUSY_ITERATIONS, MemberDisk, SimEvent, SimNode, TICK_US, World,
 };
 use crate::node::{LoopInput, LoopOutput, SimServer};
 use aikv::testing::server::cluster::NodeBootstrap;
 use aikv::testing::server::environment::NetOp;
 use aikv_cluster::message::ClusterMessage;
-use aikv_cluster::multi_raft::{ClusterEvent, ClusterRequest, MultiRaftReady, RecoveredMember};
+use aikv_cluster::multi_raft::{
+    ClusterEvent, DriverState, LocalInput, MultiRaftReady, RaftDriver, RecoveredMember, WalJob, run_pass,
+};
 use aikv_cluster::node_file::NodeIdentity;
 use aikv_cluster::raft_group::{ApplyTask, RaftConfig};
 use aikv_cluster::version::claim_node_dir;
@@ -18,14 +19,13 @@ use aikv_cluster::wal::ResetMode;
 use aikv_config::ClusterMode;
 use aikv_sys::file::DiskSpace;
 use aikv_sys::util::rng::random_hex;
+use std::ops::ControlFlow;
 
 impl SimNode {
     fn has_only_progress_reports(&self) -> bool {
         self.inbox.is_empty()
-            && self.snapshot_reports.is_empty()
             && !self.tick_due
-            && self.written.iter().all(|written| written.is_plain_append)
-            && self.cluster_requests.iter().all(ClusterRequest::is_progress_report)
+            && self.local_inputs.iter().all(LocalInput::is_progress_report)
     }
 }
 
@@ -134,9 +134,7 @@ impl World {
         node.relay = None;
         node.input = LoopInput::default();
         node.inbox.clear();
-        node.cluster_requests.clear();
-        node.written.clear();
-        node.snapshot_reports.clear();
+        node.local_inputs.clear();
         node.raft_scheduled = false;
         node.main_due_at = u64::MAX;
         node.tick_due = false;
@@ -277,7 +275,7 @@ impl World {
             self.handle_net_op(idx, op);
         }
         if !output.cluster_requests.is_empty() {
-            self.nodes[idx].cluster_requests.extend(output.cluster_requests);
+            self.nodes[idx].local_inputs.extend(output.cluster_requests.into_iter().map(LocalInput::Request));
             let after = self.rng.below(100);
             self.wake_raft_thread(idx, after);
         }
@@ -345,80 +343,115 @@ impl World {
         if node.paused_until > self.now {
             return self.wake_raft_thread(idx, 0);
         }
-        let Some(mut raft) = node.raft.take() else { return };
-        let mut ready = MultiRaftReady::default();
-        let could_skip = node.has_only_progress_reports()
-            && !raft.awaits_local_progress()
-            && raft.appends_due_us().is_none();
+        let has_only_progress_reports = node.has_only_progress_reports();
+        let Some(raft) = &mut node.raft else { return };
+        let could_skip =
+            has_only_progress_reports && !raft.awaits_local_progress() && raft.appends_due_us().is_none();
         // `publish_status` can leave work for the next pass, as when a replica gets its first reader.
         // That work waits for the next tick with or without the reports.
-        let mut leftover = MultiRaftReady::default();
+        let mut ready = MultiRaftReady::default();
         if could_skip {
-            raft.handle_ready(now_us, &mut leftover);
+            raft.handle_ready(now_us, &mut ready);
+            self.deliver(idx, &mut ready);
         }
-        for (from, message) in std::mem::take(&mut node.inbox) {
-            raft.handle_message(&from, message, &mut ready);
+        run_pass(&mut SimDriver { world: self, idx, could_skip }, &mut ready);
+        let node = &self.nodes[idx];
+        if let Some(due_us) = node.raft.as_ref().and_then(|raft| raft.appends_due_us()) {
+            self.schedule(due_us.saturating_sub(now_us), SimEvent::RaftThread(idx, node.incarnation));
         }
-        for written in std::mem::take(&mut node.written) {
-            let WrittenBatch { group_id, member_id, ready_number, messages, snapshot_index, .. } = written;
-            if let Some(index) = snapshot_index {
-                raft.on_snapshot_durable(member_id, index);
-            }
-            raft.on_persisted(member_id, ready_number, &mut ready);
-            for envelope in messages {
-                raft.route(group_id, envelope, &mut ready);
-            }
-        }
-        let mut requests = Vec::from_iter(std::mem::take(&mut node.cluster_requests));
-        requests.dedup_by(|later, request| request.try_merge(later));
-        for cluster_request in requests {
-            raft.handle_request(cluster_request, &mut ready);
-        }
-        for SnapshotReport { from, to, succeeded } in std::mem::take(&mut node.snapshot_reports) {
-            raft.report_snapshot(from, to, succeeded, &mut ready);
-        }
-        if std::mem::take(&mut node.tick_due) {
-            let space = DiskSpace { available_bytes: node.free_bytes, total_bytes: DISK_BYTES };
-            node.status.vitals.report_disk_space(space);
-            let is_measured = node.disk.measured_at.is_some_and(|at| at <= self.now);
-            node.status.vitals.report_fsync_time(if is_measured { node.fsync_us } else { 0 });
-            raft.tick(now_us, &mut ready);
-        }
-        raft.handle_ready(now_us, &mut ready);
-        if could_skip {
-            assert_nothing_delayed(&ready);
-        }
-        raft.publish_status(&node.status, &mut ready);
-        if let Some(due_us) = raft.appends_due_us() {
-            let incarnation = node.incarnation;
-            self.schedule(due_us.saturating_sub(now_us), SimEvent::RaftThread(idx, incarnation));
-        }
-        self.nodes[idx].raft = Some(raft);
-        self.deliver(idx, leftover);
-        self.deliver(idx, ready);
     }
 
-    pub(super) fn deliver(&mut self, idx: usize, ready: MultiRaftReady) {
-        for (node_id, message) in ready.messages {
+    fn deliver(&mut self, idx: usize, ready: &mut MultiRaftReady) {
+        for (node_id, message) in ready.messages.drain(..) {
             self.send(idx, &node_id, message);
         }
-        for line in ready.log_lines.iter().chain(&ready.log_warnings) {
+        for line in ready.log_lines.drain(..).chain(ready.log_warnings.drain(..)) {
             self.log_trace(|| format!("node {idx}: {line}"));
             self.stats.elections += u64::from(line.starts_with("Elected leader of shard"));
             self.stats.replaced_members += u64::from(line.ends_with("resynchronizing"));
         }
-        self.stats.kept_members += ready.kept_members.len() as u64;
-        for write in ready.wal_batches {
-            self.stats.snapshots += u64::from(write.batch.snapshot.is_some() && !write.group_id.is_meta());
-            self.queue_for_disk(idx, DiskJob::Write(Box::new(write)));
-        }
-        for member in ready.dropped_members {
-            self.queue_for_disk(idx, DiskJob::Drop(member.member_id));
-        }
         if !ready.events.is_empty() {
-            self.nodes[idx].input.events.extend(ready.events);
+            self.nodes[idx].input.events.append(&mut ready.events);
             let after = self.rng.below(150);
             self.wake_main_thread(idx, after);
         }
+    }
+}
+
+/// The Raft thread of a node during one pass. The clock stands still, and each tick is an event of its own.
+struct SimDriver<'a> {
+    world: &'a mut World,
+    idx: usize,
+    /// The real Raft thread would not have woken up for this pass.
+    could_skip: bool,
+}
+
+impl SimDriver<'_> {
+    fn node(&mut self) -> &mut SimNode {
+        &mut self.world.nodes[self.idx]
+    }
+}
+
+impl RaftDriver for SimDriver<'_> {
+    fn state(&mut self) -> DriverState<'_> {
+        let node = self.node();
+        DriverState { raft: node.raft.as_mut().expect("the Raft thread runs"), status: &node.status }
+    }
+
+    fn now_us(&self) -> u64 {
+        self.world.local_us(self.idx)
+    }
+
+    fn take_skipped_tick(&mut self, _now_us: u64) -> Option<u64> {
+        None
+    }
+
+    fn take_due_tick(&mut self, _now_us: u64) -> bool {
+        std::mem::take(&mut self.node().tick_due)
+    }
+
+    fn on_tick(&mut self, _now_us: u64) {
+        let (now, node) = (self.world.now, self.node());
+        let space = DiskSpace { available_bytes: node.free_bytes, total_bytes: DISK_BYTES };
+        node.status.vitals.report_disk_space(space);
+        let is_measured = node.disk.measured_at.is_some_and(|at| at <= now);
+        node.status.vitals.report_fsync_time(if is_measured { node.fsync_us } else { 0 });
+    }
+
+    fn receive_messages(&mut self, ready: &mut MultiRaftReady) {
+        for (from, message) in std::mem::take(&mut self.node().inbox) {
+            self.state().raft.handle_message(&from, message, ready);
+        }
+    }
+
+    fn receive_inputs(&mut self, ready: &mut MultiRaftReady) -> ControlFlow<()> {
+        let mut inputs = std::mem::take(&mut self.node().local_inputs);
+        inputs.dedup_by(|later, input| input.try_merge(later));
+        for input in inputs {
+            self.state().raft.handle_input(input, ready);
+        }
+        ControlFlow::Continue(())
+    }
+
+    fn submit(&mut self, job: WalJob) {
+        let world = &mut *self.world;
+        match job {
+            WalJob::Write(write) => {
+                world.stats.snapshots +=
+                    u64::from(write.batch.snapshot.is_some() && !write.group_id.is_meta());
+                world.queue_for_disk(self.idx, DiskJob::Write(write));
+            }
+            WalJob::KeepMember(_) => world.stats.kept_members += 1,
+            WalJob::RemoveMember(member) => world.queue_for_disk(self.idx, DiskJob::Drop(member.member_id)),
+            // The copies of a disk refer to the original snapshot files.
+            WalJob::RemoveSnapshot(_) => {}
+        }
+    }
+
+    fn dispatch(&mut self, _now_us: u64, ready: &mut MultiRaftReady) {
+        if self.could_skip {
+            assert_nothing_delayed(ready);
+        }
+        self.world.deliver(self.idx, ready);
     }
 }

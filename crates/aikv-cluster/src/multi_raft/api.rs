@@ -123,12 +123,12 @@ pub enum ClusterRequest {
 impl ClusterRequest {
     /// Returns true if the request can stay unread unless
     /// [`MultiRaft::awaits_local_progress`](super::MultiRaft::awaits_local_progress).
-    pub fn is_progress_report(&self) -> bool {
+    pub(super) fn is_progress_report(&self) -> bool {
         matches!(self, ClusterRequest::ApplyResult { result: ApplyResult::Applied(_), .. })
     }
 
     /// Makes this request also stand for `next`, if both report writes that can share a log entry.
-    pub fn try_merge(&mut self, next: &ClusterRequest) -> bool {
+    pub(super) fn try_merge(&mut self, next: &ClusterRequest) -> bool {
         match (self, next) {
             (
                 ClusterRequest::ApplyResult { member_id, result },

@@ -36,7 +36,7 @@ impl MultiRaft {
     }
 
     /// Replaces a member's entries on the heap with their locations in the WAL.
-    pub fn offload(&mut self, member: MemberId, chunks: Vec<Chunk>) {
+    pub(super) fn offload(&mut self, member: MemberId, chunks: Vec<Chunk>) {
         if !chunks.is_empty()
             && let Some((_, group)) = self.groups.find_mut(member)
         {

@@ -6,6 +6,7 @@
 //! slow command on the main thread does not look like a node failure.
 //!
 //! - `api`: requests, events and shared status.
+//! - `pass`: the order in which the Raft thread handles inputs and output.
 //! - `groups`, `meta_group`: the local members.
 //! - `reconcile`: reactions to topology changes.
 //! - `proposals`: pending topology proposals.
@@ -31,6 +32,7 @@ mod health;
 mod leader_change;
 mod merge;
 mod meta_group;
+mod pass;
 mod proposals;
 mod reconcile;
 mod snapshot_gc;
@@ -65,6 +67,7 @@ use groups::Groups;
 use leader_change::PendingLeaderChange;
 use meta_group::MetaGroup;
 pub use meta_group::{bootstrap_members, recover_topology};
+pub use pass::{DriverState, LocalInput, RaftDriver, WalCompletion, WalJob, run_pass};
 use proposals::Proposals;
 use status::StatusTimes;
 use std::collections::{BTreeMap, BTreeSet};
@@ -186,6 +189,8 @@ pub struct MultiRaft {
     writes_stalled: bool,
     /// When a write stall was last logged.
     last_stall_log_us: u64,
+    /// The number of WAL batches that [`run_pass`] has submitted, and that are not completed yet.
+    pending_batches: usize,
     /// An upper bound for the size of the WAL write in progress, for which all groups wait.
     largest_write_bytes: u64,
     /// Empty lists whose allocations the next output of a member reuses.
@@ -250,6 +255,7 @@ impl MultiRaft {
             last_replica_us: None,
             writes_stalled: false,
             last_stall_log_us: 0,
+            pending_batches: 0,
             largest_write_bytes: 0,
             spare_output: GroupReady::default(),
         }
@@ -374,10 +380,8 @@ impl MultiRaft {
     }
 
     /// Returns true if the caller must pass in progress reports at once: those for which
-    /// [`ClusterRequest::is_progress_report`] or [`WalBatch::is_plain_append`] holds. Otherwise they lead to
-    /// no message and no task, and need not wake the Raft thread.
-    ///
-    /// [`WalBatch::is_plain_append`]: crate::raft_group::WalBatch::is_plain_append
+    /// [`LocalInput::is_progress_report`] holds. Otherwise they lead to no message and no task, and need not
+    /// wake the Raft thread.
     pub fn awaits_local_progress(&self) -> bool {
         self.writes_stalled || self.groups.shards().any(|local| local.group.awaits_local_progress())
     }

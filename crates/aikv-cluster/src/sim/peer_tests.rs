@@ -3,10 +3,12 @@
 use super::cost_tests::data_member;
 use super::tests::{append, deliver, env_or, witness};
 use crate::ids::{LogIndex, MemberId, Term};
+use crate::raft_group::safety_rules::{SafetyRule, SafetyRules};
 use crate::raft_group::{
-    ApplyResult, GroupReady, InvalidMessage, LogId, MemberLog, MessageBody, RaftConfig, RaftGroup,
-    RaftMessage, SenderStatus,
+    ApplyResult, GroupParams, GroupReady, InvalidMessage, LogId, MemberKind, MemberLog, MessageBody,
+    RaftConfig, RaftGroup, RaftMessage, SenderStatus,
 };
+use aikv_sys::clock::UnixMs;
 use aikv_sys::util::rng::{Rng, test_size};
 use protobuf::{Message as _, ProtobufEnum};
 use raft::eraftpb::{ConfChangeSingle, ConfChangeV2, ConfState, Entry, Message, MessageType};
@@ -27,7 +29,13 @@ fn committed_log(voters: &[MemberId]) -> MemberLog {
 
 /// Returns member 3 as the leader of term 2.
 fn leader() -> RaftGroup {
-    let mut group = data_member(3, committed_log(&[1, 2, 3].map(MemberId)), RaftConfig::default());
+    leader_with(SafetyRules::default())
+}
+
+fn leader_with(rules: SafetyRules) -> RaftGroup {
+    let (id, kind, log) = (MemberId(3), MemberKind::Data, committed_log(&[1, 2, 3].map(MemberId)));
+    let config = RaftConfig::default();
+    let mut group = RaftGroup::new(GroupParams { id, kind, log, incarnation: 1, config, rules, seed: 1 });
     group.campaign();
     for msg_type in [MessageType::MsgRequestPreVoteResponse, MessageType::MsgRequestVoteResponse] {
         deliver(&mut group, Message { msg_type, from: 1, to: 3, term: 2, ..Message::default() });
@@ -132,6 +140,29 @@ fn append_with_a_gap_is_an_error_and_changes_nothing() {
     message.entries[0].index = 9;
     let out = deliver(&mut group, message);
     assert_eq!((out.invalid_message, out.wal_batches.len()), (Some(InvalidMessage::Entries), 0));
+}
+
+/// A new leader also has neither a lease nor a confirmed heartbeat. That second barrier is off here, because
+/// it would hide the loss of the first.
+#[test]
+fn new_leader_returns_no_read_index_before_its_first_commit() {
+    let mut group = leader_with(SafetyRules { disabled: Some(SafetyRule::ReadIndexLease) });
+    let (from, to, body) = (MemberId(1), MemberId(3), MessageBody::ReadRequest(1));
+    group.step(RaftMessage { from, to, status: SenderStatus::default(), body }, &mut GroupReady::default());
+    let read_index = |group: &mut RaftGroup| {
+        let mut out = GroupReady::default();
+        group.respond_to_reads(0, UnixMs::from_ms(0), &mut out);
+        let MessageBody::ReadResponse { committed, .. } = out.messages.pop()?.body else { return None };
+        Some(committed.index)
+    };
+    assert_eq!(read_index(&mut group), None);
+    for from in [1, 2] {
+        let msg_type = MessageType::MsgAppendResponse;
+        let message = Message { msg_type, from, to: 3, term: 2, index: 21, ..Message::default() };
+        let (status, body) = (SenderStatus::default(), MessageBody::Raft(Box::new(message)));
+        group.step(RaftMessage { from: MemberId(from), to, status, body }, &mut GroupReady::default());
+    }
+    assert_eq!(read_index(&mut group), Some(LogIndex(21)));
 }
 
 /// raft-rs pull request 557.

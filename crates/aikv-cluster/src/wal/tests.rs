@@ -105,6 +105,27 @@ fn replay_restores_log_truncated_across_segments() {
     assert_eq!((log.base.term, log.last_id()), (Term(2), last_included));
 }
 
+/// A power loss can bring back entries that a new leader has overwritten. They must not count as committed.
+#[test]
+fn commit_index_never_outlives_the_entries_that_it_covers() {
+    let dir = tempfile::tempdir().expect("temp dir");
+    let log = MemberLog::bootstrap(&[MemberId(1)]);
+    let mut wal = Wal::open(dir.path(), GroupId(1), MemberId(1), MemberKind::Data, &log).expect("open WAL");
+    wal.write(&entries(2..6)).expect("write");
+    let (path, synced_size) = (wal.segments.last().expect("active segment").path.clone(), wal.size as usize);
+    let entries = (3..6).map(|index| Entry { index, term: 2, ..Entry::default() }).collect();
+    let hard_state = Some(HardState { term: 2, commit: 5, ..HardState::default() });
+    wal.write(&WalBatch { entries, hard_state, ..WalBatch::default() }).expect("write");
+    let bytes = fs::read(&path).expect("read file");
+    let line_ends = (synced_size..=bytes.len()).filter(|size| bytes[size - 1] == b'\n');
+    let committed = line_ends.map(|size| {
+        fs::write(&path, &bytes[..size]).expect("truncate segment");
+        let log = load_members(dir.path(), DiskIntegrity::Intact).expect("load members").remove(0).log;
+        (log.hard_state.commit, log.term_of(LogIndex(log.hard_state.commit)).expect("an entry").0)
+    });
+    assert_eq!(Vec::from_iter(committed), [(1, 1), (3, 2), (4, 2), (5, 2)]);
+}
+
 #[test]
 fn offloaded_entries_use_no_heap_and_stay_readable() {
     let dir = tempfile::tempdir().expect("temp dir");
