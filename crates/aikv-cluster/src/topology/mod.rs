@@ -432,8 +432,12 @@ impl Topology {
             // Accept an older term from the recorded primary, because a shard restored from a backup
             // continues from an older term.
             && (term >= shard.term || member_id == shard.primary)
-            && shard.members.contains_key(&member_id)
+            && let Some(node_id) = shard.members.get(&member_id)
         {
+            // Only the elected node proposes this change, so that node is running.
+            if let Some(node) = self.nodes.get_mut(node_id) {
+                node.failed = false;
+            }
             if (shard.primary, shard.term) != (member_id, term) {
                 shard.epoch = version;
             }

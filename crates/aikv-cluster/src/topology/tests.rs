@@ -207,6 +207,15 @@ fn slot_cannot_be_assigned_to_two_shards() {
     assert_eq!(topology.slot_owners[300], None);
 }
 
+#[test]
+fn recorded_primary_loses_its_fail_flag() {
+    let mut topology = Topology::single_node(JoiningNode::example("a", 1, vec![SlotRange::new(0, 16383)]));
+    assert_eq!(topology.apply(2, &TopologyChange::SetFailed { node_id: "a".into(), failed: true }), Ok(()));
+    let (shard_id, member_id) = (ShardId::new(10), MemberId(100));
+    assert_eq!(topology.apply(3, &TopologyChange::SetPrimary { shard_id, member_id, term: Term(2) }), Ok(()));
+    assert_eq!(topology.failed_slot_count(), 0);
+}
+
 /// After a forced takeover or a restore from a backup, the shard's term may be lower than the recorded
 /// one.
 #[test]
