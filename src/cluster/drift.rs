@@ -10,7 +10,7 @@ use aikv_cluster::health::{DefaultUser, SettingDigests, node_name};
 use aikv_cluster::ids::NodeId;
 use aikv_cluster::message::ClusterMessage;
 use aikv_cluster::multi_raft::ClusterRequest;
-use aikv_config::{Config, OPTIONS, OptionSpec, Section};
+use aikv_config::{Config, OPTIONS, OptionSpec, Section, lookup};
 use aikv_sys::clock::MonoMs;
 use aikv_sys::log;
 use aikv_sys::util::checksum::{Crc64, crc64};
@@ -104,7 +104,14 @@ impl ClusterState {
     /// Returns "maxmemory differs between A and B".
     pub(crate) fn describe_difference(&self, Difference { node_id, setting }: &Difference) -> String {
         let [own, other] = [self.my_id(), node_id].map(|id| node_name(self.topology(), id));
-        format!("the setting '{setting}' differs between the nodes {own} and {other}")
+        let can_share =
+            setting == USERS || lookup(setting.as_bytes()).is_some_and(OptionSpec::is_cluster_wide);
+        let remedy = if can_share && self.topology().mode.is_sharded() {
+            " (with cluster-wide-settings yes, one command changes all nodes)"
+        } else {
+            ""
+        };
+        format!("the setting '{setting}' differs between the nodes {own} and {other}{remedy}")
     }
 
     /// Compares the settings that another node has sent with this node's.

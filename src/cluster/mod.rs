@@ -20,7 +20,7 @@
 //! - `shard_replicas`: reports the shard's members for INFO, ROLE and WAIT.
 //! - `health`: `cluster_state`, readiness and the Raft statistics.
 //! - `data_files`: checks at startup for data files from the other mode (standalone or cluster).
-//! - `options`: the options that were set on the service port.
+//! - `options`: the options that were set for the whole cluster.
 //! - `private_record`: AiKv's own `REPLCONF` records in the replication stream.
 //! - `drift`: reports the settings in which the nodes of a shard, or the shards, differ.
 //! - `version`: the features that a cluster may use during a rolling upgrade.

@@ -1,5 +1,5 @@
-//! The options that were set on the service port. They are part of the replicated state, and override the
-//! configuration of every node.
+//! The options that were set on the service port, or with `cluster-wide-settings`. They are part of the
+//! replicated state, and override the configuration of every node.
 
 use aikv_config::{Config, OPTIONS, OptionSpec, Scope, lookup};
 use aikv_sys::log;
@@ -10,12 +10,16 @@ use std::collections::BTreeMap;
 pub(crate) struct OptionValues(BTreeMap<Vec<u8>, Vec<u8>>);
 
 impl OptionValues {
-    pub(super) fn from_pairs<'a>(pairs: impl Iterator<Item = (&'a [u8], &'a [u8])>) -> OptionValues {
+    pub(crate) fn from_pairs<'a>(pairs: impl Iterator<Item = (&'a [u8], &'a [u8])>) -> OptionValues {
         OptionValues(pairs.map(|(name, value)| (name.to_vec(), value.to_vec())).collect())
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
         self.0.iter().map(|(name, value)| (&name[..], &value[..]))
+    }
+
+    pub(crate) fn contains(&self, option: &OptionSpec) -> bool {
+        self.0.contains_key(option.name.as_bytes())
     }
 
     /// Records the value that `option` has in `config`.
@@ -62,10 +66,25 @@ impl ClusterOptions {
                 let (name, value, own) = (option.name, value.escape_ascii(), own.escape_ascii());
                 log::warn!(
                     "The replicated option {name} '{value}' overrides this node's configuration ('{own}'). \
-                     Update the configuration, or run CONFIG UNSET {name} on the service port"
+                     Update the configuration, or run CONFIG UNSET {name} on the service port, or in a \
+                     sharded cluster with cluster-wide-settings"
                 );
             }
             effective.0.insert(name.clone(), value.clone());
+        }
+        effective
+    }
+
+    /// Like [`ClusterOptions::replace`], but returns only the options that have changed or are in `names`.
+    /// The other options keep their local changes.
+    pub(crate) fn update(&mut self, values: OptionValues, names: &[&str]) -> OptionValues {
+        let old = self.replicated.clone();
+        let mut effective = self.configured_values(names.iter().filter_map(|name| lookup(name.as_bytes())));
+        let is_named = |name: &[u8]| names.iter().any(|named| named.as_bytes() == name);
+        for (name, value) in self.replace(values).0 {
+            if is_named(&name) || old.0.get(&name) != self.replicated.0.get(&name) {
+                effective.0.insert(name, value);
+            }
         }
         effective
     }

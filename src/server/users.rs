@@ -87,8 +87,10 @@ impl UserAdmin<'_> {
         for index in self.clients.indexes() {
             let Some(mut client) = self.clients.check_out(index) else { continue };
             let keep = self.refresh_user(&mut client, change_of);
+            // A client that is logged out during its own change is closed after the reply.
+            let awaits_reply = !client.is_authenticated() && self.cluster.is_changing_settings(client.id);
             self.clients.check_in(client);
-            if keep == KeepClient::No {
+            if keep == KeepClient::No && !awaits_reply {
                 self.effects.close_client(self.clients, index, CloseMode::Now);
             }
         }

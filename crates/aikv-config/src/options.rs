@@ -20,8 +20,8 @@ use super::enums::*;
 use super::ignored::*;
 use super::setting::*;
 use super::{
-    ALLOW_SAME_VALUE, ApplyHook, ClusterVersion, DENY_LOADING, HIDDEN, IMMUTABLE, MODIFIABLE, MULTI_ARG,
-    PROTECTED, SENSITIVE, Scope, VOLATILE,
+    ALLOW_SAME_VALUE, ApplyHook, ClusterVersion, DENY_LOADING, HIDDEN, IMMUTABLE, LOCAL_IF_SHARDED,
+    MODIFIABLE, MULTI_ARG, PROTECTED, SENSITIVE, Scope, VOLATILE,
 };
 use aikv_timeseries::{DuplicatePolicy, Encoding};
 use checks::*;
@@ -756,8 +756,12 @@ options_with_ignored! {
         /// The name for which Sentinel clients ask. Must be equal on all nodes.
         "sentinel-master-name" sentinel_master_name: String = "mymaster".to_owned(),
             checked("a word", checks::master_name), IMMUTABLE | ALLOW_SAME_VALUE;
-        /// Use only the configured users, and ignore the ACL changes that were made on the service port.
-        /// This restores access after a lost password.
+        /// In a sharded cluster, make ACL changes on this node apply to all nodes, and survive restarts.
+        /// So does CONFIG SET for the options with the scope `cluster`, except `cluster-election-timeout`.
+        /// Every node follows such changes, whatever its own value of this option.
+        "cluster-wide-settings" cluster_wide_settings: bool = false, YesNo, MODIFIABLE;
+        /// Use only the configured users, and ignore the ACL changes that were made on the service port or
+        /// with `cluster-wide-settings`. This restores access after a lost password.
         "cluster-ignore-replicated-acl" cluster_ignore_replicated_acl: bool = false, YesNo,
             IMMUTABLE | ALLOW_SAME_VALUE;
         /// Client addresses through which this node founds or finds its cluster. Implies `cluster-enabled`.
@@ -782,7 +786,8 @@ options_with_ignored! {
         /// Time in milliseconds without a leader after which a node starts an election. The heartbeat
         /// interval, the read lease and the other timeouts between nodes grow in proportion. All nodes use
         /// the largest value that any node has. Choose at least three times the longest round trip.
-        "cluster-election-timeout" cluster_election_timeout: u64 = 400, int(400, 30_000), MODIFIABLE,
+        "cluster-election-timeout" cluster_election_timeout: u64 = 400, int(400, 30_000),
+            MODIFIABLE | LOCAL_IF_SHARDED,
             apply: ApplyHook::Cluster, scope: Scope::Cluster;
         /// Time in milliseconds that one command or script may block a primary before a replica takes over.
         /// A replica that is blocked for this long does not become primary. 0 disables the timeout.

@@ -28,6 +28,8 @@ pub(crate) const VOLATILE: OptionFlags = 64;
 /// CONFIG GET returns, skipping only the options that are immutable in Redis. Options that are immutable only
 /// in AiKv have this flag, so that those tools work.
 pub(crate) const ALLOW_SAME_VALUE: OptionFlags = 128;
+/// Despite its scope and `cluster-wide-settings`, the option changes only one node of a sharded cluster.
+pub(crate) const LOCAL_IF_SHARDED: OptionFlags = 256;
 
 /// The reach of an option or an administrative command. The scope decides how the service port of
 /// `cluster-mode ha` treats a request. The node port accepts every scope.
@@ -251,6 +253,11 @@ impl OptionSpec {
     /// is replicated as a password hash of the default user instead.
     pub fn is_replicated(&self) -> bool {
         self.scope == Scope::Cluster && !self.has(SENSITIVE)
+    }
+
+    /// Returns true if `cluster-wide-settings` makes CONFIG SET change the option on all nodes.
+    pub fn is_cluster_wide(&self) -> bool {
+        self.scope == Scope::Cluster && !self.has(LOCAL_IF_SHARDED)
     }
 
     /// Returns the option's value in `config`, for formatting.

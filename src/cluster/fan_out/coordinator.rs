@@ -31,9 +31,9 @@ pub(super) enum Continuation {
     Merge(&'static Distributed),
     /// Propose the change to the index definitions. The shards have finished the work that must precede it.
     Define,
-    /// Send this reply. The change to the index definitions is committed, so the reply is sent even if some
-    /// node has not confirmed the change.
-    Reply(Vec<u8>),
+    /// Send this reply. The change of the topology is committed, so the reply is sent even if some node of
+    /// the audience has not confirmed the change.
+    Reply(Audience, Vec<u8>),
 }
 
 /// A request that waits for other nodes.
@@ -49,12 +49,19 @@ impl Coordination {
     pub(super) fn next_poll(&self) -> MonoMs {
         self.gather.next_poll()
     }
+
+    pub(super) fn confirms_settings_of(&self, client_id: ClientId) -> bool {
+        self.call.client_id == client_id
+            && matches!(self.continuation, Continuation::Reply(Audience::Settings(_), _))
+    }
 }
 
 /// Writes the reply of a [`ClusterCall`]. It runs as a task, so that the request budget, time slicing and
 /// command statistics apply to it.
 pub(crate) enum Completion {
     Reply(Vec<u8>),
+    /// The reply to a change of the users or options, whose command has been counted already.
+    Settings(Vec<u8>),
     Error(CmdError),
     Merge(&'static Distributed, Vec<Bytes>),
     Merging(Box<dyn Task>),
@@ -63,7 +70,7 @@ pub(crate) enum Completion {
 impl Task for Completion {
     fn step(&mut self, ctx: &mut Ctx<'_>) -> Result<Progress, CmdError> {
         match self {
-            Completion::Reply(bytes) => ctx.reply.raw(bytes),
+            Completion::Reply(bytes) | Completion::Settings(bytes) => ctx.reply.raw(bytes),
             Completion::Error(error) => return Err(error.clone()),
             Completion::Merging(task) => return task.step(ctx),
             Completion::Merge(distributed, parts) => {
@@ -115,8 +122,8 @@ impl Cluster {
     ) {
         let (id, max_bytes) = (GatherId(self.expect_node().random_id()), ctx.budget.memory_limit());
         let timing = self.expect_node().raft_status.timing();
-        let gather = if let Continuation::Reply(_) = continuation {
-            Gather::new(id, Audience::Nodes, Bytes::new(), max_bytes, timing)
+        let gather = if let Continuation::Reply(audience, _) = continuation {
+            Gather::new(id, audience, Bytes::new(), max_bytes, timing)
         } else {
             Gather::new(
                 id,
@@ -166,7 +173,8 @@ impl Cluster {
     pub(crate) fn continue_call(&mut self, ctx: &ClusterCtx<'_>, ended: EndedGather) -> Option<FinishedCall> {
         let Coordination { call, continuation, .. } = self.fan_out.coordinations.remove(&ended.id)?;
         let completion = match (continuation, ended.result) {
-            (Continuation::Reply(reply), _) => Completion::Reply(reply),
+            (Continuation::Reply(Audience::Settings(_), reply), _) => Completion::Settings(reply),
+            (Continuation::Reply(_, reply), _) => Completion::Reply(reply),
             (_, Err(error)) => Completion::Error(error),
             (Continuation::Define, Ok(_)) => {
                 return self.expect_node().resume_definition_change(ctx, call, 0);

@@ -14,6 +14,7 @@ use crate::cluster::route_error::{DISABLED, topology_error};
 use crate::cluster::state::ClusterState;
 use crate::cluster::{Cluster, ClusterCtx};
 use aikv_cluster::byte_string::ByteString;
+use aikv_cluster::fan_out::Audience;
 use aikv_cluster::ids::ProposalId;
 use aikv_cluster::multi_raft::ClusterRequest;
 use aikv_cluster::topology::definitions::{DefinitionChange, DefinitionMap};
@@ -30,7 +31,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// Number of times that a change may conflict with a concurrent change before its client gets `TRYAGAIN`.
-const MAX_CONFLICTS: u32 = 100;
+pub(super) const MAX_CONFLICTS: u32 = 100;
 
 const INVALID_ENTRY: &str = "The topology has an index definition that this release cannot read";
 const TEMPORARY: CmdError = CmdError::new("ERR TEMPORARY indexes are not supported in a sharded cluster");
@@ -91,7 +92,7 @@ impl Cluster {
         node.proposals.take(proposal_id);
         let completion = match result {
             Ok(()) => {
-                self.start_gather(ctx, call, Continuation::Reply(reply));
+                self.start_gather(ctx, call, Continuation::Reply(Audience::Nodes, reply));
                 return None;
             }
             Err(TopologyError::DefinitionsChanged) if conflicts < MAX_CONFLICTS => {

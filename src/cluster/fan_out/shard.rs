@@ -116,7 +116,11 @@ impl Cluster {
                 self.refuse_request(requester, Refusal::OtherRevision);
                 return None;
             }
-            Scope::Node => {
+            Scope::Settings if node.settings_revision() < Some(request.revision) => {
+                self.refuse_request(requester, Refusal::OtherRevision);
+                return None;
+            }
+            Scope::Node | Scope::Settings => {
                 self.respond_to(requester, Body::Part { open_slots: Vec::new() }, Bytes::new());
                 return None;
             }

@@ -59,6 +59,8 @@ impl ClusterState {
     /// Describes this node for another server. `receiver_host` is that server's host as seen from here.
     pub(crate) fn introduction(&self, receiver_host: &str) -> Introduction {
         let mut topology = self.topology().as_ref().clone();
+        // The merge may still be refused, so the other server gets no password hashes yet.
+        topology.settings.hide_rules();
         if self.raft_status.is_forgotten.load(Ordering::Relaxed) {
             // This node has been removed from the cluster, but may never receive the log entry for its
             // removal. Apply the removal to this copy of the topology.

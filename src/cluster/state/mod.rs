@@ -13,6 +13,7 @@ pub(crate) mod transactions;
 
 use super::replay_cost::ReplayCost;
 use crate::cluster::fan_out::definitions::DefinitionState;
+use crate::cluster::fan_out::settings::SettingsState;
 use crate::cluster::reset::LeaveState;
 use crate::cluster::slot_migration::state::SlotMigrationState;
 use aikv_cluster::ids::{MemberId, NodeId, ProposalId, ShardId, Term};
@@ -47,6 +48,7 @@ pub struct ClusterState {
     pub proposals: PendingProposals,
     pub(crate) transactions: Transactions,
     pub(super) definitions: DefinitionState,
+    pub(super) settings: SettingsState,
     pub(super) leave: LeaveState,
     pub(super) drift: super::drift::SettingDrift,
     pub snapshots: SnapshotState,
@@ -114,6 +116,7 @@ impl ClusterState {
             proposals: PendingProposals::default(),
             transactions: Transactions::default(),
             definitions: DefinitionState::default(),
+            settings: SettingsState::default(),
             leave: LeaveState::default(),
             drift: Default::default(),
             snapshots: SnapshotState::default(),

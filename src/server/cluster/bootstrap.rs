@@ -44,6 +44,7 @@ impl Server {
         let params = self.with_cluster(|cluster, ctx| cluster.create_node(ctx, bootstrap));
         adopt_options(self, OptionValues::default());
         self.with_users(|users| users.recover_stored_users(&params.dir));
+        self.follow_settings();
         // End any write stall left from before a CLUSTER RESET.
         self.end_pause(PauseReason::Backpressure);
         self.lifecycle.set_replica(true);

@@ -27,6 +27,7 @@ impl Server {
         let Some(node) = self.cluster.node_mut() else { return };
         match event {
             ClusterEvent::Topology(topology) => self.on_topology_change(topology),
+            ClusterEvent::TopologyCaughtUp => self.on_topology_caught_up(),
             ClusterEvent::ProposalResult { proposal_id, result } => {
                 self.on_proposal_result(proposal_id, &result)
             }
@@ -81,6 +82,7 @@ impl Server {
         let node = self.cluster.expect_node();
         let lost_slots = node.set_topology(topology);
         node.propose_trim_barrier();
+        self.follow_settings();
         if self.keyspace.cluster_version != self.cluster.version() {
             log::info!("The cluster version is {}", self.cluster.version().0);
             self.refresh_derived_state();
@@ -100,7 +102,19 @@ impl Server {
         self.waits().resume_postponed_clients();
     }
 
+    fn on_topology_caught_up(&mut self) {
+        self.cluster.expect_node().on_topology_caught_up();
+        self.follow_settings();
+    }
+
     fn on_proposal_result(&mut self, proposal_id: ProposalId, result: &Result<(), TopologyError>) {
+        // An applied proposal is a read barrier. So a new primary never serves with outdated users.
+        if result.is_ok() {
+            self.on_topology_caught_up();
+        }
+        if self.cluster.expect_node().is_settings_proposal(proposal_id) {
+            return self.on_settings_result(result);
+        }
         if let Some(term) = self.cluster.expect_node().on_promotion_result(proposal_id, result.is_ok()) {
             self.become_shard_primary(term);
         }

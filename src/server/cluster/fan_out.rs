@@ -51,6 +51,9 @@ impl Server {
 
     /// Unblocks the client and writes its reply.
     pub(super) fn complete_call(&mut self, FinishedCall { call, mut completion }: FinishedCall) {
+        if let Completion::Settings(reply) = completion {
+            return self.reply_to_settings_change(call.client_id, Ok(reply));
+        }
         let write = |server: &mut Server, client: &mut Client, _: &BlockReason| {
             let args = call.args.as_args();
             // Run the admission checks again. While the client waited, the index may have been replaced by

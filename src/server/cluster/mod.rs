@@ -15,6 +15,7 @@
 //! - `replicated_acl`: ACL changes on the service port.
 //! - `sessions`: moves the clients of the service port to the next leader.
 //! - `settings`: the options, scripts and temporary modes across a failover.
+//! - `shared_settings`: the users and options of a sharded cluster.
 //! - `transaction`: `exec_topology_transaction` runs an EXEC that may change the topology.
 
 mod apply;
@@ -28,6 +29,7 @@ mod node_dir;
 pub(crate) mod replicated_acl;
 pub(crate) mod sessions;
 pub(crate) mod settings;
+mod shared_settings;
 mod slot_migration;
 mod transaction;
 

@@ -7,7 +7,10 @@
 //! A node accepts clients on its node port before it has loaded its snapshot and applied its log. The
 //! node therefore stores a copy of the replicated users in its directory. After a restart, the node uses that
 //! copy until it has caught up with the log.
+//!
+//! A sharded cluster takes its replicated users from the topology instead; see `shared_settings`.
 
+use super::shared_settings::warn_of_local_change;
 use crate::cluster::private_record::PrivateRecord;
 use crate::server::users::UserAdmin;
 use aikv_clients::acl::{DEFAULT_USER, ReplicatedUsers, StoredUsers, User, Users};
@@ -24,6 +27,9 @@ impl UserAdmin<'_> {
     /// Replicates the current state of the user `name`, if `client` has changed it on the service port.
     pub(crate) fn replicate_user(&mut self, client: &Client, name: &[u8]) {
         if !client.conn.is_service() {
+            if self.cluster.is_sharded(self.config) && self.acl.is_replicated(name) {
+                warn_of_local_change(name);
+            }
             return;
         }
         let rules = self.acl.rules_to_replicate(name);
@@ -46,14 +52,25 @@ impl UserAdmin<'_> {
 
     /// Switches to the replicated users of a Raft snapshot. This also undoes uncommitted changes.
     pub(super) fn restore_replicated_users(&mut self, users: ReplicatedUsers) {
+        if self.config.is_ha_mode() {
+            let names = self.acl.replicated.names().chain(users.names()).cloned().collect();
+            self.switch_replicated_users(users, &names);
+        }
+    }
+
+    /// Replaces the replicated users, and puts those in `changed` into effect.
+    pub(super) fn switch_replicated_users(&mut self, users: ReplicatedUsers, changed: &BTreeSet<Vec<u8>>) {
         let old = std::mem::replace(&mut self.acl.replicated, users);
         self.acl.keep_needed_deletions(&old);
-        let names: BTreeSet<Vec<u8>> = old.names().chain(self.acl.replicated.names()).cloned().collect();
-        for name in &names {
-            self.refresh_replicated_user(name);
-        }
-        if !names.is_empty() {
+        self.refresh_replicated_users(changed);
+        if !changed.is_empty() {
             self.acl.mark_stored_users_outdated();
+        }
+    }
+
+    pub(super) fn refresh_replicated_users<'n>(&mut self, names: impl IntoIterator<Item = &'n Vec<u8>>) {
+        for name in names {
+            self.refresh_replicated_user(name);
         }
     }
 
@@ -61,7 +78,8 @@ impl UserAdmin<'_> {
     /// apply until the node has caught up.
     pub(super) fn recover_stored_users(&mut self, dir: &Path) {
         if !self.config.is_ha_mode() {
-            return;
+            // After CLUSTER RESET, the users of the former cluster stay in effect, like local changes.
+            self.acl.stored = StoredUsers::Current;
         }
         let path = dir.join(USERS_FILE);
         let text = std::fs::read_to_string(&path).unwrap_or_else(|error| {
@@ -81,9 +99,7 @@ impl UserAdmin<'_> {
         if let StoredUsers::Recovering(old) = old {
             names.extend(old.names().cloned());
         }
-        for name in &names {
-            self.refresh_replicated_user(name);
-        }
+        self.refresh_replicated_users(&names);
     }
 
     /// Keeps the copy of the replicated users in the node directory current. After a restart, this function
@@ -91,9 +107,16 @@ impl UserAdmin<'_> {
     /// Raft log.
     pub(super) fn update_stored_users(&mut self) {
         let Some(node) = self.cluster.node() else { return };
+        let has_caught_up = || {
+            if self.config.is_ha_mode() {
+                node.has_applied_acl_changes(self.lifecycle)
+            } else {
+                node.is_following_settings()
+            }
+        };
         match self.acl.stored {
             StoredUsers::Current => return,
-            StoredUsers::Recovering(_) if !node.has_applied_acl_changes(self.lifecycle) => return,
+            StoredUsers::Recovering(_) if !has_caught_up() => return,
             StoredUsers::Recovering(_) => {
                 self.acl.on_caught_up();
                 self.override_with_stored_users(ReplicatedUsers::default());
@@ -149,18 +172,13 @@ impl UserAdmin<'_> {
     /// Implements ACL LOAD. On the service port, the file replaces the users of the whole cluster. On the
     /// node port, the file replaces only the users that were never changed on the service port.
     pub(crate) fn load_users_from_file(&mut self, users: Users, client: &mut Client) {
-        // If the file does not define the default user, keep the replicated one. Rebuilding that user from
-        // this node's `requirepass` could bring back an old password, or remove the password.
-        let keeps_default = client.conn.is_service()
-            && self.acl.is_default_user_replicated()
-            && !users.contains_key(DEFAULT_USER);
+        let keeps_default = client.conn.is_service() && self.acl.keeps_default_user(&users);
         let mut users = self.acl.with_default_user(users, self.config);
         self.acl.set_configured_users(users.clone());
         if keeps_default {
             users.extend(self.acl.resolve_user(DEFAULT_USER).map(|user| (DEFAULT_USER.to_vec(), user)));
         }
-        let all_names = users.keys().chain(self.acl.users().keys()).chain(self.acl.replicated.names());
-        let all_names: BTreeSet<Vec<u8>> = all_names.cloned().collect();
+        let all_names = self.acl.names_affected_by(&users);
         if !client.conn.is_service() && !self.config.cluster_ignore_replicated_acl {
             let resolve = |name: &Vec<u8>| Some((name.clone(), self.acl.resolve_user(name)?));
             users = all_names.iter().filter_map(resolve).collect();
@@ -169,7 +187,7 @@ impl UserAdmin<'_> {
             }
         }
         self.change_all_users(users, client);
-        for name in &all_names {
+        for name in all_names.iter().filter(|_| client.conn.is_service()) {
             self.replicate_user(client, name);
         }
     }

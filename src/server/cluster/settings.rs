@@ -1,6 +1,7 @@
 //! A server's settings at a failover: cluster-wide options and loaded scripts carry over, and
 //! temporary modes end.
 
+use super::shared_settings::warn_of_local_change;
 use crate::cluster::data_files::{BACKLOG_FIELD, OPTIONS_FIELD, SCRIPT_FIELD, USER_FIELD, read_aux_fields};
 use crate::cluster::options::OptionValues;
 use crate::cluster::private_record::PrivateRecord;
@@ -20,9 +21,9 @@ use std::path::Path;
 /// Checks that the client may set `options` on the port that it uses.
 ///
 /// # Errors
-/// On the service port, fails for an option of one node, or one that not all nodes have yet.
+/// On the service port, fails for an option of one node. A replicated option must be known to all nodes.
 pub(crate) fn check_scope(ctx: &ServerCtx<'_>, options: &[&OptionSpec]) -> Result<(), CmdError> {
-    for option in options.iter().filter(|_| ctx.client.conn.is_service()) {
+    for option in options.iter().filter(|_| ctx.client.conn.is_service() || ctx.has_cluster_wide_settings()) {
         check_cluster_version(ctx.server.cluster.version(), option.min_cluster_version, option.name)?;
     }
     match options.iter().find(|option| option.scope == Scope::Node) {
@@ -33,6 +34,12 @@ pub(crate) fn check_scope(ctx: &ServerCtx<'_>, options: &[&OptionSpec]) -> Resul
 
 /// Replicates the current values of `options`, if the client has set them on the service port.
 pub(crate) fn replicate_options(ctx: &mut ServerCtx<'_>, options: &[&OptionSpec]) {
+    if ctx.server.cluster.is_sharded(&ctx.server.config) {
+        let replicated = ctx.server.cluster.options().replicated();
+        for option in options.iter().filter(|option| replicated.contains(option)) {
+            warn_of_local_change(option.name.as_bytes());
+        }
+    }
     let mut options = options.iter().filter(|option| option.is_replicated()).peekable();
     if ctx.client.conn.is_service() && options.peek().is_some() {
         let mut values = ctx.server.cluster.options().replicated().clone();
@@ -59,7 +66,7 @@ pub(crate) fn adopt_options(server: &mut Server, values: OptionValues) {
 }
 
 /// Sets the options one by one, so that a value that this node rejects does not affect the others.
-fn put_into_effect(server: &mut Server, values: &OptionValues) {
+pub(super) fn put_into_effect(server: &mut Server, values: &OptionValues) {
     for (name, value) in values.iter() {
         if lookup(name).is_some_and(|option| option.value(&server.config).text().as_bytes() != value)
             && let Err(error) =
@@ -73,12 +80,15 @@ fn put_into_effect(server: &mut Server, values: &OptionValues) {
 /// Returns the aux fields of a Raft snapshot: the replicated state that is not part of the dataset.
 pub(super) fn snapshot_fields(server: &Server) -> Vec<(&'static str, String)> {
     let text = |line: Vec<u8>| String::from_utf8(line).expect("non-ASCII bytes are escaped");
-    let users = server.acl.replicated.encode().into_iter().map(|user| (USER_FIELD, user));
+    // A sharded cluster keeps its users and options in the topology.
+    let is_ha_mode = server.config.is_ha_mode();
+    let users = if is_ha_mode { server.acl.replicated.encode() } else { Vec::new() };
+    let users = users.into_iter().map(|user| (USER_FIELD, user));
     let scripts = server.scripting.scripts.cache.loaded_bodies();
     let mut fields: Vec<_> =
         users.chain(scripts.map(|body| (SCRIPT_FIELD, text(join_args([body]))))).collect();
     let options = server.cluster.options().replicated();
-    if options.iter().next().is_some() {
+    if is_ha_mode && options.iter().next().is_some() {
         let line =
             PrivateRecord::Options(options.clone()).encode_as_ack(|args| join_args(args.iter().copied()));
         fields.push((OPTIONS_FIELD, text(line)));

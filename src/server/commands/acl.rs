@@ -1,18 +1,24 @@
 //! The ACL command. The `acl` module implements the rules, and `server::exec::auth` applies them to clients.
 
+use crate::cluster::ClusterCtx;
+use crate::cluster::fan_out::settings::{Draft, LocalEffect};
 use crate::server::exec::auth::{DenialDetail, denial_message};
 use crate::server::search::IndexAccess;
 use crate::server::users::read_acl_file;
 use crate::server::{ServerCtx, ServerHandler};
 use aikv_clients::acl::{AclLog, CommandCatalog, DEFAULT_USER, RuleListError, Selector, has_spaces};
 use aikv_clients::client::info::quoted_name;
+use aikv_cluster::topology::settings::SharedSettings;
 use aikv_db::command::Outcome;
 use aikv_db::command::args::{int, is_keyword};
 use aikv_db::command::error::{self, CmdError, CmdResult, wrong_arity};
 use aikv_db::command::spec::{ACL_NAMES, Acl, Flags, SPEC, Scope, Spec};
-use aikv_db::resp::Reply;
+use aikv_db::resp::byte_list::encode_list;
+use aikv_db::resp::{Args, Reply};
 use aikv_sys::clock::UnixMs;
 use aikv_sys::log;
+use aikv_sys::util::digest::sha256_hex;
+use std::collections::BTreeSet;
 
 const NON_ADMIN: Flags = Flags::NOSCRIPT.with(Flags::LOADING).with(Flags::STALE);
 const ADMIN: Flags = NON_ADMIN.with(Flags::ADMIN);
@@ -202,10 +208,16 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
 
 // ---- Users ----
 
+/// The log line of a cluster-wide ACL DELUSER names at most this many users.
+const MAX_LOGGED_NAMES: usize = 100;
+
 fn setuser(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let name = ctx.args.get(2);
     if has_spaces(name) {
         return Err(CmdError::new("ERR Usernames can't contain spaces or null characters"));
+    }
+    if ctx.has_cluster_wide_settings() {
+        return ctx.change_cluster_settings(draft_setuser, &[&quoted_name(name)]);
     }
     let rules: Vec<&[u8]> = ctx.args.iter().skip(3).collect();
     let all_channels = ctx.server.config.new_users_have_all_channels();
@@ -217,6 +229,20 @@ fn setuser(ctx: &mut ServerCtx<'_>) -> CmdResult {
     });
     ctx.client.reply.ok();
     Ok(Outcome::Done)
+}
+
+/// Tools for Redis Cluster send the command to every node. A repetition therefore changes nothing, although
+/// it would otherwise fail to remove a password, or add a selector again.
+fn draft_setuser(ctx: &ClusterCtx<'_>, settings: &SharedSettings, args: Args<'_>) -> Result<Draft, CmdError> {
+    let (name, rules) = (args.get(2), Vec::from_iter(args.iter().skip(3)));
+    let (mut change, digest) = (settings.begin_change(), sha256_hex(&encode_list(args.iter().skip(2))));
+    if !settings.is_latest_command(name, &digest) {
+        // The user in effect can have a local change, which must not spread.
+        let (base, all_channels) = (ctx.acl.resolve_user(name), ctx.config.new_users_have_all_channels());
+        let user = ctx.acl.apply_rules(name, base.as_ref(), &rules, all_channels).map_err(rules_error)?;
+        change.set_user(name, user.describe(), digest);
+    }
+    Ok(Draft { change, local: LocalEffect { user_names: vec![name.to_vec()], ..LocalEffect::default() } })
 }
 
 fn rules_error(error: RuleListError) -> CmdError {
@@ -236,6 +262,11 @@ fn deluser(ctx: &mut ServerCtx<'_>) -> CmdResult {
         return Err(CmdError::new("ERR The 'default' user cannot be removed"));
     }
     let args = ctx.args;
+    if ctx.has_cluster_wide_settings() {
+        let names = Vec::from_iter(args.iter().skip(2).take(MAX_LOGGED_NAMES).map(quoted_name));
+        return ctx
+            .change_cluster_settings(draft_deluser, &Vec::from_iter(names.iter().map(|name| &name[..])));
+    }
     for name in args.iter().skip(2) {
         if ctx.server.acl.user(name).is_some() {
             ctx.log_change(&[&quoted_name(name)]);
@@ -250,6 +281,20 @@ fn deluser(ctx: &mut ServerCtx<'_>) -> CmdResult {
     });
     ctx.client.reply.len_int(removed);
     Ok(Outcome::Done)
+}
+
+fn draft_deluser(ctx: &ClusterCtx<'_>, settings: &SharedSettings, args: Args<'_>) -> Result<Draft, CmdError> {
+    let names: BTreeSet<Vec<u8>> = args.iter().skip(2).map(<[u8]>::to_vec).collect();
+    let mut change = settings.begin_change();
+    for name in &names {
+        change.delete_user(name);
+    }
+    let exists = |name: &&Vec<u8>| ctx.acl.user(name).is_some() || ctx.acl.resolve_user(name).is_some();
+    let deleted_count = Some(names.iter().filter(exists).count());
+    Ok(Draft {
+        change,
+        local: LocalEffect { user_names: Vec::from_iter(names), deleted_count, ..LocalEffect::default() },
+    })
 }
 
 fn getuser(ctx: &mut ServerCtx<'_>) -> CmdResult {
@@ -342,12 +387,38 @@ fn load(ctx: &mut ServerCtx<'_>) -> CmdResult {
     if ctx.server.config.aclfile.is_empty() {
         return Err(NO_ACL_FILE);
     }
-    let users = read_acl_file(&ctx.server.acl, &ctx.server.config)
-        .map_err(|error| CmdError::text(format!("ERR {error}")))?;
+    if ctx.has_cluster_wide_settings() {
+        return ctx.change_cluster_settings(draft_load, &[]);
+    }
+    let users = read_acl_file(&ctx.server.acl, &ctx.server.config).map_err(load_error)?;
     ctx.log_change(&[]);
     ctx.server.with_users(|admin| admin.load_users_from_file(users, ctx.client));
     ctx.client.reply.ok();
     Ok(Outcome::Done)
+}
+
+fn load_error(error: String) -> CmdError {
+    CmdError::text(format!("ERR {error}"))
+}
+
+/// As on the service port, the file replaces the users of the whole cluster.
+fn draft_load(ctx: &ClusterCtx<'_>, settings: &SharedSettings, _: Args<'_>) -> Result<Draft, CmdError> {
+    let users = read_acl_file(ctx.acl, ctx.config).map_err(load_error)?;
+    let keeps_default = ctx.acl.keeps_default_user(&users);
+    let users = ctx.acl.with_default_user(users, ctx.config);
+    let (user_names, mut change) =
+        (Vec::from_iter(ctx.acl.names_affected_by(&users)), settings.begin_change());
+    for name in &user_names {
+        match users.get(name) {
+            Some(_) if keeps_default && name == DEFAULT_USER => {}
+            Some(user) => change.set_user(name, user.describe(), String::new()),
+            None => change.delete_user(name),
+        }
+    }
+    Ok(Draft {
+        change,
+        local: LocalEffect { user_names, configured_users: Some(users), ..LocalEffect::default() },
+    })
 }
 
 fn save(ctx: &mut ServerCtx<'_>) -> CmdResult {

@@ -1,5 +1,7 @@
 //! CONFIG GET, SET, UNSET, REWRITE and RESETSTAT, and the hooks that put changed options into effect.
 
+use crate::cluster::ClusterCtx;
+use crate::cluster::fan_out::settings::{Draft, LocalEffect};
 use crate::cluster::state::ClusterState;
 use crate::environment::{Environment, NetOp};
 use crate::server::cluster::settings::{check_scope, propagate_options, replicate_options};
@@ -7,6 +9,8 @@ use crate::server::crash_report::apply_crash_log;
 use crate::server::exec::cold::check_tier_dir;
 use crate::server::process::{apply_jemalloc_thread, apply_watchdog};
 use crate::server::{Server, ServerCtx, ServerHandler};
+use aikv_clients::acl::{self, DEFAULT_USER, User};
+use aikv_cluster::topology::settings::SharedSettings;
 use aikv_config::{
     ApplyHook, Config, ConfigCaller, ConfigChange, ConfigSyntax, OptionSpec, PendingApply, RewriteScope,
     SetError, lookup,
@@ -17,10 +21,11 @@ use aikv_db::command::error::{CmdError, CmdResult, MAX_QUOTED_BYTES, clip};
 use aikv_db::command::spec::{Acl, Flags, OnReaderPort, SPEC, Scope, Spec};
 use aikv_db::keyspace::LazyFreeOptions;
 use aikv_db::keyspace::lru_lfu::AccessPolicy;
+use aikv_db::resp::Args;
 use aikv_persistence::manager::Persistence;
 use aikv_sys::log;
 use aikv_sys::process;
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::path::Path;
 
 const ADMIN: Flags = Flags::ADMIN.with(Flags::NOSCRIPT).with(Flags::LOADING).with(Flags::STALE);
@@ -81,7 +86,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
             arity: -3,
             flags: ADMIN,
             group: "server",
-            summary: "Returns parameters that were set on the service port to each node's configured value.",
+            summary: "Returns parameters that were set cluster-wide to each node's configured value.",
             complexity: "O(N) when N is the number of configuration parameters provided",
             usage: "parameter [parameter ...]",
             since: "aikv 0.1.0",
@@ -145,39 +150,96 @@ fn config_get(ctx: &mut ServerCtx<'_>) -> CmdResult {
     Ok(Outcome::Done)
 }
 
+/// Returns the names and values of a CONFIG SET.
+fn pairs_to_set<'a>(acl: &acl::Acl, config: &Config, args: Args<'a>) -> Vec<(&'a [u8], &'a [u8])> {
+    let args: Vec<&[u8]> = args.iter().skip(2).collect();
+    let mut pairs: Vec<(&[u8], &[u8])> = args.chunks(2).map(|pair| (pair[0], pair[1])).collect();
+    // Some tools write back what CONFIG GET returned. A password's hash must not become the password.
+    if let Some(shown) = acl.overriding_password(config.requirepass.as_bytes())
+        && !acl.default_user().nopass
+    {
+        pairs.retain(|(name, value)| !is_keyword(name, REQUIREPASS) || *value != shown);
+    }
+    pairs
+}
+
 fn config_set(ctx: &mut ServerCtx<'_>) -> CmdResult {
     if ctx.args.len() % 2 == 1 {
         return Err(aikv_db::command::error::wrong_arity("config|set"));
     }
-    let args: Vec<&[u8]> = ctx.args.iter().skip(2).collect();
-    let mut pairs: Vec<(&[u8], &[u8])> = args.chunks(2).map(|pair| (pair[0], pair[1])).collect();
-    // Some tools write back what CONFIG GET returned. A password's hash must not become the password.
-    if let Some(shown) = ctx.server.acl.overriding_password(ctx.server.config.requirepass.as_bytes()) {
-        pairs.retain(|(name, value)| !is_keyword(name, REQUIREPASS) || *value != shown);
-    }
+    let pairs = pairs_to_set(&ctx.server.acl, &ctx.server.config, ctx.args);
     let options: Vec<&OptionSpec> = pairs.iter().filter_map(|(name, _)| lookup(name)).collect();
     check_scope(ctx, &options)?;
     let caller = ConfigCaller {
         local: ctx.client.conn.is_local,
         loading: ctx.server.is_loading() || ctx.server.lifecycle.is_async_loading(),
     };
+    let names = Vec::from_iter(options.iter().map(|option| option.name));
+    if ctx.has_cluster_wide_settings() && options.iter().any(|option| option.is_cluster_wide()) {
+        check_cluster_wide(&ctx.server.config, &pairs, caller)?;
+        return ctx.change_cluster_settings(draft_set, &names);
+    }
     let pending = set_options(ctx.server, &pairs, caller).map_err(|error| set_error(&error))?;
-    ctx.log_change(&options.iter().map(|option| option.name).collect::<Vec<_>>());
+    ctx.log_change(&names);
     replicate_options(ctx, &options);
     // On the service port, apply `requirepass` even if its value is unchanged. An earlier Raft leader may
     // have replicated another password for the default user, so this node's `requirepass` may not be the
     // password in effect.
     let overrides_replicated = ctx.client.conn.is_service()
-        && ctx.server.acl.is_default_user_replicated()
+        && ctx.server.acl.is_replicated(DEFAULT_USER)
         && options.iter().any(|option| option.name == REQUIREPASS);
     if overrides_replicated || pending.iter().any(|hook| hook.apply == ApplyHook::RequirePass) {
         ctx.server.with_users(|users| {
             users.apply_password(Some(ctx.client));
-            users.replicate_user(ctx.client, aikv_clients::acl::DEFAULT_USER);
+            users.replicate_user(ctx.client, DEFAULT_USER);
         });
     }
     ctx.client.reply.ok();
     Ok(Outcome::Done)
+}
+
+/// Checks a CONFIG SET for all nodes as far as this node can, and changes nothing.
+fn check_cluster_wide(
+    config: &Config,
+    pairs: &[(&[u8], &[u8])],
+    caller: ConfigCaller,
+) -> Result<(), CmdError> {
+    let mut config = config.clone();
+    for hook in config.set_for(pairs, caller).map_err(|error| set_error(&error))?.pending {
+        check_hook(&config, hook.apply).map_err(|reason| set_error(&SetError::not_applied(hook, &reason)))?;
+    }
+    match pairs.iter().filter_map(|(name, _)| lookup(name)).find(|option| !option.is_cluster_wide()) {
+        Some(option) => Err(CmdError::text(format!(
+            "ERR '{}' concerns only this node, and the other options concern the whole cluster \
+             (cluster-wide-settings). Set them with separate commands",
+            option.name
+        ))),
+        None => Ok(()),
+    }
+}
+
+/// `requirepass` becomes the password of the default user, because the topology holds no secret options.
+fn draft_set(ctx: &ClusterCtx<'_>, settings: &SharedSettings, args: Args<'_>) -> Result<Draft, CmdError> {
+    let (pairs, mut config) = (pairs_to_set(ctx.acl, ctx.config, args), ctx.config.clone());
+    config.set(&pairs).map_err(|error| set_error(&error))?;
+    let (mut change, mut local) = (settings.begin_change(), LocalEffect::default());
+    for option in pairs.iter().filter_map(|(name, _)| lookup(name)) {
+        if option.is_replicated() {
+            change.set_option(option.name, Some(option.value(&config).text().into_bytes()));
+            local.option_names.push(option.name);
+        } else {
+            assert_eq!(option.name, REQUIREPASS, "no other secret is cluster-wide");
+            let user = ctx.acl.resolve_user(DEFAULT_USER).expect("the default user always exists");
+            change.set_user(
+                DEFAULT_USER,
+                ctx.acl.with_password(User::clone(&user), &config).describe(),
+                String::new(),
+            );
+            local.user_names.push(DEFAULT_USER.to_vec());
+            local.requirepass = Some(config.requirepass.as_bytes().to_vec());
+        }
+    }
+    Ok(Draft { change, local })
 }
 
 /// Sets options atomically and puts them into effect, except for `requirepass`. Returns their hooks.
@@ -219,21 +281,44 @@ pub(crate) fn set_options(
     Ok(pending)
 }
 
+/// Returns the options that a CONFIG UNSET names, each only once.
+fn options_to_unset(args: Args<'_>) -> Result<BTreeMap<&'static str, &'static OptionSpec>, CmdError> {
+    let find = |name| match lookup(name).filter(|option| option.is_replicated()) {
+        Some(option) => Ok((option.name, option)),
+        None => {
+            let name = clip(name, MAX_QUOTED_BYTES).escape_ascii();
+            Err(CmdError::text(format!("ERR '{name}' is not an option that can be unset")))
+        }
+    };
+    args.iter().skip(2).map(find).collect()
+}
+
+fn draft_unset(_: &ClusterCtx<'_>, settings: &SharedSettings, args: Args<'_>) -> Result<Draft, CmdError> {
+    let (option_names, mut change) =
+        (Vec::from_iter(options_to_unset(args)?.into_keys()), settings.begin_change());
+    for name in &option_names {
+        change.set_option(name, None);
+    }
+    Ok(Draft { change, local: LocalEffect { option_names, ..LocalEffect::default() } })
+}
+
 fn config_unset(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    if !ctx.client.conn.is_service() {
-        return Err(CmdError::new("ERR CONFIG UNSET is allowed only on the service port"));
+    if !ctx.client.conn.is_service() && !ctx.has_cluster_wide_settings() {
+        return Err(CmdError::new(
+            "ERR CONFIG UNSET is allowed only on the service port, or in a sharded cluster with \
+             cluster-wide-settings",
+        ));
+    }
+    let options = options_to_unset(ctx.args)?;
+    let names = Vec::from_iter(options.keys().copied());
+    if ctx.has_cluster_wide_settings() {
+        return ctx.change_cluster_settings(draft_unset, &names);
     }
     let mut values = ctx.server.cluster.options().replicated().clone();
-    let mut names = BTreeSet::new();
-    for name in ctx.args.iter().skip(2) {
-        let Some(option) = lookup(name).filter(|option| option.is_replicated()) else {
-            let name = clip(name, MAX_QUOTED_BYTES).escape_ascii();
-            return Err(CmdError::text(format!("ERR '{name}' is not an option that can be unset")));
-        };
+    for option in options.values() {
         values.remove(option);
-        names.insert(option.name);
     }
-    ctx.log_change(&Vec::from_iter(names));
+    ctx.log_change(&names);
     propagate_options(ctx, values);
     ctx.client.reply.ok();
     Ok(Outcome::Done)
@@ -301,7 +386,7 @@ fn config_help(ctx: &mut ServerCtx<'_>) -> CmdResult {
             "SET <parameter> <value> [<parameter> <value> ...]",
             "    Set parameters atomically: if one is rejected, none is changed.",
             "UNSET <parameter> [<parameter> ...]",
-            "    On the service port, return parameters to each node's configured value.",
+            "    Return cluster-wide parameters to each node's configured value.",
             "RESETSTAT",
             "    Reset the statistics reported by INFO.",
             "REWRITE",
@@ -344,17 +429,12 @@ impl Server {
                 self.env.load_tls(&self.config).map_err(tls_error)?;
                 self.env.apply_listeners(&self.config, "Unable to listen on this port. Check server logs.")
             }
-            ApplyHook::Tier => check_tier_dir(&self.config),
             ApplyHook::Maxclients => apply_maxclients(&self.config),
             ApplyHook::SocketGroup if self.config.unixsocket.is_empty() => Ok(()),
             ApplyHook::SocketGroup => {
                 let (path, group) = (Path::new(&self.config.unixsocket), &self.config.unixsocketgroup);
                 process::set_file_group(path, group).map_err(|e| aikv_sys::util::text::io_error_text(&e))
             }
-            ApplyHook::Locale => match aikv_sys::locale::Collation::named(&self.config.locale_collate) {
-                Some(_) => Ok(()),
-                None => Err("Invalid locale name".into()),
-            },
             ApplyHook::Log => {
                 aikv_sys::logging::reconfigure(self.config.log_options()).map_err(|e| e.to_string())
             }
@@ -364,7 +444,7 @@ impl Server {
             ApplyHook::Dir => self.with_persistence(Persistence::apply_rdb_path).map_err(|e| e.to_string()),
             ApplyHook::OomScoreAdj => self.env.process.apply_oom_score(&self.config, &self.lifecycle),
             ApplyHook::JemallocThread => apply_jemalloc_thread(&self.config),
-            _ => Ok(()),
+            _ => check_hook(&self.config, apply),
         }
     }
 
@@ -390,6 +470,17 @@ impl Server {
             ApplyHook::Cluster => self.if_node(ClusterState::apply_cluster_options),
             _ => {}
         }
+    }
+}
+
+/// Runs `apply` if it is a hook that only checks `config`, and returns the reason on failure.
+fn check_hook(config: &Config, apply: ApplyHook) -> Result<(), String> {
+    match apply {
+        ApplyHook::Tier => check_tier_dir(config),
+        ApplyHook::Locale if aikv_sys::locale::Collation::named(&config.locale_collate).is_none() => {
+            Err("Invalid locale name".into())
+        }
+        _ => Ok(()),
     }
 }
 

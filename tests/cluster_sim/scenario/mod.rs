@@ -13,6 +13,7 @@ mod readers;
 mod repair;
 mod replicas;
 mod sessions;
+mod settings;
 mod size;
 mod slowness;
 mod upgrades;

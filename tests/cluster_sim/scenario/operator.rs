@@ -4,6 +4,7 @@ use super::{REPLY_TIMEOUT, ScenarioConfig};
 use crate::client::{KEYS, RespReply};
 use crate::node::{PORT, host};
 use crate::world::{ConnOwner, World, step_until, world};
+use aikv_clients::client::PortKind;
 use aikv_sys::util::hash_slot::key_slot;
 use aikv_testkit::encode_request;
 use std::time::Duration;
@@ -45,6 +46,44 @@ pub fn wait_for_reply(conn_id: u64, idx: usize, args: &[&str]) -> Result<RespRep
         None => Err(format!("node {idx} {NO_REPLY} {args:?}")),
         Some(RespReply::Error(error)) => Err(error),
         Some(reply) => Ok(reply),
+    }
+}
+
+/// The result of [`Conn::reply`] after the server has closed the connection.
+pub const CLOSED: &str = "closed";
+
+/// A connection that stays open between requests.
+#[derive(Clone, Copy)]
+pub struct Conn(u64);
+
+impl Conn {
+    pub fn open(idx: usize, port: PortKind) -> Conn {
+        Conn(world(|world| world.connect_to_port(idx, port, ConnOwner::Operator)))
+    }
+
+    pub fn send(self, lines: &str) -> Conn {
+        world(|world| world.send_request(self.0, format!("{lines}\r\n").into_bytes()));
+        self
+    }
+
+    pub fn is_closed(self) -> bool {
+        world(|world| world.connections[&self.0].ended)
+    }
+
+    pub fn reply(self) -> String {
+        let has_input = || world(|world| !world.connections[&self.0].input.is_empty());
+        assert!(step_until(REPLY_TIMEOUT, || has_input() || self.is_closed()), "no reply");
+        world(|world| {
+            let input = &mut world.connections.get_mut(&self.0).unwrap().input;
+            let mut rest = &input[..];
+            let reply = RespReply::parse(&mut rest).map_or(CLOSED.to_owned(), |reply| reply.text());
+            *input = rest.to_vec();
+            reply
+        })
+    }
+
+    pub fn ask(self, line: &str) -> String {
+        self.send(line).reply()
     }
 }
 

@@ -2,55 +2,17 @@
 
 use super::failures::check_faults_and_failovers;
 use super::liveness::sleep_ms;
-use super::operator::{call, info_field, shard_primary_of};
-use super::{REPLY_TIMEOUT, run_in_ha_cluster};
-use crate::client::RespReply;
+use super::operator::{CLOSED, Conn, call, info_field, shard_primary_of};
+use super::run_in_ha_cluster;
 use crate::world::faults::Direction;
-use crate::world::{ConnOwner, SimStats, World, step_until, world};
+use crate::world::{SimStats, World, world};
 use crate::{prepare_hashes, run_seeds};
 use aikv_clients::client::PortKind;
 use aikv_cluster::raft_group::safety_rules::SafetyRule;
 use std::cell::RefCell;
 use std::time::Duration;
 
-/// The result of [`Conn::reply`] after the server has closed the connection.
-const CLOSED: &str = "closed";
 const STALE_READ: &str = "the reader port has returned a replaced value";
-
-/// A connection that stays open between requests.
-#[derive(Clone, Copy)]
-struct Conn(u64);
-
-impl Conn {
-    fn open(idx: usize, port: PortKind) -> Conn {
-        Conn(world(|world| world.connect_to_port(idx, port, ConnOwner::Operator)))
-    }
-
-    fn send(self, lines: &str) -> Conn {
-        world(|world| world.send_request(self.0, format!("{lines}\r\n").into_bytes()));
-        self
-    }
-
-    fn is_closed(self) -> bool {
-        world(|world| world.connections[&self.0].ended)
-    }
-
-    fn reply(self) -> String {
-        let has_input = || world(|world| !world.connections[&self.0].input.is_empty());
-        assert!(step_until(REPLY_TIMEOUT, || has_input() || self.is_closed()), "no reply");
-        world(|world| {
-            let input = &mut world.connections.get_mut(&self.0).unwrap().input;
-            let mut rest = &input[..];
-            let reply = RespReply::parse(&mut rest).map_or(CLOSED.to_owned(), |reply| reply.text());
-            *input = rest.to_vec();
-            reply
-        })
-    }
-
-    fn ask(self, line: &str) -> String {
-        self.send(line).reply()
-    }
-}
 
 fn reader(idx: usize) -> Conn {
     Conn::open(idx, PortKind::Reader)

@@ -454,9 +454,14 @@ impl World {
         read_list(&server.server, self.db_of(key), key)
     }
 
+    /// Returns the server of a node, unless the node is down or runs an iteration.
+    pub fn server(&self, idx: usize) -> Option<&Server> {
+        self.nodes[idx].server.as_ref().map(|server| &server.server)
+    }
+
     /// Returns the entry at which a running node has halted.
     pub fn halted_index(&self, idx: usize) -> Option<LogIndex> {
-        self.nodes[idx].server.as_ref()?.server.cluster.node()?.shard.halted_index()
+        self.server(idx)?.cluster.node()?.shard.halted_index()
     }
 
     /// Returns the database that holds a test key.

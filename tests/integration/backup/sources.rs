@@ -156,6 +156,29 @@ fn start_shards(count: usize) -> Cluster {
 }
 
 #[test]
+fn cluster_wide_settings_are_backed_up_restored_and_kept_through_a_reset() {
+    let (shell, source, mut target) = (Shell::new(), start_shards(2), start_shards(2));
+    for cluster in [&source, &target] {
+        cluster.run_ok(1, "CONFIG SET cluster-wide-settings yes");
+    }
+    source.run_ok(1, "ACL SETUSER app on >app +get ~a* (+set ~b*)");
+    source.run_ok(1, "CONFIG SET maxmemory-policy allkeys-lfu maxmemory 40%");
+    assert!(source.nodes[1].log().contains("ACL SETUSER 'app' by "));
+    shell.run(&backup_line(source.nodes[0].port, "shards"));
+    let output = shell
+        .run(&format!("aikv import shards --to 127.0.0.1:{} --parts users,options", target.nodes[1].port));
+    assert!(output.contains("Restored 2 ACL users and 2 options") && !output.contains("REWRITE"), "{output}");
+    target.nodes[0].signal(libc::SIGKILL);
+    target.nodes[0].wait_for_exit();
+    target.restart(0);
+    assert_eq!(target.run(0, "ACL LIST"), source.run(0, "ACL LIST"));
+    wait_until("the options", || target.nodes[0].connect().info("maxmemory_percent") == "40");
+    target.run_ok(0, "CLUSTER RESET HARD FORCE");
+    wait_until("a cluster of one", || target.run(0, "CLUSTER ADDSLOTS 1") == Reply::Text("OK".into()));
+    assert_eq!(target.run(0, "ACL LIST"), source.run(0, "ACL LIST"));
+}
+
+#[test]
 fn three_shards_are_restored_into_one_server_and_into_four_shards() {
     let (shell, three, expected) = (Shell::new(), start_shards(3), start(""));
     let port = three.nodes[0].port;

@@ -137,8 +137,7 @@ pub struct Acl {
     configured: Users,
     /// The users at the last ACL SAVE or CONFIG REWRITE.
     saved_names: BTreeSet<Vec<u8>>,
-    /// The users that were changed on the service port (the client port that makes a cluster look like one
-    /// standalone server). `users` already includes these changes.
+    /// The users that were changed for the whole cluster. `users` already includes these changes.
     pub replicated: ReplicatedUsers,
     /// The state of this node's file of replicated users.
     pub stored: StoredUsers,
@@ -223,8 +222,22 @@ impl Acl {
         args: &[&[u8]],
         all_channels: bool,
     ) -> Result<User, RuleListError> {
+        self.apply_rules(name, self.users.get(name), args, all_channels)
+    }
+
+    /// Like [`Acl::user_with_rules`], but starts from `base` instead of the user in effect.
+    ///
+    /// # Errors
+    /// Fails if a rule is invalid or a selector has no closing parenthesis.
+    pub fn apply_rules(
+        &self,
+        name: &[u8],
+        base: Option<&Arc<User>>,
+        args: &[&[u8]],
+        all_channels: bool,
+    ) -> Result<User, RuleListError> {
         let rules = self.rule_context(all_channels);
-        let mut user = self.users.get(name).map_or_else(|| User::new(name, rules), |u| User::clone(u));
+        let mut user = base.map_or_else(|| User::new(name, rules), |user| User::clone(user));
         for rule in merge_selector_args(args).map_err(|at| RuleListError::Unmatched(args[at].to_vec()))? {
             user.apply(&rule, rules).map_err(|error| RuleListError::Rule(rule, error))?;
         }
@@ -268,7 +281,8 @@ impl Acl {
         self.with_password(User::clone(self.default_user()), config)
     }
 
-    fn with_password(&self, mut user: User, config: &Config) -> User {
+    /// Like [`Acl::default_with_password`], for `user`.
+    pub fn with_password(&self, mut user: User, config: &Config) -> User {
         let rules = self.rule_context(false);
         let mut apply = |rule: &[u8]| user.apply(rule, rules).expect("password rules are always valid");
         apply(b"nopass");

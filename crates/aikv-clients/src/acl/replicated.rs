@@ -1,5 +1,5 @@
-//! The users that were changed on the service port. With `cluster-mode ha`, that port makes the cluster
-//! look like one standalone server. The changed users are part of the replicated state. A changed user
+//! The users that were changed for a whole cluster: on the service port of `cluster-mode ha`, or with
+//! `cluster-wide-settings` in a sharded cluster. They are part of the replicated state. A changed user
 //! overrides the user of the same name from the configuration or the ACL file. The exception is a password
 //! from the environment, which replaces the passwords that were replicated before the node started.
 
@@ -7,7 +7,7 @@ use super::{Acl, DEFAULT_USER, User, Users, merge_selector_args};
 use aikv_sys::log;
 use aikv_sys::util::digest::sha256_hex;
 use aikv_sys::util::quote::{join_args, split_args};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 /// The number of recent deletions that a node remembers although its own files do not declare those users.
@@ -52,9 +52,14 @@ impl ReplicatedUsers {
             let [name, rules] = <[Vec<u8>; 2]>::try_from(split_args(line.as_bytes())?).ok()?;
             Some((name, rules))
         };
+        ReplicatedUsers::from_records(lines.iter().filter_map(decode))
+    }
+
+    /// Collects pairs of a name and its rules. The deletions must be in the order in which they were made.
+    pub fn from_records<B: AsRef<[u8]>>(records: impl Iterator<Item = (B, B)>) -> ReplicatedUsers {
         let mut users = ReplicatedUsers::default();
-        for (name, rules) in lines.iter().filter_map(decode) {
-            users.insert(&name, &rules);
+        for (name, rules) in records {
+            users.insert(name.as_ref(), rules.as_ref());
         }
         users
     }
@@ -153,11 +158,22 @@ impl Acl {
         }
     }
 
-    /// Returns true if the default user was changed on the service port. This node's `requirepass` may then
-    /// differ from the default user's password, because the change may have been made while another node was
-    /// the leader.
-    pub fn is_default_user_replicated(&self) -> bool {
-        self.replicated.rules.contains_key(DEFAULT_USER)
+    /// Returns true if the user was changed or deleted for the whole cluster. For the default user, this
+    /// node's `requirepass` may then differ from the password, because another node may have made the change.
+    pub fn is_replicated(&self, name: &[u8]) -> bool {
+        self.replicated.rules.contains_key(name)
+    }
+
+    /// Returns true if loading `file_users` for the whole cluster keeps the replicated default user, because
+    /// the file does not define it. Rebuilding that user from this node's `requirepass` could bring back an
+    /// old password, or remove the password.
+    pub fn keeps_default_user(&self, file_users: &Users) -> bool {
+        self.is_replicated(DEFAULT_USER) && !file_users.contains_key(DEFAULT_USER)
+    }
+
+    /// Returns the names of the users that loading `file_users` can create, change or delete.
+    pub fn names_affected_by(&self, file_users: &Users) -> BTreeSet<Vec<u8>> {
+        file_users.keys().chain(self.users.keys()).chain(self.replicated.names()).cloned().collect()
     }
 
     /// Returns what CONFIG GET shows instead of `requirepass` if the replicated default user has another
@@ -181,7 +197,8 @@ impl Acl {
         } else if *rules != configured.describe() {
             log::warn!(
                 "The replicated user '{}' overrides this node's configuration, including its password. To \
-                 change the user, run ACL SETUSER or ACL LOAD on the service port",
+                 change the user, run ACL SETUSER or ACL LOAD on the service port, or in a sharded cluster \
+                 with cluster-wide-settings",
                 name.escape_ascii()
             );
         }

@@ -260,7 +260,7 @@ impl User {
     }
 
     /// Returns a line of rules that recreates this user.
-    pub(crate) fn describe(&self) -> Vec<u8> {
+    pub fn describe(&self) -> Vec<u8> {
         let mut parts: Vec<Vec<u8>> = self.flags().map(|flag| flag.into()).collect();
         parts.extend(self.passwords.iter().map(|digest| format!("#{digest}").into_bytes()));
         parts.push(self.selectors[0].describe());

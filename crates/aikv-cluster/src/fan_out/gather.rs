@@ -24,6 +24,8 @@ pub enum Audience {
     Shards,
     /// All nodes that are not flagged as failed.
     Nodes,
+    /// The same nodes, each of which must put this revision of the users and options into effect.
+    Settings(Revision),
 }
 
 /// The reason why a request has no result. `Display` gives the RESP error text.
@@ -183,14 +185,19 @@ impl Gather {
     }
 
     fn start_attempt(&mut self, topology: &Topology, now: MonoMs) -> Result<(), GatherError> {
-        let revision = topology.definitions.revision();
+        let revision = match self.audience {
+            Audience::Shards | Audience::Nodes => topology.definitions.revision(),
+            Audience::Settings(revision) => revision,
+        };
         self.state = State::Running(revision);
+        let to_all_nodes = |scope: Scope| {
+            let nodes = topology.nodes.iter().filter(|(_, node)| !node.failed);
+            nodes.map(|(node_id, _)| (node_id, scope.clone())).collect()
+        };
         let requests = match self.audience {
             Audience::Shards => divide_slots(topology)?,
-            Audience::Nodes => {
-                let nodes = topology.nodes.iter().filter(|(_, node)| !node.failed);
-                nodes.map(|(node_id, _)| (node_id, Scope::Node)).collect()
-            }
+            Audience::Nodes => to_all_nodes(Scope::Node),
+            Audience::Settings(_) => to_all_nodes(Scope::Settings),
         };
         for (node_id, scope) in requests {
             self.send(node_id, Request { scope, revision, pacing: self.pacing }, now);
@@ -245,7 +252,7 @@ impl Gather {
             now >= self.first_failure.get_or_insert(now).plus_ms(self.timing.scale(RETRY_PERIOD_MS));
         // If a primary is unreachable, a retry can reach its successor. A request to all nodes needs the
         // unreachable node itself, so a retry would not help.
-        let is_final = self.audience == Audience::Nodes && matches!(error, GatherError::Unreachable(_));
+        let is_final = self.audience != Audience::Shards && matches!(error, GatherError::Unreachable(_));
         self.state = if is_late || is_final {
             State::Failed(error)
         } else {

@@ -40,6 +40,8 @@ pub enum Scope {
     /// No keys. The receiver need not be a primary. The receiver responds with an empty part once its
     /// definitions have reached the request's revision.
     Node,
+    /// Like [`Scope::Node`], but the revision is that of the shared users and options.
+    Settings,
     /// The keys of slots that the receiver's shard owns.
     Owned(Vec<SlotRange>),
     /// The keys that have moved to the receiver's shard in a key-by-key migration. These are all keys of the
@@ -135,10 +137,10 @@ pub struct FanOutMessage {
 }
 
 impl Scope {
-    /// Returns the slots of the scope. Empty for [`Scope::Node`].
+    /// Returns the slots of the scope. Empty if it has no keys.
     pub fn slots(&self) -> &[SlotRange] {
         match self {
-            Scope::Node => &[],
+            Scope::Node | Scope::Settings => &[],
             Scope::Owned(ranges) => ranges,
             Scope::Imported { slot, .. } => std::slice::from_ref(slot),
         }
@@ -156,7 +158,7 @@ impl Scope {
             // some of its keys may have left this shard again.
             Scope::Imported { .. } if is_owned(slot) => !topology.migrating.contains_key(&slot),
             Scope::Imported { .. } => topology.is_importing(slot, shard_id),
-            Scope::Node | Scope::Owned(_) => is_owned(slot),
+            Scope::Node | Scope::Settings | Scope::Owned(_) => is_owned(slot),
         };
         if !slots_in(self.slots()).all(is_held) {
             return Err(Refusal::SlotsMoved);

@@ -144,6 +144,8 @@ impl ClusterRequest {
 pub enum ClusterEvent {
     /// The topology has changed.
     Topology(Arc<Topology>),
+    /// The latest topology has all changes that were committed before this node started.
+    TopologyCaughtUp,
     /// A task for the state machine of a member.
     ApplyTask {
         /// The member to which the state machine belongs.

@@ -339,6 +339,9 @@ impl MultiRaft {
         let applied_seq = self.topology().nodes.get(&self.node_id).map_or(0, |node| node.last_proposal_seq);
         let cutoff_us = now_us.saturating_sub(self.extend_timeout_us(proposals::PROPOSAL_TIMEOUT_US));
         self.proposals.expire(applied_seq, cutoff_us, ready);
+        if self.groups.meta_mut().take_caught_up() {
+            ready.events.push(ClusterEvent::TopologyCaughtUp);
+        }
         self.send_merge_request(ready);
         self.advance_failover(ready);
         self.advance_leader_change(ready);

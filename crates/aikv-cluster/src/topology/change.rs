@@ -2,6 +2,7 @@
 
 use super::definitions::{DefinitionChange, MAX_DEFINITION_BYTES};
 use super::merge::{MergeRank, PendingMerge};
+use super::settings::{MAX_SETTINGS_BYTES, SettingsChange};
 use super::slot_migration::{Cutover, SlotMigration};
 use super::{Admission, ClientAddress, JoiningNode, NodeAddress, Topology, TopologyMode, codec};
 use crate::ids::{
@@ -208,6 +209,8 @@ pub enum TopologyChange {
     },
     /// Changes the definitions that all shards share, such as search indexes.
     Define(DefinitionChange),
+    /// Changes the users and options that all nodes share.
+    Configure(SettingsChange),
     /// Raises the cluster version, unless a node has joined that is not among `nodes`.
     RaiseVersion {
         /// The new cluster version.
@@ -350,6 +353,18 @@ pub enum TopologyError {
     /// The clusters of a merge have different definitions with this name.
     #[error("ERR The two clusters define '{0}' differently; drop it from one of them first")]
     DefinitionInBothClusters(String),
+    /// The change is based on an older revision of the shared users and options.
+    #[error("TRYAGAIN Other clients keep changing the users or options of the cluster")]
+    SettingsChanged,
+    /// The shared users and options would exceed their size limit.
+    #[error("ERR The users and options of a cluster are limited to {} bytes", MAX_SETTINGS_BYTES)]
+    SettingsTooLarge,
+    /// A merge would change this user in one of the clusters.
+    #[error("ERR The user '{0}' differs between the two clusters; set or delete it in both of them first")]
+    UserDiffers(String),
+    /// A merge would change this option in one of the clusters.
+    #[error("ERR The option '{0}' differs between the two clusters; set or unset it in both of them first")]
+    OptionDiffers(String),
     /// A takeover was requested on a node that is already the primary.
     #[error("ERR You should send CLUSTER FAILOVER to a replica")]
     AlreadyPrimary,

@@ -9,6 +9,7 @@
 //!    group once that group's leader reaches the node. The nodes wait for that leader without a time limit.
 //!    If the merge is rejected, the sealed cluster commits `AbortMerge`.
 
+use super::settings::{MergeSide, SharedSettings};
 use super::{Origin, Topology, TopologyError};
 use crate::ids::{MemberId, MergeId, NodeId};
 use serde::{Deserialize, Serialize};
@@ -96,7 +97,7 @@ impl Topology {
     ///
     /// # Errors
     /// Fails if the cluster versions or modes differ, both clusters own the same slot, or their
-    /// definitions conflict.
+    /// definitions or settings conflict.
     pub(crate) fn check_merge(&self, other: &Topology) -> Result<(), TopologyError> {
         self.merged_with(other, self.version).map(drop)
     }
@@ -145,8 +146,9 @@ impl Topology {
         incoming.check_version(self.cluster_version)?;
         self.check_version(incoming.cluster_version)?;
         let mut merged = self.without_reset_nodes(incoming)?;
-        let incoming = incoming.without_reset_nodes(self)?;
+        let (incoming_side, incoming) = (incoming.merge_side(), incoming.without_reset_nodes(self)?);
         merged.check_mode_allows_merge(&incoming)?;
+        merged.settings = SharedSettings::merge(self.merge_side(), incoming_side)?;
         for (slot, (local, other)) in (0..).zip(merged.slot_owners.iter_mut().zip(&incoming.slot_owners)) {
             if local.is_some() && other.is_some() {
                 return Err(TopologyError::SlotInBothClusters(slot));
@@ -174,6 +176,10 @@ impl Topology {
         merged.decided_merges.extend(incoming.decided_merges);
         merged.forgotten.retain(|node_id| !merged.nodes.contains_key(node_id));
         Ok(merged)
+    }
+
+    fn merge_side(&self) -> MergeSide<'_> {
+        MergeSide { settings: &self.settings, is_single_node: self.nodes.len() == 1 }
     }
 
     /// Returns a copy without the nodes that were reset and now belong to `other`. A node that was reset has

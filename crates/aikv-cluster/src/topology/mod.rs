@@ -13,6 +13,7 @@ pub mod merge;
 mod mode;
 mod new_node;
 mod placement;
+pub mod settings;
 pub mod slot_migration;
 mod slots;
 #[cfg(test)]
@@ -30,6 +31,7 @@ pub use mode::TopologyMode;
 pub use new_node::Admission;
 pub(crate) use new_node::{NodeDetails, Origin};
 use serde::{Deserialize, Serialize};
+use settings::SharedSettings;
 use slot_migration::SlotMigration;
 pub use slots::ShardSlots;
 use std::collections::{BTreeMap, BTreeSet};
@@ -158,6 +160,9 @@ pub struct Topology {
     /// The search definitions that all shards share.
     #[serde(default, skip_serializing_if = "Definitions::is_initial")]
     pub definitions: Definitions,
+    /// The users and options that all nodes of a sharded cluster share.
+    #[serde(default, skip_serializing_if = "SharedSettings::is_initial")]
+    pub settings: SharedSettings,
     /// The version whose features may be used; see [`crate::version`].
     pub(crate) cluster_version: ClusterVersion,
 }
@@ -177,6 +182,7 @@ impl Default for Topology {
             mode: TopologyMode::default(),
             origin: Origin::default(),
             definitions: Definitions::default(),
+            settings: SharedSettings::default(),
             cluster_version: MIN_PROTOCOL_VERSION,
         }
     }
@@ -415,6 +421,7 @@ impl Topology {
                 Ok(())
             }
             TopologyChange::Define(change) => self.definitions.apply(change),
+            TopologyChange::Configure(change) => self.settings.apply(change),
             TopologyChange::RaiseVersion { version, nodes } => self.raise_version(*version, nodes),
         }
     }

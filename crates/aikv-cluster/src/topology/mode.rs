@@ -25,7 +25,8 @@ pub enum TopologyMode {
 }
 
 impl TopologyMode {
-    pub(crate) fn is_sharded(&self) -> bool {
+    /// Returns true unless the mode is `ha`.
+    pub fn is_sharded(&self) -> bool {
         *self == TopologyMode::Sharded
     }
 

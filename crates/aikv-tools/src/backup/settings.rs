@@ -5,6 +5,7 @@ use crate::command_line::Endpoint;
 use crate::connection::{Access, Connection};
 use crate::layout::{Info, Layout};
 use crate::{ToolResult, report, warn};
+use aikv_config::lookup;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Returns the users in the format of an `aclfile`.
@@ -125,39 +126,74 @@ impl Settings {
 
     /// Fails if [`Settings::apply`] would refuse a password.
     pub(crate) fn check(&self, target: &Endpoint, passwords: Passwords) -> ToolResult<()> {
-        connect_to_owners(target)?.iter_mut().try_for_each(|node| {
+        Owners::connect(target)?.nodes.iter_mut().try_for_each(|node| {
             self.user_commands(&self.existing_users(node)?, passwords, &target.access).map(drop)
         })
     }
 
     pub(crate) fn apply(&self, target: &Endpoint, passwords: Passwords) -> ToolResult<()> {
-        let pairs = self.options.iter().flat_map(|(name, value)| [name.as_bytes(), value.as_bytes()]);
+        let Owners { nodes, sharing } = Owners::connect(target)?;
+        let mut options = self.options.clone();
+        if sharing == Sharing::Topology {
+            let is_local =
+                |name: &String| lookup(name.as_bytes()).is_some_and(|option| !option.is_cluster_wide());
+            for (name, value) in options.extract_if(.., |name, _| is_local(name)) {
+                warn(&format!("Shards do not share {name}. Set it to {value} in each node's configuration"));
+            }
+        }
+        let pairs = options.iter().flat_map(|(name, value)| [name.as_bytes(), value.as_bytes()]);
         let config_set: Vec<&[u8]> = [&b"CONFIG"[..], b"SET"].into_iter().chain(pairs).collect();
-        for mut node in connect_to_owners(target)? {
+        for mut node in nodes {
             let existing = self.existing_users(&mut node)?;
             let users = self.user_commands(&existing, passwords, &target.access)?;
-            for command in (!self.options.is_empty()).then_some(&config_set).into_iter().chain(&users) {
+            for command in (!options.is_empty()).then_some(&config_set).into_iter().chain(&users) {
                 node.call(command)
                     .map_err(|error| format!("{error}. The settings are only partly restored"))?;
             }
         }
+        let advice = match sharing {
+            Sharing::None => {
+                " Save them on each server with CONFIG REWRITE, and with ACL SAVE if it has an aclfile."
+            }
+            Sharing::Leader | Sharing::Topology => "",
+        };
         report(&format!(
-            "Restored {} and {}. Except in HA mode, save them on each server with \
-             CONFIG REWRITE, and with ACL SAVE if it has an aclfile.",
+            "Restored {} and {}.{advice}",
             crate::count(parse_users(&self.users).count() as u64, "ACL user"),
-            crate::count(self.options.len() as u64, "option")
+            crate::count(options.len() as u64, "option")
         ));
         Ok(())
     }
 }
 
-/// Connects to each server that has its own settings. In HA mode, the leader replicates them.
-fn connect_to_owners(Endpoint { address: target, access }: &Endpoint) -> ToolResult<Vec<Connection>> {
-    let mut seed = Connection::open(target, access)?;
-    let layout = Layout::fetch(&mut seed)?;
-    let is_ha_mode = !Info::fetch(&mut seed)?.field("service_state").is_empty();
-    let replicas = layout.nodes.iter().filter(|node| node.id != node.primary_id && !is_ha_mode);
-    let addresses =
-        layout.primaries.iter().map(|primary| &primary.address).chain(replicas.map(|node| &node.address));
-    addresses.map(|address| Connection::open(address, access)).collect()
+/// How the settings of one server reach the others, and survive a restart.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Sharing {
+    None,
+    /// HA mode.
+    Leader,
+    /// A sharded cluster with `cluster-wide-settings`.
+    Topology,
+}
+
+/// The servers to which the settings must be sent.
+struct Owners {
+    nodes: Vec<Connection>,
+    sharing: Sharing,
+}
+
+impl Owners {
+    fn connect(Endpoint { address: target, access }: &Endpoint) -> ToolResult<Owners> {
+        let mut seed = Connection::open(target, access)?;
+        let (layout, info) = (Layout::fetch(&mut seed)?, Info::fetch(&mut seed)?);
+        if info.number("cluster_wide_settings") == 1 {
+            return Ok(Owners { nodes: vec![seed], sharing: Sharing::Topology });
+        }
+        let is_ha_mode = !info.field("service_state").is_empty();
+        let replicas = layout.nodes.iter().filter(|node| node.id != node.primary_id && !is_ha_mode);
+        let addresses =
+            layout.primaries.iter().map(|primary| &primary.address).chain(replicas.map(|node| &node.address));
+        let nodes = addresses.map(|address| Connection::open(address, access)).collect::<ToolResult<_>>()?;
+        Ok(Owners { nodes, sharing: if is_ha_mode { Sharing::Leader } else { Sharing::None } })
+    }
 }

@@ -99,7 +99,8 @@ fn check_users(cluster: &mut Cluster, layout: &Layout, moves: &[Move], is_allowe
         if !target.has_slots() && !is_allowed {
             return Err(format!(
                 "The user '{name}' differs between {nodes}, so no slots were moved. Compare ACL LIST and \
-                 correct the nodes of the new shard, or pass --{ALLOW_DIFFERENT_USERS}"
+                 correct the nodes of the new shard, or pass --{ALLOW_DIFFERENT_USERS}. With \
+                 cluster-wide-settings, one ACL SETUSER changes all nodes"
             ));
         }
         warn(&format!("the user '{name}' differs between {nodes}. Compare ACL LIST"));

@@ -116,6 +116,8 @@ spec:
             {{- else }}
             - --shutdown-on-sigterm
             - failover
+            - --cluster-wide-settings
+            - "yes"
             {{- end }}
             - --cluster-seeds
             - {{ $name }}-nodes.{{ include "aikv.domain" . }}

@@ -958,6 +958,9 @@ fn raft(s: &Server, f: &mut Fields) {
 
 fn cluster(s: &Server, f: &mut Fields) {
     f.add("cluster_enabled", u8::from(s.cluster.is_enabled() && f.conn.port == PortKind::Node));
+    if s.config.cluster_wide_settings && s.cluster.is_sharded(&s.config) {
+        f.add("cluster_wide_settings", 1);
+    }
     let options = s.cluster.options().replicated().iter();
     let names: Vec<_> = options.map(|(name, _)| String::from_utf8_lossy(name)).collect();
     if !names.is_empty() {

@@ -123,10 +123,7 @@ pub fn rotate(machines: &Machines, mode: Mode, nodes: &[Node]) {
     mode.run(machines, nodes[2], step("Replace a node"));
 
     let add_user = "redis-cli -h db-1 -p 6379 ACL SETUSER app on '>old-password'";
-    let acl_nodes = if let Mode::Ha = mode { &nodes[..1] } else { nodes };
-    for node in acl_nodes {
-        mode.run(machines, *node, &[add_user, add_password, remove_password].join("\n"));
-    }
+    mode.run(machines, nodes[0], &[add_user, add_password, remove_password].join("\n"));
     let accepts = |node, password| machines.command(node, &format!("AUTH app {password}")) == ok();
     wait_until("the new password", || {
         nodes.iter().all(|node| accepts(*node, "new-password") && !accepts(*node, "old-password"))

@@ -37,6 +37,8 @@ fn cluster_grows_shrinks_and_rotates_as_written() {
     }
     assert_output("Start from seeds", &machines.run(1, status));
 
+    machines.run(1, step("Change users and options"));
+
     let mut application = Application::new(machines, &NODES);
     application.write_during(|| {
         let [start, rebalance] = steps("Add a shard");
@@ -44,6 +46,8 @@ fn cluster_grows_shrinks_and_rotates_as_written() {
             prepare(machines, machine, &seeds.replace("cluster_shards = 3", "cluster_shards = 4"));
             machines.run(machine, start);
         }
+        assert!(machines.reports(node(5, 7000), "ACL USERS", "app"));
+        assert!(machines.reports(node(5, 7000), "INFO memory", "maxmemory_percent:75"));
         machines.run(1, &format!("{rebalance} --dry-run"));
         assert_output("Add a shard", &machines.run(1, rebalance));
         wait_for_groups(machines, 4, " slots=4096 ");

@@ -1,0 +1,316 @@
+//! The ACL users and the options that all nodes of a sharded cluster share (`cluster-wide-settings`). Their
+//! contents are opaque here. The proposing node computes a change from one revision, and the topology accepts
+//! the change only if that revision is still current.
+
+use super::TopologyError;
+use crate::byte_string::ByteString;
+use crate::ids::Revision;
+use aikv_sys::util::digest::sha256_hex;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::fmt;
+
+/// Limit for the size of the users and options, and separately for the names of the deleted users. Every
+/// topology change copies them.
+pub(super) const MAX_SETTINGS_BYTES: usize = 1 << 20;
+/// The number of deletions that the topology remembers. Each node keeps the older ones that its files need.
+const MAX_DELETIONS: usize = 1024;
+
+/// A user that was changed or deleted.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct SharedUser {
+    /// The rules of ACL LIST, which include password hashes. Empty if the user was deleted.
+    rules: ByteString,
+    /// The digest of the `ACL SETUSER` that made the latest change, or empty.
+    command_digest: String,
+}
+
+impl SharedUser {
+    fn is_deleted(&self) -> bool {
+        self.rules.0.is_empty()
+    }
+}
+
+impl fmt::Debug for SharedUser {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(if self.is_deleted() { "deleted" } else { "SharedUser(..)" })
+    }
+}
+
+/// The shared users and options of a cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SharedSettings {
+    revision: Revision,
+    users: BTreeMap<ByteString, SharedUser>,
+    /// The names of the deleted entries in `users`, oldest first.
+    deleted: VecDeque<ByteString>,
+    options: BTreeMap<ByteString, ByteString>,
+}
+
+/// A change of [`SharedSettings`]. An empty change only confirms that its base is the current revision.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SettingsChange {
+    /// The revision from which the change was computed.
+    base: Revision,
+    users: BTreeMap<ByteString, SharedUser>,
+    /// `None` removes the option.
+    options: BTreeMap<ByteString, Option<ByteString>>,
+}
+
+impl SettingsChange {
+    /// Sets a user. `command_digest` is what [`SharedSettings::is_latest_command`] will recognize.
+    pub fn set_user(&mut self, name: &[u8], rules: Vec<u8>, command_digest: String) {
+        self.users.insert(name.into(), SharedUser { rules: ByteString(rules), command_digest });
+    }
+
+    /// Deletes a user, even one that only a node's files declare.
+    pub fn delete_user(&mut self, name: &[u8]) {
+        self.users.insert(name.into(), SharedUser::default());
+    }
+
+    /// Sets an option. `None` returns it to each node's own configuration.
+    pub fn set_option(&mut self, name: &str, value: Option<Vec<u8>>) {
+        self.options.insert(name.as_bytes().into(), value.map(ByteString));
+    }
+}
+
+impl SharedSettings {
+    /// Returns the revision that identifies this state of the settings.
+    pub fn revision(&self) -> Revision {
+        self.revision
+    }
+
+    /// Returns true if the settings have never been changed.
+    pub fn is_initial(&self) -> bool {
+        self.revision == Revision::default()
+    }
+
+    /// Iterates over the names and rules of the users. The deleted ones have no rules, and come last, with
+    /// the oldest deletion first.
+    pub fn users(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
+        let existing = self.users.iter().filter(|(_, user)| !user.is_deleted());
+        let deleted = self.deleted.iter().map(|name| (&name.0[..], &[][..]));
+        existing.map(|(name, user)| (&name.0[..], &user.rules.0[..])).chain(deleted)
+    }
+
+    /// Iterates over the names and values of the options.
+    pub fn options(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
+        self.options.iter().map(|(name, value)| (&name.0[..], &value.0[..]))
+    }
+
+    /// Returns true if the command with this digest has made the latest change of the user `name`.
+    pub fn is_latest_command(&self, name: &[u8], command_digest: &str) -> bool {
+        self.users.get(&name.into()).is_some_and(|user| user.command_digest == command_digest)
+    }
+
+    /// Returns the names of the users whose entries differ from those in `old`.
+    pub fn users_changed_since(&self, old: &SharedSettings) -> BTreeSet<Vec<u8>> {
+        let names = self.users.keys().chain(old.users.keys());
+        names.filter(|name| self.users.get(name) != old.users.get(name)).map(|name| name.0.clone()).collect()
+    }
+
+    /// Returns the names of the existing users and of the options that `other` has no entry for.
+    pub fn missing_in<'a>(&'a self, other: &'a SharedSettings) -> impl Iterator<Item = &'a [u8]> {
+        let users =
+            self.users.iter().filter(|(name, user)| !user.is_deleted() && !other.users.contains_key(name));
+        let options = self.options.keys().filter(|name| !other.options.contains_key(name));
+        users.map(|(name, _)| name).chain(options).map(|name| &name.0[..])
+    }
+
+    /// Returns an empty change that is based on this revision.
+    pub fn begin_change(&self) -> SettingsChange {
+        SettingsChange { base: self.revision, users: BTreeMap::new(), options: BTreeMap::new() }
+    }
+
+    /// Checks the size of a change before it is proposed.
+    ///
+    /// # Errors
+    /// Fails if the settings would grow beyond their limit, or if the change alone exceeds it. The names of
+    /// all users are below the limit, so users can always be deleted.
+    pub fn check_size(&self, change: &SettingsChange) -> Result<(), TopologyError> {
+        let mut after = self.clone();
+        after.apply(change)?;
+        let name_bytes: usize = change.users.keys().map(|name| name.0.len()).sum();
+        if name_bytes > MAX_SETTINGS_BYTES || after.bytes() > self.bytes().max(MAX_SETTINGS_BYTES) {
+            return Err(TopologyError::SettingsTooLarge);
+        }
+        Ok(())
+    }
+
+    fn bytes(&self) -> usize {
+        let entries = self.users().filter(|(_, rules)| !rules.is_empty()).chain(self.options());
+        entries.map(|(name, contents)| name.len() + contents.len()).sum()
+    }
+
+    pub(super) fn apply(&mut self, change: &SettingsChange) -> Result<(), TopologyError> {
+        if change.base != self.revision {
+            return Err(TopologyError::SettingsChanged);
+        }
+        let mut is_changed = false;
+        for (name, user) in &change.users {
+            is_changed |= self.insert_user(name, user);
+        }
+        for (name, value) in &change.options {
+            let old = match value {
+                Some(value) => self.options.insert(name.clone(), value.clone()),
+                None => self.options.remove(name),
+            };
+            is_changed |= old != *value;
+        }
+        self.forget_old_deletions();
+        self.revision.0 += u64::from(is_changed);
+        Ok(())
+    }
+
+    /// Returns false if the entry was there already.
+    fn insert_user(&mut self, name: &ByteString, user: &SharedUser) -> bool {
+        let old = self.users.insert(name.clone(), user.clone());
+        match (old.as_ref().is_some_and(SharedUser::is_deleted), user.is_deleted()) {
+            (false, true) => self.deleted.push_back(name.clone()),
+            (true, false) => self.deleted.retain(|other| other != name),
+            _ => {}
+        }
+        old.as_ref() != Some(user)
+    }
+
+    fn forget_old_deletions(&mut self) {
+        let mut bytes: usize = self.deleted.iter().map(|name| name.0.len()).sum();
+        while (self.deleted.len() > MAX_DELETIONS || bytes > MAX_SETTINGS_BYTES)
+            && let Some(name) = self.deleted.pop_front()
+        {
+            bytes -= name.0.len();
+            self.users.remove(&name);
+        }
+    }
+
+    /// Replaces the rules of each user with their digest, which suffices to check a merge.
+    pub fn hide_rules(&mut self) {
+        for user in self.users.values_mut().filter(|user| !user.is_deleted()) {
+            let rules = ByteString(sha256_hex(&user.rules.0).into_bytes());
+            *user = SharedUser { rules, command_digest: String::new() };
+        }
+    }
+
+    /// Returns the settings after a merge. No cluster of several nodes changes its users or options that way.
+    /// The new revision is higher than both, so that no pending change of either cluster is applied.
+    pub(super) fn merge(own: MergeSide<'_>, other: MergeSide<'_>) -> Result<SharedSettings, TopologyError> {
+        if own.settings.is_initial() && other.settings.is_initial() {
+            return Ok(SharedSettings::default());
+        }
+        let mut merged = match (own.is_single_node, other.is_single_node) {
+            (true, false) => other.settings.clone(),
+            (false, true) => own.settings.clone(),
+            (true, true) => own.settings.with_entries_of(other.settings)?,
+            (false, false) => {
+                other.settings.check_contained_in(own.settings)?;
+                own.settings.check_contained_in(other.settings)?;
+                own.settings.clone()
+            }
+        };
+        merged.revision = Revision(own.settings.revision.max(other.settings.revision).0 + 1);
+        Ok(merged)
+    }
+
+    fn with_entries_of(&self, other: &SharedSettings) -> Result<SharedSettings, TopologyError> {
+        let mut merged = self.clone();
+        for (name, user) in &other.users {
+            merged.insert_user(name, user);
+        }
+        merged.options.extend(other.options.clone());
+        self.check_contained_in(&merged)?;
+        Ok(merged)
+    }
+
+    fn check_contained_in(&self, other: &SharedSettings) -> Result<(), TopologyError> {
+        let rules = |name| other.users.get(name).map(|user| &user.rules);
+        if let Some((name, _)) = self.users.iter().find(|(name, user)| rules(*name) != Some(&user.rules)) {
+            return Err(TopologyError::UserDiffers(name.0.escape_ascii().to_string()));
+        }
+        match self.options.iter().find(|(name, value)| other.options.get(name) != Some(value)) {
+            Some((name, _)) => Err(TopologyError::OptionDiffers(name.0.escape_ascii().to_string())),
+            None => Ok(()),
+        }
+    }
+}
+
+/// One of the two clusters of a merge.
+pub(super) struct MergeSide<'a> {
+    pub(super) settings: &'a SharedSettings,
+    pub(super) is_single_node: bool,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Empty rules delete the user.
+    fn change(settings: &SharedSettings, users: &[(&str, &str)]) -> SettingsChange {
+        let mut change = settings.begin_change();
+        for (name, rules) in users {
+            change.set_user(name.as_bytes(), rules.as_bytes().to_vec(), String::new());
+        }
+        change
+    }
+
+    fn with_users(users: &[(&str, &str)]) -> SharedSettings {
+        let mut settings = SharedSettings::default();
+        assert_eq!(settings.apply(&change(&settings, users)), Ok(()));
+        settings
+    }
+
+    #[test]
+    fn change_needs_the_current_revision_even_if_it_is_empty() {
+        let mut settings = with_users(&[("app", "on")]);
+        let [same, first, empty] =
+            [&[("app", "on")][..], &[("app", "off")], &[]].map(|users| change(&settings, users));
+        let results = [same, first, empty].map(|change| settings.apply(&change));
+        assert_eq!(results, [Ok(()), Ok(()), Err(TopologyError::SettingsChanged)]);
+    }
+
+    #[test]
+    fn full_settings_refuse_a_user_and_accept_a_deletion() {
+        let settings = with_users(&[("a", &"x".repeat(MAX_SETTINGS_BYTES - 1))]);
+        assert_eq!(
+            settings.check_size(&change(&settings, &[("b", "on")])),
+            Err(TopologyError::SettingsTooLarge)
+        );
+        assert_eq!(settings.check_size(&change(&settings, &[("b", "")])), Ok(()));
+    }
+
+    #[test]
+    fn only_the_latest_deletions_are_kept() {
+        let mut settings = with_users(&[("kept", "on")]);
+        for number in 0..=MAX_DELETIONS {
+            assert_eq!(settings.apply(&change(&settings, &[(&number.to_string(), "")])), Ok(()));
+        }
+        assert_eq!(settings.users().take(2).collect::<Vec<_>>(), [(&b"kept"[..], &b"on"[..]), (b"1", b"")]);
+        assert_eq!(settings.users.len(), MAX_DELETIONS + 1);
+    }
+
+    #[test]
+    fn merge_changes_no_cluster_of_several_nodes() {
+        let (app, other_app, web) = ([("app", "on")], [("app", "off")], [("web", "on")]);
+        let merge = |own: &[(&str, &str)], is_own_single, other: &[(&str, &str)], is_other_single| {
+            let own = MergeSide { settings: &with_users(own), is_single_node: is_own_single };
+            let other = MergeSide { settings: &with_users(other), is_single_node: is_other_single };
+            SharedSettings::merge(own, other).map(|merged| merged.users)
+        };
+        let (only_app, differs) =
+            (Ok(with_users(&app).users), Err(TopologyError::UserDiffers("app".to_owned())));
+        assert_eq!(merge(&app, false, &other_app, true), only_app);
+        assert_eq!(merge(&web, true, &app, false), only_app);
+        assert_eq!(merge(&app, false, &app, false), only_app);
+        assert_eq!(merge(&app, true, &web, true), Ok(with_users(&[app[0], web[0]]).users));
+        assert_eq!(merge(&app, true, &other_app, true), differs);
+        assert_eq!(merge(&app, false, &[], false), differs);
+        assert_eq!(merge(&[], false, &[("app", "")], false), differs);
+    }
+
+    #[test]
+    fn debug_output_and_handshake_show_no_rules() {
+        let mut settings = with_users(&[("app", "#hash")]);
+        assert!(!format!("{settings:?}").contains(&format!("{:?}", b"#hash")));
+        settings.hide_rules();
+        assert!(settings.users().all(|(_, rules)| !rules.starts_with(b"#")));
+    }
+}

@@ -1,0 +1,236 @@
+//! Changes the users and options that the nodes of a sharded cluster share (`cluster-wide-settings`). The
+//! topology holds them. A command takes these steps:
+//!
+//! 1. It waits for the earlier commands of this node, which would otherwise invalidate each other.
+//! 2. The node computes the change from the committed settings, and proposes it. If a concurrent change was
+//!    committed first, the node computes the change again.
+//! 3. The node waits until the other nodes have put the change into effect.
+//!
+//! `server::cluster::shared_settings` puts the settings into effect.
+
+use super::coordinator::{ClusterCall, Continuation};
+use super::definitions::MAX_CONFLICTS;
+use crate::cluster::route_error::topology_error;
+use crate::cluster::state::ClusterState;
+use crate::cluster::{Cluster, ClusterCtx};
+use aikv_clients::acl::Users;
+use aikv_cluster::fan_out::Audience;
+use aikv_cluster::ids::{ProposalId, Revision};
+use aikv_cluster::multi_raft::ClusterRequest;
+use aikv_cluster::topology::settings::{SettingsChange, SharedSettings};
+use aikv_cluster::topology::{Topology, TopologyChange, TopologyError};
+use aikv_db::client_id::ClientId;
+use aikv_db::command::CmdError;
+use aikv_db::resp::Args;
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+const NO_QUORUM: CmdError = CmdError::new(
+    "CLUSTERDOWN This node reaches no majority of its cluster, so nothing was changed. To change only this \
+     node, first run CONFIG SET cluster-wide-settings no",
+);
+const TIMED_OUT: CmdError = CmdError::new(
+    "ERR Timed out waiting for a majority of the cluster nodes; the change may still take effect. To change \
+     only this node, first run CONFIG SET cluster-wide-settings no",
+);
+
+/// Computes the effect of a command from the committed settings, and changes nothing.
+pub(crate) type Drafter = fn(&ClusterCtx<'_>, &SharedSettings, Args<'_>) -> Result<Draft, CmdError>;
+
+/// The effect that a command would have.
+pub(crate) struct Draft {
+    pub change: SettingsChange,
+    pub local: LocalEffect,
+}
+
+/// What a committed command also does on the node that has received it. Even a command that changes nothing
+/// in the topology ends the local changes of the entries that it names.
+#[derive(Default)]
+pub(crate) struct LocalEffect {
+    pub user_names: Vec<Vec<u8>>,
+    pub option_names: Vec<&'static str>,
+    /// The new `requirepass`, by which this node admits other nodes.
+    pub requirepass: Option<Vec<u8>>,
+    /// The users of the file that ACL LOAD has read.
+    pub configured_users: Option<Users>,
+    /// The reply of ACL DELUSER. `None` stands for OK.
+    pub deleted_count: Option<usize>,
+}
+
+struct QueuedCommand {
+    call: ClusterCall,
+    drafter: Drafter,
+    /// Serves all attempts of the command.
+    proposal_id: ProposalId,
+    conflicts: u32,
+}
+
+/// The proposal for the first command in the queue.
+enum Attempt {
+    /// A no-op, after which the topology is current.
+    Barrier,
+    Change(LocalEffect),
+}
+
+/// The result of a command that has left the queue.
+pub(crate) enum Decision {
+    Committed(ClusterCall, LocalEffect),
+    Failed(ClientId, CmdError),
+}
+
+/// The commands of this node, and how far the node follows the settings in the topology.
+#[derive(Default)]
+pub(crate) struct SettingsState {
+    queue: VecDeque<QueuedCommand>,
+    attempt: Option<Attempt>,
+    /// The topology whose settings were last put into effect.
+    applied: Option<Arc<Topology>>,
+    /// The topology has all changes that were committed before this node started.
+    is_caught_up: bool,
+    /// Until this is set, the node keeps the settings with which it has started, because the replay of the
+    /// metadata log passes through older ones.
+    is_following: bool,
+}
+
+impl ClusterState {
+    pub(crate) fn on_topology_caught_up(&mut self) {
+        self.settings.is_caught_up = true;
+    }
+
+    pub(crate) fn is_following_settings(&self) -> bool {
+        self.settings.is_following
+    }
+
+    /// Returns the revision of the settings that are in effect, or `None` before this node has caught up.
+    pub(super) fn settings_revision(&self) -> Option<Revision> {
+        self.is_following_settings().then(|| self.topology().settings.revision())
+    }
+
+    /// Returns the previous topology if the settings of the current one must be put into effect now. For the
+    /// first call, that is an empty topology.
+    pub(crate) fn take_settings_update(&mut self) -> Option<Arc<Topology>> {
+        let topology = Arc::clone(self.topology());
+        let state = &mut self.settings;
+        // A new node is a cluster of one, and has yet to catch up with the cluster that it will join.
+        let is_new = topology.nodes.len() == 1 && topology.settings.is_initial() && state.queue.is_empty();
+        state.is_following |= state.is_caught_up && !is_new;
+        match &mut state.applied {
+            None => {
+                state.applied = Some(topology);
+                Some(Arc::default())
+            }
+            Some(applied) if state.is_following && applied.settings != topology.settings => {
+                Some(std::mem::replace(applied, topology))
+            }
+            Some(_) => None,
+        }
+    }
+
+    /// Computes and checks the effect of a command. Returns `None` before this node has caught up.
+    fn draft_settings(
+        &self,
+        ctx: &ClusterCtx<'_>,
+        drafter: Drafter,
+        call: &ClusterCall,
+    ) -> Result<Option<Draft>, CmdError> {
+        if !self.has_current_topology() {
+            return Err(NO_QUORUM);
+        }
+        if !self.is_following_settings() {
+            return Ok(None);
+        }
+        let settings = &self.topology().settings;
+        let draft = drafter(ctx, settings, call.args.as_args())?;
+        settings.check_size(&draft.change).map_err(topology_error)?;
+        Ok(Some(draft))
+    }
+
+    /// Proposes the first command in the queue, if there is one. Returns that command if it fails instead.
+    pub(crate) fn propose_next_settings(&mut self, ctx: &ClusterCtx<'_>) -> Option<Decision> {
+        let command = self.settings.queue.front()?;
+        match self.draft_settings(ctx, command.drafter, &command.call) {
+            Ok(draft) => self.propose_settings(command.proposal_id, draft),
+            Err(error) => return Some(Decision::Failed(self.dequeue_settings().client_id, error)),
+        }
+        None
+    }
+
+    fn propose_settings(&mut self, proposal_id: ProposalId, draft: Option<Draft>) {
+        assert!(self.settings.attempt.is_none(), "one command is proposed at a time");
+        let (attempt, change) = match draft {
+            Some(Draft { change, local }) => (Attempt::Change(local), TopologyChange::Configure(change)),
+            None => (Attempt::Barrier, TopologyChange::Noop),
+        };
+        self.settings.attempt = Some(attempt);
+        self.send(ClusterRequest::Propose { proposal_id: Some(proposal_id), change });
+    }
+
+    fn dequeue_settings(&mut self) -> ClusterCall {
+        let command = self.settings.queue.pop_front().expect("a command is being decided");
+        self.proposals.take(command.proposal_id);
+        command.call
+    }
+
+    /// Returns true if this is the proposal of the first command in the queue.
+    pub(crate) fn is_settings_proposal(&self, proposal_id: ProposalId) -> bool {
+        self.settings.queue.front().is_some_and(|command| command.proposal_id == proposal_id)
+    }
+
+    /// Handles the result of that proposal. Returns `None` if the command needs another attempt.
+    pub(crate) fn on_settings_result(&mut self, result: &Result<(), TopologyError>) -> Option<Decision> {
+        let attempt = self.settings.attempt.take().expect("the command was proposed");
+        let command = self.settings.queue.front_mut().expect("the command is still queued");
+        let error = match (result, attempt) {
+            (Ok(()), Attempt::Barrier) => return None,
+            (Ok(()), Attempt::Change(local)) => {
+                return Some(Decision::Committed(self.dequeue_settings(), local));
+            }
+            (Err(TopologyError::SettingsChanged), _) if command.conflicts < MAX_CONFLICTS => {
+                command.conflicts += 1;
+                return None;
+            }
+            (Err(TopologyError::NoQuorum), _) => TIMED_OUT,
+            (Err(error), _) => topology_error(error.clone()),
+        };
+        Some(Decision::Failed(self.dequeue_settings().client_id, error))
+    }
+}
+
+impl Cluster {
+    /// Queues a command whose client must then be blocked.
+    ///
+    /// # Errors
+    /// Fails if the command is already known to fail.
+    pub(crate) fn queue_settings_change(
+        &mut self,
+        ctx: &ClusterCtx<'_>,
+        call: ClusterCall,
+        drafter: Drafter,
+    ) -> Result<(), CmdError> {
+        if self.is_waiting_for_cluster() {
+            return Err(NO_QUORUM);
+        }
+        let node = self.expect_node();
+        let draft = node.draft_settings(ctx, drafter, &call)?;
+        let proposal_id = node.proposals.add(call.client_id);
+        if node.settings.queue.is_empty() {
+            node.propose_settings(proposal_id, draft);
+        }
+        node.settings.queue.push_back(QueuedCommand { call, drafter, proposal_id, conflicts: 0 });
+        Ok(())
+    }
+
+    /// Delays the reply to a committed command until the other nodes have put it into effect.
+    pub(crate) fn confirm_settings(&mut self, ctx: &ClusterCtx<'_>, call: ClusterCall, reply: Vec<u8>) {
+        let revision = self.expect_node().topology().settings.revision();
+        self.start_gather(ctx, call, Continuation::Reply(Audience::Settings(revision), reply));
+    }
+
+    /// Returns true if the client waits for the result of its change of the settings.
+    pub(crate) fn is_changing_settings(&self, client_id: ClientId) -> bool {
+        let is_queued =
+            |node: &ClusterState| node.settings.queue.iter().any(|it| it.call.client_id == client_id);
+        self.node().is_some_and(is_queued)
+            || self.fan_out.coordinations.values().any(|it| it.confirms_settings_of(client_id))
+    }
+}

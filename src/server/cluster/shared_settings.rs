@@ -1,0 +1,133 @@
+//! Puts the users and options of a sharded cluster's topology into effect, and blocks the clients that change
+//! them. `cluster::fan_out::settings` has the steps of such a change. The rules of precedence are those of HA
+//! mode, in `replicated_acl` and `settings`.
+
+use super::settings::put_into_effect;
+use crate::cluster::fan_out::coordinator::ClusterCall;
+use crate::cluster::fan_out::settings::{Decision, Drafter, LocalEffect};
+use crate::cluster::options::OptionValues;
+use crate::server::{Server, ServerCtx};
+use aikv_clients::acl::ReplicatedUsers;
+use aikv_clients::client::{BlockReason, Client};
+use aikv_cluster::topology::TopologyError;
+use aikv_db::client_id::ClientId;
+use aikv_db::command::Outcome;
+use aikv_db::command::error::{CmdError, CmdResult};
+use aikv_db::resp::Reply;
+use aikv_sys::log;
+use std::sync::Arc;
+
+const IN_TRANSACTION: CmdError = CmdError::new(
+    "ERR With cluster-wide-settings, this command waits for the other nodes, which is not possible inside a \
+     transaction",
+);
+
+impl ServerCtx<'_> {
+    /// Returns true if a change of users or options by this command goes to the topology.
+    pub(crate) fn has_cluster_wide_settings(&self) -> bool {
+        self.server.config.cluster_wide_settings && self.server.cluster.is_sharded(&self.server.config)
+    }
+
+    /// Runs the command for the whole cluster, and blocks its client. `subjects` are for the server log.
+    pub(crate) fn change_cluster_settings(&mut self, drafter: Drafter, subjects: &[&str]) -> CmdResult {
+        if self.server.unit.deny_blocking {
+            return Err(IN_TRANSACTION);
+        }
+        let (client_id, proto) = (self.client.id, self.client.reply.proto);
+        let call = ClusterCall { client_id, command: self.command, args: self.args.to_owned(), proto };
+        self.server.with_cluster(|cluster, ctx| cluster.queue_settings_change(ctx, call, drafter))?;
+        self.log_change(subjects);
+        self.server.blocked.block(self.client, BlockReason::Cluster);
+        Ok(Outcome::Done)
+    }
+}
+
+/// Logs that a change on this node alone overrides the cluster's user or option `name` only for a while.
+pub(super) fn warn_of_local_change(name: &[u8]) {
+    log::limited!(
+        Warn,
+        "local change",
+        "The change of '{}' applies only to this node, and ends at its next restart despite ACL SAVE or \
+         CONFIG REWRITE, because the cluster has its own value. To change all nodes, set \
+         cluster-wide-settings",
+        name.escape_ascii()
+    );
+}
+
+impl Server {
+    /// Puts the changed users and options of the topology into effect. Does nothing in HA mode.
+    pub(super) fn follow_settings(&mut self) {
+        if self.config.is_ha_mode() {
+            return;
+        }
+        let node = self.cluster.expect_node();
+        if let Some(previous) = node.take_settings_update() {
+            let topology = Arc::clone(node.topology());
+            let (old, new) = (&previous.settings, &topology.settings);
+            if previous.nodes.len() == 1 && topology.nodes.len() > 1 {
+                for name in old.missing_in(new) {
+                    log::warn!(
+                        "Dropping this node's replicated setting '{}', which its new cluster does not have",
+                        name.escape_ascii()
+                    );
+                }
+            }
+            let (users, changed) = (ReplicatedUsers::from_records(new.users()), new.users_changed_since(old));
+            self.with_users(|admin| admin.switch_replicated_users(users, &changed));
+            let options = self.cluster.options_mut().update(OptionValues::from_pairs(new.options()), &[]);
+            put_into_effect(self, &options);
+        }
+        self.with_users(|admin| admin.update_stored_users());
+    }
+
+    pub(super) fn on_settings_result(&mut self, result: &Result<(), TopologyError>) {
+        if let Some(decision) = self.cluster.expect_node().on_settings_result(result) {
+            self.on_settings_decided(decision);
+        }
+        while let Some(decision) = self.with_node(|node, ctx| node.propose_next_settings(ctx)) {
+            self.on_settings_decided(decision);
+        }
+    }
+
+    fn on_settings_decided(&mut self, decision: Decision) {
+        match decision {
+            Decision::Failed(client_id, error) => self.reply_to_settings_change(client_id, Err(error)),
+            Decision::Committed(call, local) => {
+                let mut reply = Reply::new(call.proto);
+                match local.deleted_count {
+                    Some(count) => reply.len_int(count),
+                    None => reply.ok(),
+                }
+                self.with_cluster(|cluster, ctx| cluster.confirm_settings(ctx, call, reply.take()));
+                self.apply_local_effect(local);
+            }
+        }
+    }
+
+    fn apply_local_effect(&mut self, local: LocalEffect) {
+        if let Some(users) = local.configured_users {
+            self.acl.set_configured_users(users);
+        }
+        if let Some(password) = local.requirepass {
+            self.config.set(&[(b"requirepass", &password)]).expect("the draft has checked the password");
+        }
+        self.with_users(|admin| admin.refresh_replicated_users(&local.user_names));
+        let replicated = self.cluster.options().replicated().clone();
+        let options = self.cluster.options_mut().update(replicated, &local.option_names);
+        put_into_effect(self, &options);
+    }
+
+    /// As in Redis, a client that has deleted its own user gets the reply before it is disconnected.
+    pub(super) fn reply_to_settings_change(&mut self, client_id: ClientId, reply: Result<Vec<u8>, CmdError>) {
+        let write = |server: &mut Server, client: &mut Client, _: &BlockReason| {
+            match &reply {
+                Ok(bytes) => client.reply.raw(bytes),
+                Err(error) => server.reply_error(client, error),
+            }
+            if !client.is_authenticated() {
+                client.close_after_reply();
+            }
+        };
+        self.unblock_with_reply(client_id, |reason| matches!(reason, BlockReason::Cluster), write);
+    }
+}
