@@ -125,20 +125,38 @@ fn undo_guide_reverses_a_bad_deploy_and_a_flush() {
     let server = reader.start();
     let client = &mut server.connect();
     let now_s = || server.connect().info("server_time_usec").parse::<u64>().unwrap() / 1_000_000;
-    run_all(client, "MSET session:1 a session:2 b bull:id 1,WAITAOF 1 0 0");
+    run_all(client, "MSET session:1 a session:2 b bull:id 1,FT.CREATE i SCHEMA t TAG");
+    let library = b"#!lua name=l\nredis.register_function('f', function() return 7 end)";
+    client.call(&[b"FUNCTION", b"LOAD", library]);
+    client.line("WAITAOF 1 0 0");
     let deploy_s = now_s() + 1;
     wait_until("the next second", || now_s() >= deploy_s);
-    run_all(client, "DEL session:1 session:2,WAITAOF 1 0 0");
+    run_all(client, "DEL session:1 session:2,FT.DROPINDEX i,FUNCTION DELETE l,WAITAOF 1 0 0");
     reader.replace("2027-01-02T22:11:48Z", deploy_s);
     reader.follow("--match");
     assert_eq!(client.line("DBSIZE"), Reply::Int(3));
+    client.line("DEL bull:id");
+    reader.replace("/var/tmp/rescued", "$PWD/rescued");
+    assert!(reader.run("aikv restore").contains("--exclude leaves no key"));
+    run_all(client, "FT.INFO i,FCALL f 0,FUNCTION DELETE l");
+    assert_eq!(client.line("INCR bull:id"), Reply::Int(1));
 
     run_all(client, "FLUSHALL,WAITAOF 1 0 0");
     reader.follow("aikv history");
-    reader.follow("--exclude");
+    reader.follow("--exclude 'bull");
     assert_eq!(client.line("DEL session:1 session:2 bull:id"), Reply::Int(2));
     reader.follow("aikv undo\n");
     assert_eq!(client.line("DBSIZE"), Reply::Int(3));
+}
+
+#[test]
+fn undo_guide_shows_a_conflict() {
+    let reader = Reader::new(UNDO);
+    let server = reader.start();
+    run_all(&mut server.connect(), "SET next-order-id 100,FLUSHALL,SET next-order-id 3,WAITAOF 1 0 0");
+    let shown = UNDO.split("```text\n").find(|text| text.starts_with("Found")).unwrap();
+    let plan = reader.shell.run(&format!("aikv undo 127.0.0.1:{} --work-dir . --dry-run", reader.port));
+    assert_shown(shown.split_once("```").unwrap().0, &plan);
 }
 
 #[test]

@@ -22,7 +22,7 @@ fn undo_line(port: u16, rest: &str) -> String {
 fn undo_while_a_client_writes(mut client: Client, port: u16) {
     run_all(
         &mut client,
-        "SET zero 1,SELECT 3,MSET a 1 counter 0,MULTI,SET half 1,FLUSHALL,EXEC,SET counter 0",
+        "SET zero 1,SELECT 3,MSET a 1 counter 0,EXPIRE counter 9999,MULTI,SET half 1,FLUSHALL,EXEC,SET counter 0",
     );
     // A leader can acknowledge a write that only its followers have stored so far.
     let is_logged = || Shell::new().command(&undo_line(port, "--dry-run")).output().unwrap().status.success();
@@ -56,10 +56,17 @@ fn undo_takes_only_the_shard_of_the_named_node() {
     assert!(Shell::new().run(&undo_line(cluster.nodes[1].port, "--yes")).contains("only the shard"));
     assert_eq!([0, 1].map(|node| cluster.run(node, "DBSIZE")), [Reply::Int(0), Reply::Int(1)]);
 
-    // The key exists again, and its name could come from a counter on the other shard.
-    let shell = Shell::new();
-    shell.fails(&undo_line(cluster.nodes[1].port, "--yes"), "--dry-run on EACH shard");
-    assert!(shell.run(&undo_line(cluster.nodes[1].port, "--yes --skip-existing")).contains("on EACH shard"));
+    let (shell, undo) = (Shell::new(), |rest| undo_line(cluster.nodes[1].port, rest));
+    let output = shell.run(&undo("--yes"));
+    assert!(output.contains("on another shard") && output.ends_with("Nothing is missing.\n"), "{output}");
+    assert!(shell.run(&undo("--yes --match b")).ends_with("Nothing is missing.\n"));
+    write_timed_aof(&shell, &[(0, "SET a 1"), (30, "SET later 1")]);
+    let to_a_time = undo("--yes --data-dir log --until 1600000020 --match a");
+    assert!(shell.run(&to_a_time).contains("Nothing is missing on this shard"));
+    cluster.run(1, "SET a 2");
+    for line in [undo("--yes"), to_a_time] {
+        shell.fails(&line, "1 conflict");
+    }
 
     let plan = |node: usize, dir: &str| {
         shell.run(&undo_line(cluster.nodes[node].port, &format!("--dry-run --data-dir {dir} 2>&1")))
@@ -129,7 +136,7 @@ fn queue_that_exists_again_stops_the_undo_and_is_served_by_the_printed_command()
     run_all(&mut server.connect(), "RPUSH q a b c,SET id 3,SET user 1,FT.CREATE i SCHEMA t TAG");
     run_all(&mut server.connect(), "FLUSHALL,RPUSH q d,WAITAOF 1 0 0");
     let undo = |rest| undo_line(server.port, rest);
-    shell.fails(&undo("--yes >&2"), "'q' in database 0: list of length 3");
+    shell.fails(&undo("--yes >&2"), "'q' in database 0: has other contents");
     assert_eq!(send(&server, "DBSIZE"), Reply::Int(1));
     assert!(shell.run(&undo("--dry-run")).contains("aikv undo --help"));
     let output = shell.run(&undo("--yes --exclude q --exclude id"));
@@ -147,51 +154,136 @@ fn queue_that_exists_again_stops_the_undo_and_is_served_by_the_printed_command()
     assert!(shell.run(&undo("--yes --skip-existing")).ends_with("Restored 1 key. Kept 2 existing keys.\n"));
 }
 
+/// Commands that create a key of each type, each with one that changes the key.
+const VALUES: [(&str, &str); 12] = [
+    ("SET string a", "APPEND string b"),
+    ("SET integer 5", "INCR integer"),
+    ("SET expiring a", "EXPIRE expiring 9999"),
+    ("SET retyped a", "DEL retyped,RPUSH retyped a"),
+    ("RPUSH list a b", "LMOVE list list LEFT RIGHT"),
+    ("SADD set a b", "SADD set c"),
+    ("ZADD zset 1 a", "ZINCRBY zset 1 a"),
+    ("HSET hash id 5", "HINCRBY hash id -1"),
+    ("XADD stream 1-1 f v", "XADD stream 1-2 f v"),
+    ("JSON.SET json $ {\"id\":5}", "JSON.NUMINCRBY json $.id -1"),
+    ("BF.ADD bloom a", "BF.ADD bloom b"),
+    ("TS.ADD series 1 1", "TS.ADD series 2 1"),
+];
+
 #[test]
-#[ignore = "needs redis-cli"]
-fn counters_that_went_backward_stop_the_undo_until_the_printed_commands_have_raised_them() {
+fn key_of_any_type_is_a_conflict_only_with_other_contents_or_a_ttl() {
     let (shell, server) = (Shell::new(), start(HISTORY));
     let (client, undo) = (&mut server.connect(), |rest| undo_line(server.port, rest));
-    run_all(client, "SELECT 2,MSET order 1 id[*] 100 nul\0 -5 higher 5 ttl 5 text 5 list 5,FLUSHALL");
-    run_all(client, "MSET id[*] 3 nul\0 -7 higher 6 text x,SET ttl 1 EX 9999,RPUSH list a,WAITAOF 1 0 0");
-    shell.fails(&undo("--yes > plan"), "2 counters went backward");
-    assert!(shell.run("cat plan").contains("'id[*]' in database 2: was 100, is 3"));
-    assert_eq!(client.line("EXISTS order"), Reply::Int(0));
+    let create = VALUES.map(|(create, _)| create).join(",");
+    run_all(client, &format!("{create},HSET order a 1 b 2,FLUSHALL,{create}"));
+    // Another encoding gives equal values other bytes.
+    run_all(client, "CONFIG SET hash-max-listpack-entries 0,HSET order b 2 a 1,WAITAOF 1 0 0");
+    let output = shell.run(&undo(""));
+    assert!(output.ends_with("Nothing is missing.\n") && !output.contains("counter"), "{output}");
+    assert!(shell.subdirectories(".").is_empty());
+
+    run_all(client, &VALUES.map(|(_, change)| change).join(","));
+    shell.fails(&undo("--yes > plan"), "12 conflicts");
+    let plan = shell.run("cat plan");
+    assert!(plan.matches("' in database 0").count() == 10 && plan.contains("and 2 more"), "{plan}");
+    assert!(plan.contains("IDs from a counter") && !plan.contains("INCRBY"), "{plan}");
+}
+
+#[test]
+fn value_that_is_large_or_unreadable_is_a_conflict_without_a_comparison() {
+    let (shell, server) = (Shell::new(), start(HISTORY));
+    let (client, undo) = (&mut server.connect(), |rest| undo_line(server.port, rest));
+    let fitting = Vec::from_iter((0..8).map(|number| format!("SETRANGE fits:{number} 700000 x"))).join(",");
+    let create = format!("{fitting},SET grown a,SETRANGE large 1048576 x");
+    run_all(client, &format!("{create},FLUSHALL,{create},SETRANGE grown 1048576 x,WAITAOF 1 0 0"));
+    shell.fails(&undo("--yes"), "found 2 conflicts");
+    assert!(client.info("cmdstat_dump").starts_with("calls=8,"));
+    client.line("ACL SETUSER default -dump");
+    shell.fails(&undo("--yes"), "found 10 conflicts");
+}
+
+#[test]
+fn keys_that_had_a_ttl_need_no_flag_and_stay_in_the_recovered_directory() {
+    let (shell, server) = (Shell::new(), start(HISTORY));
+    let (client, undo) = (&mut server.connect(), |rest| undo_line(server.port, rest));
+    run_all(client, "SET user 1,SET limit 9 EX 9999,RPUSH cart a b,EXPIRE cart 9999,FLUSHALL");
+    run_all(client, "INCR limit,RPUSH cart c,WAITAOF 1 0 0");
+    let output = shell.run(&undo("--yes"));
+    for text in ["2 existing keys that had a TTL", "'cart' in database 0: list of length 2", "is kept in"] {
+        assert!(output.contains(text) && !output.contains("counter"), "{output}");
+    }
+    for filter in ["--dry-run --match user", "--dry-run --exclude cart"] {
+        assert!(shell.run(&undo(filter)).contains("IDs from a counter"));
+    }
+    shell.run(&undo("--yes --replace --match cart"));
+    assert_eq!(client.line("LLEN cart"), Reply::Int(2));
+}
+
+#[test]
+fn index_returns_although_no_key_is_missing() {
+    let server = start(HISTORY);
+    run_all(&mut server.connect(), "SET a 1,FT.CREATE i SCHEMA t TAG,FLUSHALL,SET a 1,WAITAOF 1 0 0");
+    assert!(Shell::new().run(&undo_line(server.port, "--yes")).contains("Nothing is missing"));
+    send(&server, "FT.INFO i");
+}
+
+#[test]
+#[ignore = "needs redis-cli"]
+fn lower_integers_are_listed_first_with_commands_that_raise_them() {
+    let (shell, server) = (Shell::new(), start(HISTORY));
+    let (client, undo) = (&mut server.connect(), |rest| undo_line(server.port, rest));
+    let orders = |value| Vec::from_iter((0..20).map(|id| format!("SET order:{id} {value}"))).join(",");
+    run_all(client, &format!("{},SELECT 2,MSET lost 1 id[*] 100 nul\0 -5 higher 5,FLUSHALL", orders("old")));
+    run_all(client, &format!("MSET id[*] 3 nul\0 -7 higher 6,SELECT 0,{},SELECT 2", orders("new")));
+    client.line("WAITAOF 1 0 0");
+    shell.fails(&undo("--yes > plan"), "23 conflicts");
+    assert!(shell.run("cat plan").contains("now:\n    'id[*]' in database 2: was 100, is 3"));
+    assert_eq!(client.line("EXISTS lost"), Reply::Int(0));
     let output = shell.run(&undo("--yes --skip-existing"));
-    assert!(output.contains("was 100") && output.lines().last().unwrap().contains("2 counters"), "{output}");
+    assert!(output.contains("was 100") && output.contains("IDs from a counter"), "{output}");
     client.line("INCRBY id[*] 200");
     assert_eq!(shell.run("grep redis-cli plan | bash"), "300\n-5\n");
-    assert!(!shell.run(&undo("--yes")).contains("counter"));
 }
 
 #[test]
-fn counter_that_restarts_during_the_question_or_the_copy_fails_the_undo() {
+#[ignore = "needs redis-cli"]
+fn replace_prints_a_command_for_each_integer_that_it_lowers() {
+    let (shell, server) = (Shell::new(), start(HISTORY));
+    let (client, undo) = (&mut server.connect(), |rest| undo_line(server.port, rest));
+    let counters = |value| Vec::from_iter((0..11).map(|id| format!("SET id:{id} {value}"))).join(",");
+    run_all(client, &format!("{},SET id:lower 9,FLUSHALL,{}", counters(100), counters(120)));
+    run_all(client, "SET id:lower 1,EXPIRE id:0 9999,WAITAOF 1 0 0");
+    let plan = shell.run(&undo("--dry-run --replace --match 'id:*'"));
+    assert!(plan.contains("was 100, is 120") && plan.contains("LOWERS 11 integers"), "{plan}");
+    assert!(plan.contains("--exclude") && !plan.contains("INCRBY"), "{plan}");
+    shell.run(&undo("--yes --replace --match 'id:*' > output"));
+    assert!(shell.run("tail -1 output").contains("LOWERED 11 integers"));
+    assert_eq!(shell.run("grep redis-cli output | bash"), "120\n".repeat(11));
+}
+
+#[test]
+fn conflict_that_appears_during_the_question_or_the_copy_fails_the_undo_only_without_a_flag() {
     let server = start(HISTORY);
     let client = &mut server.connect();
-    run_all(client, "SET order 1,SELECT 1,SET id 9,FLUSHALL,WAITAOF 1 0 0");
-    let mut undo = Terminal::start(&undo_line(server.port, ""));
-    undo.wait_for("[yes/no]");
-    client.line("INCR id");
-    undo.enter("yes");
-    undo.expect(false, "Nothing was changed");
+    run_all(client, "SET order 1,SELECT 1,HSET ids next 9,SET same 1,FLUSHALL,WAITAOF 1 0 0");
+    for flag in ["", "--skip-existing"] {
+        run_all(client, "DEL ids same");
+        let mut undo = Terminal::start(&undo_line(server.port, flag));
+        undo.wait_for("[yes/no]");
+        client.line("HINCRBY ids next 1");
+        undo.enter("yes");
+        undo.wait_for("IDs from a counter");
+        undo.expect(!flag.is_empty(), if flag.is_empty() { "Nothing was changed" } else { "Restored" });
 
-    run_all(client, "DEL id,CLIENT PAUSE 999999 WRITE");
-    let undo = Terminal::start(&undo_line(server.port, "--yes"));
-    wait_until("the first RESTORE", || client.info("blocked_clients") == "1");
-    undo.process.signal(libc::SIGSTOP);
-    run_all(client, "CLIENT UNPAUSE,INCR id");
-    undo.process.signal(libc::SIGCONT);
-    undo.expect(false, "Kept 1 existing key. 1 counter went backward");
-}
-
-#[test]
-fn reused_name_stops_an_undo_whose_pattern_leaves_out_a_counter() {
-    let (shell, server) = (Shell::new(), start(HISTORY));
-    run_all(&mut server.connect(), "MSET id 2 o:1 old o:2 old,FLUSHALL,INCR id,SET o:1 new,WAITAOF 1 0 0");
-    let undo = |rest| undo_line(server.port, rest);
-    shell.fails(&undo("--yes --match 'o:*'"), "--dry-run without --match");
-    assert_eq!(send(&server, "EXISTS o:2"), Reply::Int(0));
-    assert!(shell.run(&undo("--yes --match 'o:*' --skip-existing")).contains("cannot check all counters"));
+        run_all(client, "DEL ids same,CLIENT PAUSE 999999 WRITE");
+        let mut undo = Terminal::start(&undo_line(server.port, &format!("--yes {flag}")));
+        wait_until("the first RESTORE", || client.info("blocked_clients") == "1");
+        undo.process.signal(libc::SIGSTOP);
+        run_all(client, "CLIENT UNPAUSE,HINCRBY ids next 1,SET same 1");
+        undo.process.signal(libc::SIGCONT);
+        undo.wait_for("Found 1 conflict");
+        undo.expect(!flag.is_empty(), "existing keys.");
+    }
 }
 
 #[test]
@@ -230,11 +322,26 @@ fn undo_to_a_time_changes_only_the_matching_keys() {
     for rest in ["1600000020", "0-0@2", "flush --replace"] {
         shell.fails(&undo(rest), "--match");
     }
-    shell.run(&undo("1600000020 --match a --match '[bc]'"));
+    shell.fails(&undo("1600000020 --match a --match '[bc]'"), "1 conflict");
+    shell.run(&undo("1600000020 --match a --match '[bc]' --skip-existing"));
     assert_eq!(["DBSIZE", "LLEN c"].map(|line| send(&server, line)), [Reply::Int(3), Reply::Int(2)]);
     shell.run(&undo("1600000020 --match c --replace"));
     assert_eq!(send(&server, "LLEN c"), Reply::Int(1));
-    assert_eq!(shell.subdirectories(".").len(), 1);
+    assert_eq!(shell.subdirectories(".").len(), 2);
+}
+
+#[test]
+fn undo_to_a_time_fails_if_no_key_is_missing_unless_it_replaces() {
+    let (shell, server) = (Shell::new(), start(HISTORY));
+    write_timed_aof(&shell, &[(0, "SET a 1"), (30, "SET later 1")]);
+    let undo = |rest| undo_line(server.port, &format!("--data-dir log --yes --until 1600000020 {rest}"));
+    send(&server, "SET a 1");
+    shell.fails(&undo("--match a"), "earlier --until");
+    send(&server, "EXPIRE a 9999");
+    shell.fails(&undo("--match a >&2"), "'a' in database 0: has a TTL");
+    shell.fails(&undo("--match a --skip-existing"), "use --replace");
+    shell.run(&undo("--match a --replace"));
+    assert_eq!(send(&server, "TTL a"), Reply::Int(-1));
 }
 
 #[test]

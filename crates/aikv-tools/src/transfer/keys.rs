@@ -2,13 +2,12 @@
 
 use super::ToolResult;
 use super::options::{ImportMode, Purpose};
-use super::outcomes::{Collection, Outcomes};
+use super::outcomes::{Collection, KeyId, Outcomes};
 use super::pieces;
-use super::room::Footprint;
 use super::target::{Batch, KeyReply, Target};
 use crate::connection::{Value, is_refusal};
 use crate::warn;
-use aikv_db::value::{self, DigitBuffer, Entry, ValueType, hash, string};
+use aikv_db::value::{self, DigitBuffer, Entry, hash};
 use aikv_persistence::rdb::{Compression, dump};
 use aikv_sys::util::hash_slot::key_slot;
 
@@ -28,10 +27,6 @@ pub(crate) struct Key {
     /// The field TTLs that are not in the payload.
     field_ttls: Vec<FieldTtl>,
     collection: Option<Collection>,
-    /// The value, if that is an integer.
-    integer: Option<i64>,
-    /// Zero unless the key comes from [`Key::measure`].
-    footprint: Footprint,
 }
 
 /// The expire time of a hash field.
@@ -63,18 +58,7 @@ impl Key {
             payload: Vec::new(),
             field_ttls: Vec::new(),
             collection: Collection::of(entry),
-            footprint: Footprint::default(),
-            integer: integer_of(entry),
         }
-    }
-
-    /// Returns a key for a plan. A copy does not pay for measuring the value.
-    pub(crate) fn measure(entry: &Entry) -> Key {
-        Key { footprint: Footprint::of(entry), ..Key::new(entry, ImportMode::SkipExisting) }
-    }
-
-    pub(crate) fn footprint(&self) -> Footprint {
-        self.footprint
     }
 
     pub(crate) fn name(&self) -> &[u8] {
@@ -83,14 +67,6 @@ impl Key {
 
     pub(crate) fn expiry(&self) -> &[u8] {
         self.expiry.as_bytes()
-    }
-
-    pub(crate) fn collection(&self) -> Option<Collection> {
-        self.collection
-    }
-
-    pub(crate) fn integer(&self) -> Option<i64> {
-        self.integer
     }
 
     pub(crate) fn is_replacing(&self) -> bool {
@@ -128,14 +104,6 @@ impl Key {
             self.encode(entry, target);
         }
         target.run_alone(&self.name, &Batch::of(&Vec::from_iter(self.restore_command())))
-    }
-}
-
-/// Returns `None` unless the value is a string that holds an integer.
-pub(crate) fn integer_of(entry: &Entry) -> Option<i64> {
-    match value::entry_type(entry) {
-        ValueType::String => string::as_int(entry),
-        _ => None,
     }
 }
 
@@ -197,9 +165,9 @@ impl KeyWriter {
         match error.split(' ').next() {
             Some("BUSYKEY") if self.mode == ImportMode::SkipExisting => {
                 self.consecutive_failures = 0;
-                self.outcomes.record_skipped(target.selected_db(), &key);
-                if self.purpose == Purpose::Undo {
-                    self.outcomes.record_integer(target.selected_db(), &key);
+                self.outcomes.record_skipped(target.selected_db(), &key.name, key.collection);
+                if self.purpose == Purpose::Undo && key.expiry == "0" {
+                    self.outcomes.skipped_without_ttl.push(KeyId::new(target.selected_db(), &key.name));
                 }
                 Ok(())
             }

@@ -117,6 +117,7 @@ impl Copied {
             warn(match self.outcomes.existing() {
                 1.. => "no key was missing",
                 0 if options.selection.is_filtered() => "no key matches --db and --match",
+                0 if options.selection.has_exclusions() => "--exclude leaves no key to copy",
                 0 => "the source has no keys to copy",
             });
         }

@@ -27,7 +27,7 @@ pub(crate) enum Purpose {
     /// `aikv import`, or a rollback.
     Import,
     /// The source is a temporary file, which the progress lines do not name. The outcomes list the skipped
-    /// integers, and the caller judges any evictions.
+    /// keys, and the caller judges any evictions.
     Undo,
 }
 

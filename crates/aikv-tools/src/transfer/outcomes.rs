@@ -1,9 +1,9 @@
 //! Counts what has become of the keys, and names those that `--skip-existing` has left out.
 
-use super::keys::Key;
 use super::target::show;
 use super::{count, report};
 use aikv_db::value::{self, Entry, ValueType};
+use xxhash_rust::xxh3::xxh3_128_with_seed;
 
 /// Number of skipped keys, and of skipped collections, that are named.
 pub(crate) const SHOWN_KEYS: usize = 10;
@@ -28,13 +28,14 @@ struct SkippedCollection {
     line: String,
 }
 
-/// A key that the target has, and that is an integer in the source.
-#[derive(Clone)]
-pub(crate) struct SkippedInteger {
-    pub db: u64,
-    pub name: Vec<u8>,
-    /// The value in the source.
-    pub value: i64,
+/// A hash of the database and the name of a key, which takes less memory than the name.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) struct KeyId(u128);
+
+impl KeyId {
+    pub(crate) fn new(db: u64, name: &[u8]) -> KeyId {
+        KeyId(xxh3_128_with_seed(name, db))
+    }
 }
 
 /// Numbers of keys.
@@ -44,13 +45,15 @@ pub(crate) struct Outcomes {
     /// The restored keys that have overwritten another.
     pub replaced: u64,
     pub failed: u64,
+    /// The existing keys that have no TTL in the source. Only the undo fills this list, which grows with the
+    /// data.
+    pub skipped_without_ttl: Vec<KeyId>,
     existing: u64,
     /// The existing keys that are collections in the source.
     collections: u64,
     first_existing: Vec<String>,
     /// Longest first.
     largest: Vec<SkippedCollection>,
-    integers: Vec<SkippedInteger>,
 }
 
 impl Outcomes {
@@ -63,27 +66,15 @@ impl Outcomes {
     }
 
     /// Records that the target has a key of this name.
-    pub(crate) fn record_skipped(&mut self, db: u64, key: &Key) {
-        let name = key.name();
+    pub(crate) fn record_skipped(&mut self, db: u64, name: &[u8], collection: Option<Collection>) {
         self.existing += 1;
         if self.first_existing.len() < SHOWN_KEYS {
             self.first_existing.push(show(name));
         }
-        let Some(Collection { kind, length }) = key.collection() else { return };
+        let Some(Collection { kind, length }) = collection else { return };
         self.collections += 1;
         let line = format!("'{}' in database {db}: {} of length {length}", show(name), kind.name());
         self.rank(SkippedCollection { length, line });
-    }
-
-    /// Lists a skipped key if it is an integer. Only the undo does so, because the list grows with the data.
-    pub(crate) fn record_integer(&mut self, db: u64, key: &Key) {
-        if let Some(value) = key.integer() {
-            self.integers.push(SkippedInteger { db, name: key.name().to_vec(), value });
-        }
-    }
-
-    pub(crate) fn integers(&self) -> &[SkippedInteger] {
-        &self.integers
     }
 
     fn rank(&mut self, collection: SkippedCollection) {
@@ -99,7 +90,7 @@ impl Outcomes {
         self.existing += other.existing;
         self.collections += other.collections;
         self.first_existing.extend_from_slice(&other.first_existing);
-        self.integers.extend_from_slice(&other.integers);
+        self.skipped_without_ttl.extend_from_slice(&other.skipped_without_ttl);
         self.first_existing.truncate(SHOWN_KEYS);
         for collection in &other.largest {
             self.rank(collection.clone());
@@ -117,7 +108,7 @@ impl Outcomes {
     pub(crate) fn report_collections(&self) {
         if self.collections > 0 {
             let collections = count(self.collections, "collection");
-            report(&format!("The existing keys include {collections}. The largest, by their old contents:"));
+            report(&format!("These keys include {collections}. The largest, by their old contents:"));
         }
         for collection in &self.largest {
             report(&format!("    {}", collection.line));

@@ -52,6 +52,10 @@ impl Selection {
         !self.patterns.is_empty()
     }
 
+    pub(crate) fn has_exclusions(&self) -> bool {
+        !self.exclusions.is_empty()
+    }
+
     /// Returns a pattern for SCAN that covers all selected keys.
     pub(crate) fn scan_pattern(&self) -> &[u8] {
         if let [only] = &self.patterns[..] { only } else { b"*" }

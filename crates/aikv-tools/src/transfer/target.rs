@@ -7,7 +7,7 @@
 use super::ToolResult;
 use super::keys::Key;
 use crate::command_line::Endpoint;
-use crate::connection::{Access, Connection, Value};
+use crate::connection::{Access, Address, Connection, Value};
 use crate::layout::{Info, KeyCounts, Layout};
 use aikv_db::resp::push_request;
 use aikv_sys::util::hash_slot::{SLOTS, key_slot};
@@ -237,14 +237,6 @@ impl Target {
         })
     }
 
-    /// Queues EXISTS for a key. The key returns in [`Replies::keys`].
-    pub(crate) fn push_exists(&mut self, key: Key) -> ToolResult<()> {
-        self.queue(key_slot(key.name()), |batch| {
-            push_request(&mut batch.bytes, [b"EXISTS", key.name()].into_iter());
-            batch.commands.push(Some(key));
-        })
-    }
-
     fn queue(&mut self, slot: u16, append: impl FnOnce(&mut Batch)) -> ToolResult<()> {
         let batch = &mut self.nodes[self.owners[usize::from(slot)]].queued;
         let start = batch.bytes.len();
@@ -325,6 +317,32 @@ impl Target {
     /// Runs a command on the owner of `key`, after all queued commands.
     pub(crate) fn call(&mut self, key: &[u8], args: &[&[u8]]) -> ToolResult<Value> {
         self.connection_for(key)?.call(args)
+    }
+
+    /// Runs `command` with each key as its last argument, in one pipeline for each primary. Returns the
+    /// replies in the order of the keys, including error replies.
+    pub(crate) fn call_for_each<'a>(
+        &mut self,
+        command: &[&'a [u8]],
+        keys: impl Iterator<Item = &'a [u8]>,
+    ) -> ToolResult<Vec<Value>> {
+        let (mut requests, mut owners) = (vec![Vec::new(); self.nodes.len()], Vec::new());
+        let mut args = [command, &[b""]].concat();
+        for key in keys {
+            let owner = self.owner_of(key_slot(key));
+            args[command.len()] = key;
+            push_request(&mut requests[owner], args.iter().copied());
+            owners.push(owner);
+        }
+        for (connection, bytes) in self.connections()?.zip(&requests) {
+            connection.send_bytes(bytes)?;
+        }
+        owners.into_iter().map(|owner| self.nodes[owner].connection.read_value()).collect()
+    }
+
+    /// Returns the address of the primary at a position from [`Target::owner_of`].
+    pub(crate) fn address_of(&self, owner: usize) -> &Address {
+        self.nodes[owner].connection.address()
     }
 
     /// Runs a command on all primaries, after all queued commands.

@@ -1,6 +1,7 @@
 //! `aikv undo`: replays the log of a running server into a private directory, and imports the missing keys.
 
-mod counters;
+mod compare;
+mod conflicts;
 mod data_dir;
 mod survey;
 
@@ -11,7 +12,7 @@ use crate::interrupt::Interrupts;
 use crate::replay::timeline::{Cut, CutKind, Until};
 use crate::scratch::Scratch;
 use crate::transfer::options::{ImportMode, ImportOptions, Purpose};
-use crate::transfer::outcomes::Outcomes;
+use crate::transfer::outcomes::KeyId;
 use crate::transfer::room::Eviction;
 use crate::transfer::selection::Selection;
 use crate::transfer::source::RdbFile;
@@ -23,7 +24,7 @@ use aikv_persistence::manager::kept::shell_word;
 use aikv_sys::util::text::io_error_text;
 use aikv_sys::{file, process};
 use clap::{ArgMatches, Command, value_parser};
-use counters::LowCounters;
+use conflicts::Conflicts;
 use data_dir::DataDir;
 use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
@@ -33,14 +34,21 @@ use survey::Survey;
 const RDB_NAME: &str = "dump.rdb";
 const NEEDS_MATCH: &str = "Going back to a time needs --match PATTERN, because finished jobs and revoked \
     sessions are missing keys too";
-const COLLECTION_ADVICE: &str = "and the undo merges nothing. Leave out job queues with --exclude. For \
-    others, keep the new contents with --skip-existing, or the old with --replace --match";
-const COUNTER_ADVICE: &str = "Run the commands above, and then repeat the undo. If the lower values are \
-    right, add --skip-existing";
+const ID_WARNING: &str = "If the application takes IDs from a counter of any kind, raise that counter first, \
+    or new records OVERWRITE restored ones.";
+const CONFLICT_ADVICE: &str = "Raise any counter of IDs first. Leave out job queues with --exclude.\n\
+    Then repeat with --skip-existing to keep the new contents, or with --replace --match PATTERN to bring \
+    back the old";
+const NO_KEY_SELECTED: &str = "No key of that moment is selected. Check --match, or try an earlier --until";
+const NOTHING_MISSING_ADVICE: &str = "To bring back old values or TTLs, use --replace. If the mistake was \
+    before that moment, choose an earlier --until";
 const AFTER_HELP: &str = "\
 The undo reads the server's log, prints a plan, and asks. It needs as much memory as the server.
 A time needs --match. In a sharded cluster, run the undo once for each shard. Start with a --dry-run
 for each, because a counter on one shard can hand out the IDs of records on another.
+
+A conflict is a key that had no TTL, and now exists with other contents or with a TTL. The undo stops
+at a conflict, unless it has --skip-existing or --replace.
 
 Do not restore a job queue that is in use: jobs can get lost or run twice. Exclude all of its keys,
 counters included, as the last examples do for Celery, BullMQ, Dramatiq and RQ. The undo then prints
@@ -69,10 +77,7 @@ pub(crate) fn command() -> Command {
                 .help("`flush`, a time with a zone, or a position from aikv history"),
         )
         .args(Selection::args())
-        .arg(
-            flag("skip-existing")
-                .help("Continue although collections exist again, or counters went backward"),
-        )
+        .arg(flag("skip-existing").help("Continue despite conflicts, and keep their new contents"))
         .arg(
             flag("replace")
                 .requires("match")
@@ -90,10 +95,10 @@ pub(crate) fn command() -> Command {
 }
 
 /// The treatment of the selected keys that the server has.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
 enum Existing {
-    /// Keep them, but after a flush stop if one is a collection, whose old elements would stay lost, or a
-    /// counter that went backward.
+    /// Keep them, but stop at a conflict.
+    #[default]
     Undecided,
     Skip,
     Replace,
@@ -107,6 +112,7 @@ struct Undo {
     consent: Consent,
     /// True at a terminal without `--yes`, also in a dry run.
     can_ask: bool,
+    is_sharded: bool,
     data_dir: DataDir,
     config: Config,
     /// Holds the recovered RDB file.
@@ -123,11 +129,9 @@ pub(crate) fn run(matches: &ArgMatches) -> CommandResult {
     let mut server = Connection::open(&endpoint.address, &endpoint.access)?;
     let has_history = !["", "0"].contains(&server.option("history-max-size")?.as_str());
     let mut undo = Undo::new(endpoint, &mut server, matches)?;
-    let is_sharded = undo.target()?.owners().len() > 1;
     let kind = undo.recover(&until)?;
-    if is_sharded {
+    if undo.is_sharded {
         report("This undoes only the shard of that directory. Repeat it with a node of each other shard.");
-        report("If IDs come from a counter, first check each shard for that counter with --dry-run.");
     }
     if !has_history {
         warn("the server shows no history, so its next rewrite or snapshot may delete this log");
@@ -159,15 +163,6 @@ fn choose_flush(moments: &[&str]) -> ToolResult<usize> {
     })
 }
 
-/// Returns `None` unless a flush may have restarted a counter on another shard, or outside `--match`.
-fn advise_on_unseen_counters(kind: CutKind, survey: &Survey) -> Option<String> {
-    let scope = survey.wider_scope().filter(|_| kind != CutKind::AtTime)?;
-    Some(format!(
-        "This run cannot check all counters, and one that has restarted lets new records OVERWRITE restored \
-         ones. If you have not yet, run aikv undo --dry-run {scope}, and raise the ID counters that it lists"
-    ))
-}
-
 impl Undo {
     fn new(endpoint: Endpoint, server: &mut Connection, matches: &ArgMatches) -> ToolResult<Undo> {
         let mut config = match matches.get_one("config").cloned() {
@@ -189,7 +184,19 @@ impl Undo {
         let (selection, consent) = (Selection::parse(matches), Consent::parse(matches));
         let eviction = if matches.get_flag("allow-eviction") { Eviction::Allow } else { Eviction::Refuse };
         let can_ask = io::stdin().is_terminal() && !matches.get_flag("yes");
-        Ok(Undo { endpoint, selection, existing, eviction, consent, can_ask, data_dir, config, recovered })
+        let is_sharded = Target::discover(&endpoint)?.owners().len() > 1;
+        Ok(Undo {
+            endpoint,
+            selection,
+            existing,
+            eviction,
+            consent,
+            can_ask,
+            is_sharded,
+            data_dir,
+            config,
+            recovered,
+        })
     }
 
     /// Each step opens a new connection, because a server can close idle connections or fail over in between.
@@ -201,8 +208,9 @@ impl Undo {
         self.recovered.path().join(RDB_NAME)
     }
 
-    fn survey(&self) -> ToolResult<Survey> {
-        Survey::take(&RdbFile::local(&self.rdb())?, &self.selection, &mut self.target()?)
+    fn survey(&self, is_wanted: impl Fn(KeyId) -> bool) -> ToolResult<Survey> {
+        let file = RdbFile::local(&self.rdb())?;
+        Survey::take(&file, &self.selection, self.existing, is_wanted, &mut self.target()?)
     }
 
     fn find_cut(&self, until: &Until) -> ToolResult<Cut> {
@@ -238,16 +246,23 @@ impl Undo {
 
     /// Returns the last line of the output.
     fn plan_and_copy(&self, kind: CutKind, interrupts: &Interrupts) -> ToolResult<String> {
-        let mut survey = self.survey()?;
+        let mut survey = self.survey(|_| true)?;
         survey.report();
         if survey.total(|keys| keys.missing + keys.existing + keys.excluded) == 0 {
-            return Err("No key of that moment is selected. Check --until and --match".to_owned());
+            if !self.is_sharded {
+                return Err(NO_KEY_SELECTED.to_owned());
+            }
+            report("This shard had no selected key at that moment.");
         }
         self.explain(&survey);
-        if kind != CutKind::AtTime && self.existing != Existing::Undecided {
-            self.report_existing(kind, survey.existing())?;
-        }
+        self.report_conflicts(survey.conflicts());
         self.check(kind, &survey)?;
+        if self.has_no_key_to_copy(&survey) {
+            if !survey.has_definitions() {
+                return Ok(self.conclude_without_copy(kind, &survey));
+            }
+            report("Nothing is missing among the keys. Missing search indexes and functions are restored.");
+        }
         if self.consent == Consent::DryRun {
             return Ok(DRY_RUN_RESULT.to_owned());
         }
@@ -258,17 +273,22 @@ impl Undo {
         self.consent.confirm(&format!("{question}?"))?;
         if self.consent == Consent::Ask {
             // The application has kept running while the question was open.
-            survey = self.survey()?;
+            let planned = std::mem::replace(&mut survey, self.survey(|_| true)?);
+            if survey.conflicts().total() > planned.conflicts().total() {
+                self.report_conflicts(survey.conflicts());
+            }
             self.check(kind, &survey)?;
         }
         self.copy(kind, &survey, interrupts)
     }
 
     fn explain(&self, survey: &Survey) {
-        report(match self.existing {
-            Existing::Replace => "Existing keys are OVERWRITTEN with their old values.",
-            _ => "Only the missing keys are copied. Existing keys keep their new values.",
-        });
+        if self.existing == Existing::Replace {
+            report("Existing keys are OVERWRITTEN with their old values.");
+        } else {
+            report("Only the missing keys are copied. Existing keys keep their new values.");
+            survey.report_keys_with_ttl();
+        }
         report("Keys that were deleted on purpose since then, such as revoked sessions, return too.");
         if self.selection.has_patterns() {
             report("With --match, no search indexes or functions are restored.");
@@ -279,40 +299,38 @@ impl Undo {
         }
     }
 
-    /// Returns true if a collection or a counter that has started again stops the undo.
-    fn is_undecided(&self, kind: CutKind) -> bool {
-        kind != CutKind::AtTime && self.existing == Existing::Undecided
+    /// Also warns about IDs without a conflict, if the counter may be among the keys that were not compared.
+    fn report_conflicts(&self, conflicts: &Conflicts) {
+        conflicts.report(&self.endpoint.access);
+        let has_filter = self.selection.has_patterns() || self.selection.has_exclusions();
+        if conflicts.total() > 0 || has_filter || self.is_sharded {
+            report(ID_WARNING);
+        }
+        if has_filter {
+            report("That counter may be among the keys that are not selected.");
+        }
+        if self.is_sharded {
+            report("That counter may be on another shard, so start with a --dry-run for each shard.");
+        }
     }
 
-    /// Finds the counters among the `existing` keys that stay too low.
-    fn low_counters(&self, kind: CutKind, existing: &Outcomes) -> ToolResult<LowCounters> {
-        if kind == CutKind::AtTime || self.existing == Existing::Replace {
-            return Ok(LowCounters::default());
-        }
-        LowCounters::find(existing.integers(), &mut self.target()?)
+    /// Returns the reason to stop, unless a flag has decided what becomes of the conflicts.
+    fn object_to(&self, conflicts: &Conflicts) -> Option<String> {
+        (self.existing == Existing::Undecided && conflicts.total() > 0).then(|| {
+            format!("The undo has found {}. {CONFLICT_ADVICE}", count(conflicts.total(), "conflict"))
+        })
+    }
+
+    fn has_no_key_to_copy(&self, survey: &Survey) -> bool {
+        self.existing != Existing::Replace && survey.total(|keys| keys.missing) == 0
     }
 
     /// Fails with all reasons against the copy at once, because each new attempt replays the log.
     fn check(&self, kind: CutKind, survey: &Survey) -> ToolResult<()> {
-        let mut obstacles = Vec::new();
-        if self.is_undecided(kind) {
-            let counters = self.report_existing(kind, survey.existing())?;
-            if let number @ 1.. = survey.existing().collections() {
-                obstacles.push(format!(
-                    "The server has {} again, {COLLECTION_ADVICE}",
-                    count(number, "collection")
-                ));
-            }
-            if let Some(summary) = counters.summary() {
-                obstacles.push(format!("{summary}. {COUNTER_ADVICE}"));
-            }
-            // A reused name is the only sign of a restarted counter that this run cannot see.
-            if let number @ 1.. = survey.total(|keys| keys.existing)
-                && let Some(advice) = advise_on_unseen_counters(kind, survey)
-            {
-                let keys = count(number, "old key name");
-                obstacles.push(format!("The server uses {keys} again. {advice}. Then add --skip-existing"));
-            }
+        let mut obstacles = Vec::from_iter(self.object_to(survey.conflicts()));
+        // The mistake may have spared one shard.
+        if kind == CutKind::AtTime && !self.is_sharded && self.has_no_key_to_copy(survey) {
+            obstacles.push(format!("No key is missing. {NOTHING_MISSING_ADVICE}"));
         }
         for room in survey.rooms() {
             obstacles.extend(room.check_beside_existing(self.eviction).err());
@@ -320,12 +338,15 @@ impl Undo {
         self.consent.require(if obstacles.is_empty() { Ok(()) } else { Err(obstacles.join(".\n")) })
     }
 
-    /// Lists the collections and the counters that a flush has restarted.
-    fn report_existing(&self, kind: CutKind, existing: &Outcomes) -> ToolResult<LowCounters> {
-        let counters = self.low_counters(kind, existing)?;
-        existing.report_collections();
-        counters.report(&self.endpoint);
-        Ok(counters)
+    fn conclude_without_copy(&self, kind: CutKind, survey: &Survey) -> String {
+        if self.consent == Consent::DryRun {
+            return format!("Nothing is missing. {DRY_RUN_RESULT}");
+        }
+        self.offer_other_keys(kind, survey, survey.total(|keys| keys.existing), self.recovered.is_kept());
+        match kind {
+            CutKind::AtTime => format!("Nothing is missing on this shard. {NOTHING_MISSING_ADVICE}."),
+            CutKind::BeforeFlush { .. } => "Nothing is missing.".to_owned(),
+        }
     }
 
     fn copy(&self, kind: CutKind, survey: &Survey, interrupts: &Interrupts) -> ToolResult<String> {
@@ -338,18 +359,33 @@ impl Undo {
         import.check(&mut target)?;
         let (was_kept, path) = (self.recovered.is_kept(), self.recovered.path());
         let consequence = format!("The undo is incomplete. The recovered data is kept in {}", path.display());
-        let (copied, counters) = interrupts.run(&consequence, || {
+        let result = interrupts.run(&consequence, || {
             self.recovered.keep();
             let before = survey.evicted_keys(&mut target)?;
             let copied = import.copy(&mut target)?;
             self.check_evictions(survey.evicted_keys(&mut target)?.saturating_sub(before))?;
-            // Only the skipped keys count, because the application may lower a restored one.
-            let counters = self.low_counters(kind, &copied.outcomes)?;
-            Ok((copied, counters))
-        })?;
+            // The application may change a key that was restored, or that the survey has found equal.
+            let new_keys = survey.find_new_keys(&copied.outcomes);
+            let late = if new_keys.is_empty() {
+                Survey::default()
+            } else {
+                self.survey(|id| new_keys.contains(&id))?
+            };
+            Ok((copied, late))
+        });
+        // A copy that fails can have lowered integers too.
+        survey.conflicts().report_lowered(&self.endpoint.access);
+        let (copied, late) = result?;
+        self.offer_other_keys(kind, survey, copied.outcomes.existing(), was_kept);
+        self.conclude(&copied, survey.conflicts(), late.conflicts())
+    }
+
+    /// Keeps the recovered directory if it has contents that the server lacks, and otherwise deletes it.
+    fn offer_other_keys(&self, kind: CutKind, survey: &Survey, skipped: u64, was_kept: bool) {
         let excluded = survey.total(|keys| keys.excluded);
-        let skipped = copied.outcomes.existing() + survey.total(|keys| keys.unmatched);
-        let has_other_keys = excluded > 0 || (kind != CutKind::AtTime && skipped > 0);
+        let has_other_keys = excluded > 0
+            || skipped > survey.total(|keys| keys.equal)
+            || (kind != CutKind::AtTime && survey.total(|keys| keys.unmatched) > 0);
         if was_kept || has_other_keys {
             self.keep_recovered();
         } else {
@@ -357,15 +393,11 @@ impl Undo {
         }
         if has_other_keys {
             report("To read the keys that were NOT restored, start a second server as the same user:");
-            report(&self.second_server(&shell_word(path)));
+            report(&self.second_server(&shell_word(self.recovered.path())));
         }
         if excluded > 0 {
             report(DRAIN_STEPS);
         }
-        if let Some(advice) = advise_on_unseen_counters(kind, survey) {
-            report(&format!("{advice}."));
-        }
-        self.conclude(kind, &copied, &counters)
     }
 
     /// The plan has only an estimate, which omits search indexes and the growth of replaced values.
@@ -382,21 +414,24 @@ impl Undo {
         Ok(())
     }
 
-    /// Returns the last line. Fails if a key that needs a decision has appeared during the copy.
-    fn conclude(&self, kind: CutKind, copied: &Copied, counters: &LowCounters) -> ToolResult<String> {
-        let (summary, mut findings) = (copied.summary("Restored"), String::new());
-        if copied.outcomes.collections() > 0 && self.is_undecided(kind) {
-            copied.outcomes.report_collections();
-            findings += " The collections above appeared during the copy, and lack their old elements.";
+    /// Returns the last line. Without a flag, fails if `late` conflicts have appeared during the copy.
+    fn conclude(&self, copied: &Copied, planned: &Conflicts, late: &Conflicts) -> ToolResult<String> {
+        let summary = copied.summary("Restored");
+        if late.total() > 0 {
+            report("The application has created keys again during the copy.");
+            self.report_conflicts(late);
         }
-        if let Some(finding) = counters.summary() {
-            counters.report(&self.endpoint);
-            findings += &format!(" {finding}, so new records can overwrite restored ones. See above.");
+        if let Some(objection) = self.object_to(late) {
+            return Err(format!("{summary} {objection}"));
         }
-        if self.is_undecided(kind) && !findings.is_empty() {
-            return Err(summary + &findings);
-        }
-        Ok(summary + &findings)
+        Ok(match planned.lowered() {
+            0 => summary,
+            lowered => format!(
+                "{summary} LOWERED {}. If one hands out IDs, run its command above now, or new records \
+                 overwrite existing ones.",
+                count(lowered, "integer")
+            ),
+        })
     }
 
     fn keep_recovered(&self) {

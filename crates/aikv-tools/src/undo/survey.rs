@@ -1,24 +1,27 @@
 //! Compares the recovered keys with the target, for the plan of an undo. Writes nothing.
 
-use crate::connection::Value;
-use crate::transfer::keys::{Key, integer_of};
-use crate::transfer::outcomes::Outcomes;
+use super::Existing;
+use super::compare::{Compared, Pipeline, State};
+use super::conflicts::{Conflict, Conflicts};
+use crate::transfer::outcomes::{KeyId, Outcomes};
 use crate::transfer::room::Room;
 use crate::transfer::selection::Selection;
 use crate::transfer::snapshot::Item;
 use crate::transfer::source::RdbFile;
-use crate::transfer::target::{KeyReply, Target};
+use crate::transfer::target::Target;
 use crate::{ToolResult, count, report};
 use aikv_db::value::Entry;
 use aikv_sys::clock::Clock;
 use aikv_sys::util::hash_slot::key_slot;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 /// Numbers of keys.
 #[derive(Default)]
 pub(super) struct Counts {
     pub missing: u64,
     pub existing: u64,
+    /// The existing keys that still have their old contents, and no TTL.
+    pub equal: u64,
     /// Left out by `--exclude`.
     pub excluded: u64,
     /// Left out by `--match`.
@@ -28,71 +31,94 @@ pub(super) struct Counts {
 #[derive(Default)]
 pub(super) struct Survey {
     databases: BTreeMap<u64, Counts>,
-    existing: Outcomes,
+    pipeline: Pipeline,
+    conflicts: Conflicts,
+    /// The existing keys that had a TTL.
+    with_ttl: Outcomes,
+    /// The existing keys that had no TTL.
+    compared: HashSet<KeyId>,
     /// The memory of each primary, with its missing keys.
     rooms: Vec<Room>,
     /// The positions of the primaries that own selected keys.
     owners: BTreeSet<usize>,
     /// Whether a selected key has a type from which workers take jobs.
     may_have_queues: bool,
-    is_sharded: bool,
-    /// Whether `--match` leaves out an integer without a TTL.
-    has_unmatched_counter: bool,
+    /// Whether search indexes, dictionaries or functions are selected.
+    has_definitions: bool,
 }
 
 impl Survey {
-    pub(super) fn take(file: &RdbFile, selection: &Selection, target: &mut Target) -> ToolResult<Survey> {
-        let is_sharded = target.owners().len() > 1;
-        let mut survey = Survey { rooms: Room::fetch_all(target)?, is_sharded, ..Survey::default() };
-        let now_ms = Clock::real().wall_ms();
-        file.read(&selection.without_patterns(), &mut |item| match item {
-            Item::Key { db, entry } if entry.expiry().is_none_or(|at| at > now_ms) => {
-                survey.may_have_queues |= item.can_be_queue() && selection.has_key(entry.key());
-                survey.add(db, entry, selection, target)
+    /// Considers only the keys for which `is_wanted` returns true.
+    pub(super) fn take(
+        file: &RdbFile,
+        selection: &Selection,
+        existing: Existing,
+        is_wanted: impl Fn(KeyId) -> bool,
+        target: &mut Target,
+    ) -> ToolResult<Survey> {
+        let (rooms, conflicts) = (Room::fetch_all(target)?, Conflicts::new(existing));
+        let mut survey = Survey { rooms, conflicts, ..Survey::default() };
+        let (now_ms, mut has_definitions) = (Clock::real().wall_ms(), false);
+        file.read(&selection.without_patterns(), &mut |item| {
+            match item {
+                Item::Key { entry, .. } if entry.expiry().is_some_and(|at| at <= now_ms) => {}
+                Item::Key { db, entry } if is_wanted(KeyId::new(db, entry.key())) => {
+                    survey.may_have_queues |= item.can_be_queue() && selection.has_key(entry.key());
+                    survey.add(db, entry, selection, target)?;
+                }
+                Item::Library(_) => has_definitions = true,
+                Item::Search(catalog) => {
+                    has_definitions |= !catalog.indexes.is_empty() || !catalog.dictionaries.is_empty();
+                }
+                Item::Key { .. } | Item::ModuleData(_) => {}
             }
-            _ => Ok(()),
+            Ok(())
         })?;
-        target.sync()?;
-        survey.count_replies(target)?;
+        survey.has_definitions = has_definitions && !selection.has_patterns();
+        survey.run_pipeline(target)?;
         Ok(survey)
     }
 
     fn add(&mut self, db: u64, entry: &Entry, selection: &Selection, target: &mut Target) -> ToolResult<()> {
-        if db != target.selected_db() {
-            target.sync()?;
-            self.count_replies(target)?;
+        if db != target.selected_db() || self.pipeline.is_full() {
+            self.run_pipeline(target)?;
             target.select(db)?;
         }
         let counts = self.databases.entry(db).or_default();
         if !selection.is_matched(entry.key()) {
             counts.unmatched += 1;
-            self.has_unmatched_counter |= entry.expiry().is_none() && integer_of(entry).is_some();
         } else if selection.is_excluded(entry.key()) {
             counts.excluded += 1;
         } else {
-            target.push_exists(Key::measure(entry))?;
+            self.pipeline.push(entry);
         }
-        self.count_replies(target)
+        Ok(())
     }
 
-    fn count_replies(&mut self, target: &mut Target) -> ToolResult<()> {
+    fn run_pipeline(&mut self, target: &mut Target) -> ToolResult<()> {
         let db = target.selected_db();
-        for KeyReply { key, reply } in std::mem::take(&mut target.replies().keys) {
+        for Compared { key, state } in std::mem::take(&mut self.pipeline).compare(target)? {
             let counts = self.databases.entry(db).or_default();
-            let owner = target.owner_of(key_slot(key.name()));
+            let owner = target.owner_of(key_slot(&key.name));
             self.owners.insert(owner);
-            match reply {
-                Value::Error(error) => return Err(target.describe_rejected_key(key.name(), &error)),
-                Value::Int(0) => {
+            match state {
+                State::Missing => {
                     counts.missing += 1;
-                    self.rooms[owner].add(db, key.footprint());
+                    self.rooms[owner].add(db, key.footprint);
+                    continue;
                 }
-                _ => {
-                    counts.existing += 1;
-                    self.existing.record_skipped(db, &key);
-                    self.existing.record_integer(db, &key);
+                State::HadTtl => self.with_ttl.record_skipped(db, &key.name, key.collection),
+                State::Equal => {
+                    counts.equal += 1;
+                    self.compared.insert(KeyId::new(db, &key.name));
+                }
+                State::Conflict(difference) => {
+                    self.compared.insert(KeyId::new(db, &key.name));
+                    let owner = target.address_of(owner).clone();
+                    self.conflicts.add(Conflict { db, name: key.name, difference, owner });
                 }
             }
+            counts.existing += 1;
         }
         Ok(())
     }
@@ -101,9 +127,13 @@ impl Survey {
         self.databases.values().map(number).sum()
     }
 
-    /// Returns the selected keys that the target has.
-    pub(super) fn existing(&self) -> &Outcomes {
-        &self.existing
+    pub(super) fn conflicts(&self) -> &Conflicts {
+        &self.conflicts
+    }
+
+    /// Returns the keys that the copy has skipped, although this survey has found them missing.
+    pub(super) fn find_new_keys(&self, copied: &Outcomes) -> HashSet<KeyId> {
+        copied.skipped_without_ttl.iter().copied().filter(|id| !self.compared.contains(id)).collect()
     }
 
     /// Returns the evictions so far, without those of the shards that the undo does not write to.
@@ -125,17 +155,19 @@ impl Survey {
         self.may_have_queues
     }
 
-    /// Describes the dry runs that check the counters outside this survey. `None` if there are none.
-    pub(super) fn wider_scope(&self) -> Option<&'static str> {
-        match (self.is_sharded, self.has_unmatched_counter) {
-            (true, _) => Some("on EACH shard, without --match"),
-            (false, true) => Some("without --match"),
-            (false, false) => None,
+    pub(super) fn has_definitions(&self) -> bool {
+        self.has_definitions
+    }
+
+    pub(super) fn report_keys_with_ttl(&self) {
+        if let keys @ 1.. = self.with_ttl.existing() {
+            report(&format!("Keeping the new contents of {} that had a TTL.", count(keys, "existing key")));
+            self.with_ttl.report_collections();
         }
     }
 
     pub(super) fn report(&self) {
-        for (db, Counts { missing, existing, excluded, unmatched }) in &self.databases {
+        for (db, Counts { missing, existing, excluded, unmatched, .. }) in &self.databases {
             let mut line =
                 format!("  Database {db}: {} missing, {existing} existing", count(*missing, "key"));
             if *excluded > 0 {
