@@ -6,7 +6,8 @@ use super::segment::{MAX_DEPTH, MAX_REGULAR_LENGTH};
 
 impl<E: DictElement> Dict<E> {
     /// Appends the seed, and the depth and length of each segment, to `layout`. Returns the elements in the
-    /// order in which they must be inserted. Returns `None` if crafted keys have deformed the table.
+    /// order in which they must be inserted. Returns `None` if crafted keys have deformed the table, or in
+    /// the rare case that those insertions would salt a segment, and so change its order.
     pub fn save_layout(&self, layout: &mut Vec<u8>) -> Option<Vec<DictRef<'_, E>>> {
         let (mut elements, mut index, mut first) = (Vec::from_iter(self), 0, 0);
         layout.extend(self.seed.to_le_bytes());
@@ -17,6 +18,9 @@ impl<E: DictElement> Dict<E> {
             layout.extend([segment.depth as u8, segment.length as u8]);
             // The last buckets overflow into the first ones. Start after a bucket that has not overflowed.
             let open = (0..segment.length).find(|bucket| !segment.bucket(*bucket).is_full()).unwrap_or(0);
+            if segment.has_clustered_prefix(open) {
+                return None;
+            }
             let skipped = (0..=open).map(|bucket| segment.bucket(bucket).occupied().len()).sum();
             let count = segment.header().count as usize;
             elements[first..][..count].rotate_left(skipped);
@@ -57,24 +61,44 @@ mod tests {
     use crate::element::HashField;
     use crate::hash::hash_bytes;
 
+    fn insert(table: &mut Dict<HashField>, name: &[u8]) {
+        table.insert_new(hash_bytes(name), HashField::new(name, b"", None));
+    }
+
+    /// Returns `None` if the table has no layout that could be saved.
+    fn is_rebuilt_in_order(table: &Dict<HashField>) -> Option<bool> {
+        let mut layout = Vec::new();
+        let fields = table.save_layout(&mut layout)?;
+        let mut rebuilt = Dict::with_layout(&layout);
+        for field in &fields {
+            insert(&mut rebuilt, field.name());
+        }
+        assert_eq!(rebuilt.len(), table.len());
+        Some(rebuilt.iter().zip(table).all(|(new, old)| new.name() == old.name()))
+    }
+
     #[test]
     fn rebuilt_table_has_the_same_order() {
-        let insert = |table: &mut Dict<HashField>, name: &[u8]| {
-            table.insert_new(hash_bytes(name), HashField::new(name, b"", None));
-        };
         let mut table = Dict::new();
         for number in 0..2000u32 {
             insert(&mut table, &number.to_le_bytes());
             let removed = (number / 3).to_le_bytes();
             table.remove(hash_bytes(&removed), &removed);
-            let mut layout = Vec::new();
-            let Some(fields) = table.save_layout(&mut layout) else { continue };
-            let mut rebuilt = Dict::with_layout(&layout);
-            for field in &fields {
-                insert(&mut rebuilt, field.name());
+            assert_ne!(is_rebuilt_in_order(&table), Some(false), "{number}");
+        }
+    }
+
+    #[test]
+    fn table_whose_rebuild_would_be_salted_has_no_layout() {
+        // With the seed 1 and 32 buckets, the first five bits of a hash are its home.
+        let mut table = Dict::with_layout(&[1, 0, 0, 0, 0, 0, 0, 0, 0, 32]);
+        for (homes, count, expected) in [(12..32, 60, Some(true)), (1..2, 48, None)] {
+            let names = (0u32..).map(u32::to_le_bytes);
+            for name in names.filter(|name| homes.contains(&(hash_bytes(name) >> 59))).take(count) {
+                insert(&mut table, &name);
             }
-            assert!(rebuilt.iter().zip(&table).all(|(new, old)| new.name() == old.name()), "{number}");
-            assert_eq!(rebuilt.len(), table.len());
+            assert!(table.segment_at(0).is_some_and(|segment| !segment.is_salted()));
+            assert_eq!(is_rebuilt_in_order(&table), expected);
         }
     }
 }

@@ -361,6 +361,21 @@ impl Segment {
         self.header().slack < 0
     }
 
+    /// Returns true if an empty segment would become clustered on the way, when it gets the elements of this
+    /// one in bucket order, starting after the bucket `last`.
+    pub(super) fn has_clustered_prefix(&self, last: u32) -> bool {
+        let mut slack = 0;
+        for index in (last + 1..self.length).chain(0..=last) {
+            for &word in self.bucket(index).words.iter().take_while(|&&word| word != FREE) {
+                slack += MAX_MEAN_PROBE_DISTANCE - i64::from(self.probe_distance(word, index));
+                if slack < 0 {
+                    return true;
+                }
+            }
+        }
+        false
+    }
+
     /// Returns the 16 hash bits that a slot word stores in this segment.
     #[inline(always)]
     pub(super) fn window(&self, hash: u64) -> u64 {
