@@ -351,4 +351,13 @@ mod tests {
         let error = std::os::unix::net::UnixStream::connect(&path).unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::ConnectionRefused);
     }
+
+    #[test]
+    fn unix_socket_is_replaced_only_if_nothing_listens_on_it() {
+        let (dir, config) = (tempfile::tempdir().unwrap(), Config::default());
+        let path = dir.path().join("socket");
+        drop(create_socket_file(&path, &config).unwrap());
+        let _first = bind_unix(&path, &config).unwrap();
+        assert_eq!(bind_unix(&path, &config).unwrap_err().kind(), io::ErrorKind::AddrInUse);
+    }
 }

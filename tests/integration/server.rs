@@ -460,19 +460,21 @@ fn a_client_sees_its_own_writes_to_watched_keys_within_a_pipeline() {
 
 #[test]
 fn oversized_requests_hit_query_buffer_limit() {
-    let server = start_untouched(&["--client-query-buffer-limit", "1mb"]);
-    let mut client = server.connect();
-    let request = [&b"*1\r\n$20000000\r\n"[..], &vec![b'x'; 4 << 20]].concat();
-    let _closed_in_between = client.try_send_raw(&request);
-    assert_eq!(client.read_until_closed(), "");
-    // Commands queued by MULTI also count toward the limit.
-    let mut client = server.connect();
-    let set = [&b"SET k "[..], &vec![b'x'; 50_000], b"\r\n"].concat();
-    client.send_raw(b"MULTI\r\n");
-    let _closed_in_between = (0..100).try_for_each(|_| client.try_send_raw(&set));
-    let queued = client.read_until_closed().matches("+QUEUED").count();
-    assert!(queued < 25, "{queued} were queued");
-    server.connect().assert_reply(b"PING\r\n", "+PONG\r\n");
+    for threads in ["1", "2"] {
+        let server = start_untouched(&["--client-query-buffer-limit", "1mb", "--io-threads", threads]);
+        let mut client = server.connect();
+        let request = [&b"*1\r\n$20000000\r\n"[..], &vec![b'x'; 4 << 20]].concat();
+        let _closed_in_between = client.try_send_raw(&request);
+        assert_eq!(client.read_until_closed(), "");
+        // Commands queued by MULTI also count toward the limit.
+        let mut client = server.connect();
+        let set = [&b"SET k "[..], &vec![b'x'; 50_000], b"\r\n"].concat();
+        client.send_raw(b"MULTI\r\n");
+        let _closed_in_between = (0..100).try_for_each(|_| client.try_send_raw(&set));
+        let queued = client.read_until_closed().matches("+QUEUED").count();
+        assert!(queued < 25, "{queued} were queued");
+        server.connect().assert_reply(b"PING\r\n", "+PONG\r\n");
+    }
 }
 
 // ---- Socket behavior ----

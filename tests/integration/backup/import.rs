@@ -28,6 +28,13 @@ fn password_of_the_target_changes_only_on_request() {
 }
 
 #[test]
+fn import_into_its_own_source_is_refused_under_any_name() {
+    let (shell, server) = (Shell::new(), start(""));
+    let import = format!("aikv import localhost:{0} --to 127.0.0.1:{0} --replace", server.port);
+    shell.fails(&import, "is both a source and the target");
+}
+
+#[test]
 fn import_fails_if_the_target_evicts() {
     let (shell, source) = (Shell::new(), start(""));
     let target = start("--maxmemory 8mb --maxmemory-policy allkeys-hits");
