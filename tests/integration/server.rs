@@ -748,7 +748,10 @@ fn client_disconnects_during_its_busy_script() {
     let mut admin = server.connect();
     let script = |code: &str| format!("*3\r\n$4\r\nEVAL\r\n${}\r\n{code}\r\n$1\r\n0\r\n", code.len());
     let endless = script("while true do end");
-    let slow = "local t = os.clock() while os.clock() < t + 2 do end return redis.call('incr', 'k')";
+    // This script runs until the server has rejected a DBSIZE.
+    let slow = "local function count() return redis.call('info', 'commandstats'):match('dbsize:%S*') end \
+        local before = count() while count() == before do for i = 1, 100000 do end end \
+        return redis.call('incr', 'k')";
     let (slow, last) = (script(slow), "INCR last\r\n");
     // The request, whether SCRIPT KILL is needed, and the expected values of `k` and `last`.
     for (sent, needs_kill, k, last_value) in [
@@ -767,7 +770,7 @@ fn client_disconnects_during_its_busy_script() {
         if needs_kill {
             admin.assert_reply(b"SCRIPT KILL\r\n", "+OK\r\n");
         }
-        wait_until("the script ends", || admin.request_line(b"PING\r\n") == "+PONG");
+        wait_until("the script ends", || admin.request_line(b"DBSIZE\r\n").starts_with(':'));
         wait_until("the client is closed", || {
             field(&admin.request_bulk(b"INFO clients\r\n"), "connected_clients") == "1"
         });
