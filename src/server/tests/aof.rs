@@ -181,7 +181,7 @@ fn text(bytes: Vec<u8>) -> String {
     String::from_utf8(bytes).unwrap()
 }
 
-fn inject_fault(operation: FileOperation, errno: i32) {
+pub(super) fn inject_fault(operation: FileOperation, errno: i32) {
     DiskFault::inject(Some(DiskFault { operation, errno, after_bytes: 0 }));
 }
 

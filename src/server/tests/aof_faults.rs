@@ -1,7 +1,7 @@
 //! AOF tests for unusual conditions: reloading during a rewrite, files left by crashes, deleted directories,
 //! a full disk at startup and shutdown, and files written by Redis.
 
-use super::aof::{TestEnv, create_at, query, start_at};
+use super::aof::{TestEnv, create_at, inject_fault, query, start_at};
 use crate::environment::NetOp;
 use crate::server::ending::PeerState;
 use crate::testing::{START_MS, TestServer};
@@ -676,4 +676,17 @@ fn write_is_not_postponed_while_the_container_is_short_of_memory() {
     aikv_sys::alloc::ledger::Container::Short.set(true);
     env.send(client, &["SET a 3"]);
     assert_eq!(env.server.persistence.aof.buffered_bytes(), 0);
+}
+
+#[test]
+fn successful_write_retry_is_followed_by_an_fsync() {
+    let mut env = TestEnv::new(&[("appendfsync", "no")]);
+    let writer = env.client();
+    inject_fault(FileOperation::Write, libc::ENOSPC);
+    env.send(writer, &["SET k 1"]);
+    env.drain_background();
+    inject_fault(FileOperation::Sync, libc::EIO);
+    env.advance_time(1100);
+    env.drain_background();
+    assert!(matches!(env.server.persistence.aof.failure(), Some(AofFailure::Broken(_))));
 }

@@ -335,3 +335,17 @@ fn only_an_io_error_of_a_wal_write_marks_the_log_as_incomplete() {
     cluster.restart(2);
     assert!(cluster.nodes[2].log().contains("This node will recover"), "{}", cluster.nodes[2].log());
 }
+
+#[test]
+fn failed_periodic_fsync_stops_the_node_and_marks_the_log_as_incomplete() {
+    let options = ["--cluster-enabled", "yes", "--appendfsync", "everysec", "--enable-debug-command", "yes"];
+    let mut cluster = Cluster::start(1, &options);
+    cluster.assign_slots(1);
+    cluster.run_ok(0, "SET key 1");
+    // The node can exit before it replies.
+    let mut client = cluster.nodes[0].connect();
+    client.send_raw(b"DEBUG DISK-FAULT SYNC EIO\r\nSET key 2\r\n");
+    assert_eq!(cluster.nodes[0].wait_for_exit().code(), Some(1));
+    assert!(cluster.nodes[0].log().contains("Failed to fsync the Raft WAL"));
+    assert!(cluster.dirs[0].path().join("cluster/fsync-failed").exists());
+}

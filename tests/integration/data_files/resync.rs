@@ -17,7 +17,7 @@ fn wait_for_link(server: &ServerProcess) {
     wait_until("the resync", || client.info("master_link_status") == "up");
 }
 
-fn follow(server: &ServerProcess, primary: &ServerProcess) {
+pub(super) fn follow(server: &ServerProcess, primary: &ServerProcess) {
     assert_eq!(server.connect().inline(&format!("REPLICAOF 127.0.0.1 {}", primary.port)), "+OK");
     wait_for_link(server);
 }

@@ -8,6 +8,7 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <sys/stat.h>
+#include <unistd.h>
 
 #define REAL(function) ((__typeof__(&function))dlsym(RTLD_NEXT, #function))
 #define FAIL(code) (errno = code, -1)
@@ -54,18 +55,38 @@ int fcntl(int fd, int command, ...) {
 }
 
 #ifdef TRACE
+// Logs a successful call as `TRACE <thread> <call> <absolute path>`.
 static int trace(const char *call, const char *path, int result) {
     char absolute[PATH_MAX];
-    if (result == 0 && realpath(path, absolute)) dprintf(2, "TRACE %s %s\n", call, absolute);
+    if (result >= 0 && realpath(path, absolute)) dprintf(2, "TRACE %d %s %s\n", gettid(), call, absolute);
     return result;
+}
+
+static int trace_fd(const char *call, int fd, int result) {
+    char path[32];
+    sprintf(path, "/proc/self/fd/%d", fd);
+    return trace(call, path, result);
 }
 
 int mkdir(const char *path, mode_t mode) { return trace("mkdir", path, REAL(mkdir)(path, mode)); }
 int rename(const char *from, const char *to) { return trace("rename", to, REAL(rename)(from, to)); }
+int unlink(const char *path) { return trace("unlink", path, 0), REAL(unlink)(path); }
+int ftruncate64(int fd, off64_t size) { return trace_fd("truncate", fd, REAL(ftruncate64)(fd, size)); }
+int fsync(int fd) { return trace_fd("fsync", fd, REAL(fsync)(fd)); }
+int fdatasync(int fd) { return trace_fd("fsync", fd, REAL(fdatasync)(fd)); }
 
-int fsync(int fd) {
-    char path[32];
-    sprintf(path, "/proc/self/fd/%d", fd);
-    return trace("fsync", path, REAL(fsync)(fd));
+int open64(const char *path, int flags, ...) {
+    va_list rest;
+    va_start(rest, flags);
+    int is_new = flags & O_CREAT && access(path, F_OK) != 0;
+    int fd = REAL(open64)(path, flags, va_arg(rest, mode_t));
+    va_end(rest);
+    return is_new ? trace("create", path, fd) : fd;
 }
+
+#ifndef NO_LINKS
+int linkat(int from_dir, const char *from, int to_dir, const char *to, int flags) {
+    return trace("link", to, REAL(linkat)(from_dir, from, to_dir, to, flags));
+}
+#endif
 #endif

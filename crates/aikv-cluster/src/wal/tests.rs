@@ -368,6 +368,41 @@ fn damage_before_an_early_segment_is_a_torn_tail_only_until_an_fsync_is_recorded
 }
 
 #[test]
+fn log_is_fsynced_before_a_snapshot_replaces_it_and_before_a_new_segment_under_fsync_always() {
+    let NodeDir { dir: _dir, mut wal } = NodeDir::new(1, FsyncPolicy::Always);
+    wal.write(&entries(6..7)).expect("write");
+    let end = wal.position();
+    wal.roll_segment().expect("write");
+    assert!(wal.is_synced(end));
+
+    wal.write(&entries(7..8)).expect("write");
+    fs::create_dir(file::temp_path(&wal.member_dir.join("snapshot"))).expect("create an obstacle");
+    let install = WalBatch { install_snapshot: Some(Arc::default()), ..WalBatch::default() };
+    assert!(wal.write(&install).is_err() && wal.is_synced(wal.position()));
+}
+
+#[test]
+fn log_is_fsynced_before_the_state_file_calls_it_complete() {
+    let dir = tempfile::tempdir().expect("temp dir");
+    let mut wal = Wal::open(dir.path(), GroupId(1), MemberId(1), MemberKind::Data, &MemberLog::default())
+        .expect("open WAL");
+    // The first batch creates the state file, and the last one clears the flag.
+    for (index, lost_tail, is_synced) in [(1, false, true), (2, true, false), (3, false, true)] {
+        wal.write(&WalBatch { lost_tail: Some(lost_tail), ..entries(index..index + 1) }).expect("write");
+        assert_eq!(wal.is_synced(wal.position()), is_synced, "{index}");
+    }
+}
+
+#[test]
+fn failure_of_any_parallel_fsync_is_reported() {
+    let dir = tempfile::tempdir().expect("temp dir");
+    for names in [["missing", "."], [".", "missing"]] {
+        let targets = names.map(|name| SyncTarget::Directory(dir.path().join(name)));
+        sync_or_exit(&targets).expect_err("one directory is missing");
+    }
+}
+
+#[test]
 fn missing_segment_is_corruption() {
     for missing in 0..2 {
         let mut node = NodeDir::new(1, FsyncPolicy::EverySecond);
