@@ -75,7 +75,8 @@ mod tests {
             assert_eq!(reply_len(&[replies, &trailer[..len]].concat(), &marker), replies.len());
             assert_eq!(Trailer::decode(&trailer[..len], &marker).is_some(), len == trailer.len());
         }
-        assert_eq!(reply_len(&trailer, &new_marker()).min(1), 1);
+        let near_miss = format!("{}x", &marker[..marker.len() - 1]);
+        assert!(reply_len(&trailer, &near_miss) > 0 && Trailer::decode(&trailer, &near_miss).is_none());
     }
 
     #[test]

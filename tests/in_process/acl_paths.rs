@@ -6,6 +6,7 @@ use crate::fixture::Fixture;
 use aikv::testing::TestServer;
 use aikv_config::Config;
 use aikv_db::client_id::ClientIndex;
+use aikv_sys::util::digest::sha256_hex;
 
 const FLUSH_CACHE: &str = ">2\r\n$10\r\ninvalidate\r\n_\r\n";
 /// The ways in which a connection of the user `wide` becomes restricted: through a command that the
@@ -73,6 +74,44 @@ fn replies_of_commands_transactions_and_scripts_need_key_permissions() {
     fixture.send(wide, "MULTI\r\nGET other");
     fixture.admin(RESTRICTIONS[0].1);
     assert!(fixture.send(wide, "EXEC").starts_with("*1\r\n-NOPERM"));
+}
+
+#[test]
+fn near_miss_of_a_password_is_refused() {
+    let mut fixture = Fixture::with_users();
+    let hash = sha256_hex(b"sesame");
+    fixture.admin("ACL SETUSER u on >sesame\r\nACL SETUSER disabled off >sesame");
+    fixture.admin(&format!("ACL SETUSER other on >another #{}0", &hash[..63]));
+    let (client, with_hash) = (fixture.server.connect(), format!("u {hash}"));
+    for login in ["u ''", "u sesam", "u sesame!", &with_hash, "other sesame", "disabled sesame"] {
+        for command in ["AUTH", "HELLO 3 AUTH"] {
+            assert!(fixture.send(client, &format!("{command} {login}")).starts_with("-WRONGPASS"), "{login}");
+        }
+    }
+    assert_eq!(fixture.send(client, "AUTH u sesame"), "+OK\r\n");
+}
+
+#[test]
+fn near_miss_of_a_permission_is_refused() {
+    for (rules, allowed, refused) in [
+        ("", "SUBSCRIBE mine:a mine:b", "SUBSCRIBE mine:a other"),
+        ("", "SSUBSCRIBE mine:a mine:b", "SSUBSCRIBE mine:a other"),
+        ("&b*", "PSUBSCRIBE mine:* b*", "PSUBSCRIBE mine:* other*"),
+        ("&b?", "PSUBSCRIBE b?", "PSUBSCRIBE b*"),
+        ("", "PUBLISH mine:a x", "PUBLISH MINE:a x"),
+        ("", "MGET mine:a mine:b", "MGET mine:a other"),
+        ("", "GET mine:a", "GET MINE:a"),
+        ("~exact", "GET exact", "GET exactly"),
+        ("%R~*:b", "SORT mine:a", "SORT mine:a BY *"),
+        ("-select +select|1", "SELECT 1", "SELECT 10"),
+        ("", "CONFIG SET hz 10", "CONFIG SET hz 10 dbfilename other"),
+    ] {
+        let mut fixture = Fixture::with_users();
+        fixture.admin(&format!("ACL SETUSER narrow {rules}"));
+        let client = fixture.login("narrow");
+        assert!(fixture.send(client, refused).starts_with('-'), "{refused}");
+        assert!(!fixture.send(client, allowed).starts_with('-'), "{allowed}");
+    }
 }
 
 #[test]
@@ -289,8 +328,9 @@ fn restore_and_move_cannot_revive_a_rule_with_a_forbidden_key() {
     let client = fixture.login("narrow");
     let restore =
         r#"EVAL "return redis.pcall('RESTORE', KEYS[1], 0, redis.call('GET', 'mine:dump'))" 1 mine:a"#;
+    let allowed_rule_first = "mine:a mine:b AGGREGATION last 10\r\nTS.CREATERULE mine:a SECRET";
     for (rule, reply) in
-        [("SECRET mine:a", "-NOPERM"), ("mine:a SECRET", "-NOPERM"), ("mine:a mine:b", "+OK")]
+        [("SECRET mine:a", "-NOPERM"), (allowed_rule_first, "-NOPERM"), ("mine:a mine:b", "+OK")]
     {
         fixture.admin("FLUSHALL\r\nTS.CREATE SECRET\r\nTS.CREATE mine:a\r\nTS.CREATE mine:b");
         fixture.admin(&format!("TS.CREATERULE {rule} AGGREGATION last 10"));

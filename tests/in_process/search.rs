@@ -486,6 +486,7 @@ fn user_needs_access_to_every_key_that_an_index_can_cover() {
     for (request, is_allowed) in [
         ("FT.CREATE all SCHEMA t TAG", false),
         ("FT.CREATE foreign PREFIX 1 d: SCHEMA t TAG", false),
+        ("FT.CREATE mixed PREFIX 2 own: d: SCHEMA t TAG", false),
         ("FT.CREATE deleting TEMPORARY 1 PREFIX 1 shared: SCHEMA t TAG", false),
         ("FT.CREATE reading PREFIX 1 shared: SCHEMA t TAG", true),
         ("FT.CREATE temporary TEMPORARY 100 PREFIX 1 own: SCHEMA t TAG", true),

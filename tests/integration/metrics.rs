@@ -230,12 +230,15 @@ fn password_and_host_check_restrict_access() {
     fixture.server.connect().line("CONFIG SET metrics-password open:sesame");
     fixture.wait_for("/metrics", "401 Unauthorized");
     assert!(fixture.get("/health").ends_with("ready\n"), "/health needs no password");
-    // The two credentials below are `prometheus:open:sesame` and `prometheus:sesame` in Base64.
+    // The credentials are in Base64. The first is `prometheus:open:sesame`.
     let with = |code: &str| {
         fixture.send_raw(format!("GET /metrics HTTP/1.1\r\nAuthorization: Basic {code}\r\n\r\n").as_bytes())
     };
     assert!(with("cHJvbWV0aGV1czpvcGVuOnNlc2FtZQ==").starts_with("HTTP/1.1 200 "));
-    assert!(with("cHJvbWV0aGV1czpzZXNhbWU=").starts_with("HTTP/1.1 401 "));
+    // These are `u:`, `u:sesame`, `u:open:sesam` and `u:open:sesame!`.
+    for near_miss in ["dTo=", "dTpzZXNhbWU=", "dTpvcGVuOnNlc2Ft", "dTpvcGVuOnNlc2FtZSE="] {
+        assert!(with(near_miss).starts_with("HTTP/1.1 401 "), "{near_miss}");
+    }
 }
 
 #[test]

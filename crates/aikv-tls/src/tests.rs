@@ -288,15 +288,41 @@ fn cluster_port_needs_a_certificate_even_if_clients_do_not() {
     let client =
         Arc::new(builder.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth());
     let (anonymous, cluster_port) = (TlsContext { client, ..node.clone() }, node.for_cluster_port());
-    let accepts = |server, client| {
-        let (near, far, _) = stream_pair(1);
-        let mut server = TlsStream::accept(near, server).unwrap();
-        let mut client = TlsStream::connect(far, client, "host").unwrap();
-        let mut steps = std::iter::repeat_with(|| client.handshake().and(server.handshake()));
-        steps.find(|step| !matches!(step, Ok(false))).unwrap().is_ok()
-    };
-    assert!(accepts(&node, &anonymous) && accepts(&cluster_port, &node));
-    assert!(!accepts(&cluster_port, &anonymous));
+    assert!(can_connect(&node, &anonymous) && can_connect(&cluster_port, &node));
+    assert!(!can_connect(&cluster_port, &anonymous));
+}
+
+/// Returns true if both sides complete the handshake.
+fn can_connect(server: &TlsContext, client: &TlsContext) -> bool {
+    let (near, far, _) = stream_pair(1);
+    let mut server = TlsStream::accept(near, server).unwrap();
+    let mut client = TlsStream::connect(far, client, "host").unwrap();
+    let mut steps = std::iter::repeat_with(|| Some(client.handshake().ok()? & server.handshake().ok()?));
+    steps.find(|step| *step != Some(false)).unwrap().is_some()
+}
+
+#[test]
+fn trusted_certificate_is_refused_without_its_key() {
+    for protocol in ["TLSv1.2", "TLSv1.3"] {
+        let (_dir, config, honest) = context(protocol);
+        let (provider, versions) = (honest.client.crypto_provider(), ciphers::versions(protocol).unwrap());
+        let trust = load_trust_store(&config, provider).unwrap();
+        let identities =
+            [TlsRole::Server, TlsRole::Client].map(|role| load_identity(&config, provider, role).unwrap());
+        for (certificate, key) in [(0, 0), (0, 1), (1, 0), (1, 1)] {
+            let shown = CertifiedKey::new(identities[certificate].cert.clone(), identities[key].key.clone());
+            let (shown, auth) = (Arc::new(shown), TlsAuthClients::Yes);
+            let server = server_config(&config, auth, provider, &versions, trust.clone(), shown.clone());
+            let client = client_config(provider, &versions, trust.clone(), shown);
+            let peer = TlsContext {
+                server: server.unwrap().into(),
+                client: client.unwrap().into(),
+                ..honest.clone()
+            };
+            let accepted = [can_connect(&honest, &peer), can_connect(&peer, &honest)];
+            assert_eq!(accepted, [certificate == key; 2], "{protocol}, certificate {certificate}");
+        }
+    }
 }
 
 #[test]

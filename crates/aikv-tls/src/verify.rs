@@ -495,6 +495,15 @@ mod tests {
     }
 
     #[test]
+    fn name_of_a_configured_certificate_is_not_trusted_with_another_key() {
+        let [ca, impostor] = [(); 2].map(|()| issue("ca", None, |_| ()));
+        assert_eq!(refusals(&ca, &[&ca]), ["", ""]);
+        for leaf in [&impostor, &issue("leaf", Some(&impostor), ordinary)] {
+            assert!(!refusals(&ca, &[leaf]).contains(&String::new()));
+        }
+    }
+
+    #[test]
     fn leaf_with_ca_flag_must_be_current_and_fit_its_role() {
         let ca = issue("ca", None, |_| ());
         let leaf = |change: Change| issue("leaf", Some(&ca), change);

@@ -491,7 +491,8 @@ fn explain_tls_error(error: io::Error) -> io::Error {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::io::Write;
+    use crate::net::cluster::blocking::{DialParams, connect_authenticated};
+    use std::io::{BufRead, BufReader, Write};
 
     /// Reads from a connection whose peer has sent a few bytes and closed it.
     fn read_after_close(prepare: fn(&mut NodeConn)) -> io::Result<bool> {
@@ -507,5 +508,33 @@ mod tests {
         assert!(read_after_close(|_| {}).is_ok_and(|more| !more));
         let closed = read_after_close(NodeConn::mark_read_closed);
         assert!(closed.is_err_and(|error| error.kind() == ErrorKind::UnexpectedEof));
+    }
+
+    #[test]
+    fn both_dialers_accept_only_the_whole_tag_of_the_expected_node() {
+        let good = ("b", "secret", 64);
+        for case in [good, ("b", "other", 64), ("b", "secret", 63), ("b", "secret", 0), ("c", "secret", 64)] {
+            let (node_id, secret, tag_len) = case;
+            let reply_to = |nonce: &str| {
+                let (dialer, acceptor) = (Hello { node_id: "a", nonce }, Hello { node_id, nonce: "n" });
+                let tag = auth_tag(secret, "accept", dialer, acceptor);
+                format!("{} {node_id} n {}", greeting(), &tag[..tag_len])
+            };
+            let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+            let (address, cluster_secret) = (listener.local_addr().unwrap(), "secret".to_owned());
+            let params =
+                DialParams { my_id: "a".into(), node_id: "b".into(), address, cluster_secret, tls: None };
+            let blocking =
+                std::thread::spawn(move || connect_authenticated(&params, Duration::from_secs(600)).is_ok());
+            let mut stream = listener.accept().unwrap().0;
+            let hello = BufReader::new(&stream).lines().next().unwrap().unwrap();
+            writeln!(stream, "{}", reply_to(hello.split(' ').nth(2).unwrap())).unwrap();
+
+            let plaintext = ClusterTls { context: None, required: false };
+            let mut conn = NodeConn::dial(address, None, "b".into(), &plaintext).unwrap();
+            conn.state = ConnState::AwaitingHello;
+            let is_accepted = conn.advance_handshake(&reply_to(&conn.nonce), "a", Some("secret")).is_ok();
+            assert_eq!([is_accepted, blocking.join().unwrap()], [case == good; 2], "{case:?}");
+        }
     }
 }

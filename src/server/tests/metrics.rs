@@ -115,11 +115,22 @@ fn keys_are_shown_only_with_an_open_plaintext_port_or_a_metrics_password() {
 }
 
 #[test]
+fn protected_mode_refuses_remote_requests_for_metrics() {
+    let mut router = Router::default();
+    router.update(TestServer::new(config_with(&[])).metrics_snapshot(true));
+    for (is_local, status) in [(true, b"HTTP/1.1 200"), (false, b"HTTP/1.1 403")] {
+        let response = router.respond(b"GET /metrics HTTP/1.1\r\nHost: localhost\r\n\r\n", is_local, 0);
+        assert!(response.unwrap().starts_with(status), "{is_local}");
+    }
+}
+
+#[test]
 fn remote_request_with_a_host_name_gets_metrics_but_no_dashboard_data() {
     let mut router = Router::default();
     router.update(TestServer::new(config_with(&[("protected-mode", "no")])).metrics_snapshot(true));
     for (path, host, status) in [
         ("/data", "site.example", "403"),
+        ("/data", "localhost.site.example", "403"),
         ("/data", "localhost:8379", "200"),
         ("/metrics", "aikv", "200"),
         ("/livez", "aikv", "200"),

@@ -1,6 +1,9 @@
 //! CLUSTER MEET: concurrent commands, failures, passwords and ports.
 
 use super::harness::{Cluster, text};
+use aikv_cluster::meet::MeetRequest;
+use aikv_cluster::meet::auth::{Credential, Initiator};
+use aikv_sys::util::digest::sha256_hex;
 use aikv_testkit::port::free_port;
 use aikv_testkit::{Reply, ServerProcess, wait_until};
 use std::io::{Read, Write};
@@ -268,7 +271,14 @@ fn server_with_password_does_not_join_a_stranger() {
     let (protected, stranger) = (protected_servers(1), Cluster::start(1, &ENABLED));
     let mut app = protected.nodes[0].connect();
     assert_eq!(app.line("AUTH app app-password"), ok());
-    for password in ["\"\"", "app-password"] {
+    // A user without a password admits other servers only if that user is an enabled administrator.
+    let mut admin = protected.nodes[0].connect();
+    admin.line("AUTH admin-password");
+    for user in ["guest on nopass +cluster", "retired off nopass +@all"] {
+        assert_eq!(admin.line(&format!("ACL SETUSER {user}")), ok());
+        stranger.run_ok(0, &format!("ACL SETUSER {user} on +@all"));
+    }
+    for password in ["\"\"", "app-password", "replica-passwor"] {
         stranger.run_ok(0, &format!("CONFIG SET masterauth {password}"));
         stranger.run(0, &meet_line(protected.nodes[0].port)).assert_error("no administrator password");
         app.line(&meet_line(stranger.nodes[0].port)).assert_error("no administrator password");
@@ -279,11 +289,26 @@ fn server_with_password_does_not_join_a_stranger() {
 }
 
 #[test]
+fn meet_proof_is_valid_only_in_full_and_on_its_connection_and_allows_no_command() {
+    let cluster = protected_servers(1);
+    let [mut client, mut other] = [(); 2].map(|()| cluster.nodes[0].connect());
+    let credential = Credential::new(sha256_hex(b"cluster meet replica-password"));
+    let request = MeetRequest::Check { process_id: String::new(), is_node: true };
+    let mut initiator = Initiator::new(vec![credential], "nonce".to_owned(), request);
+    assert!(initiator.on_reply(Ok(&text(client.line("CLUSTER INVITE CHALLENGE")))).is_ok());
+    let prove = initiator.command().join(" ");
+    other.line(&prove).assert_error("WRONGPASS");
+    client.line(&prove[..prove.len() - 1]).assert_error("WRONGPASS");
+    assert!(initiator.on_reply(Ok(&text(client.line(&prove)))).is_ok());
+    client.line("DBSIZE").assert_error("NOPERM");
+}
+
+#[test]
 fn neither_a_password_hash_nor_a_replaced_password_admits_a_node() {
     let cluster = Cluster::start(2, &ENABLED);
     let (mut owner, meet) = (cluster.nodes[0].connect(), meet_line(cluster.nodes[0].port));
     assert_eq!(owner.line("CONFIG SET requirepass old"), ok());
-    let hash = aikv_sys::util::digest::sha256_hex(b"old");
+    let hash = sha256_hex(b"old");
     cluster.run_ok(1, &format!("ACL SETUSER copy on +@all #{hash}"));
     cluster.run_ok(1, &format!("CONFIG SET masterauth {hash}"));
     cluster.run(1, &meet).assert_error("masterauth or cluster-secret-file");
