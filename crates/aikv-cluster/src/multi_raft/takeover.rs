@@ -21,10 +21,9 @@ use std::sync::Arc;
 
 /// Time to wait for a regular election before forcing a takeover.
 const TAKEOVER_GRACE_US: u64 = 3_000_000;
-/// For this long after its promotion, a primary replies OK to `CLUSTER FAILOVER TAKEOVER`. The node may have
-/// been promoted just before the command arrived: a takeover on another node can restore the metadata quorum,
-/// which lets this node fail over automatically.
-const RECENT_PROMOTION_US: u64 = 30_000_000;
+/// For this many grace periods after its promotion, a primary replies OK to `CLUSTER FAILOVER TAKEOVER`. The
+/// node may have failed over automatically while the operator waited for the takeovers of other shards.
+const RECENT_PROMOTION_GRACE_PERIODS: u64 = 10;
 
 /// After another node reports contact with a metadata leader, this node waits this long before it may replace
 /// the metadata group.
@@ -53,7 +52,8 @@ impl MultiRaft {
     pub(super) fn schedule_takeover(&mut self, proposal_id: ProposalId, ready: &mut MultiRaftReady) {
         let is_leader = self.groups.data().is_leader() && self.groups.meta().group.has_leader();
         let result = if is_leader {
-            let is_recent = self.last_replica_us.is_some_and(|us| self.now_us < us + RECENT_PROMOTION_US);
+            let recent_us = RECENT_PROMOTION_GRACE_PERIODS * self.extend_timeout_us(TAKEOVER_GRACE_US);
+            let is_recent = self.last_replica_us.is_some_and(|us| self.now_us < us + recent_us);
             if is_recent { Ok(()) } else { Err(TopologyError::AlreadyPrimary) }
         } else if self.groups.data().log().last_id().index == LogIndex::ZERO {
             Err(TopologyError::NoData)

@@ -4,7 +4,7 @@ use super::*;
 use crate::ids::{GroupId, MemberId, MigrationId, ProposalId, ShardId, SlotRange};
 use crate::raft_group::storage::MAX_ENTRY_BYTES;
 use crate::raft_group::{ApplyResult, ApplyTask, SnapshotSource};
-use crate::topology::JoiningNode;
+use crate::topology::{JoiningNode, TopologyError};
 use raft::eraftpb::Entry;
 
 struct TestNode {
@@ -209,6 +209,27 @@ fn restart_with_outdated_topology_keeps_newer_data_member() {
     node.run();
     assert_eq!(node.raft.data_member_id(), MemberId(33));
     assert_eq!(node.dropped, [GroupMember { group_id: GroupId(11), member_id: MemberId(13) }]);
+}
+
+fn proposal_results(ready: MultiRaftReady) -> Vec<Result<(), TopologyError>> {
+    let result_of = |event| match event {
+        ClusterEvent::ProposalResult { result, .. } => Some(result),
+        _ => None,
+    };
+    ready.events.into_iter().filter_map(result_of).collect()
+}
+
+#[test]
+fn primary_accepts_a_takeover_for_as_long_as_the_takeovers_of_other_shards_can_take() {
+    let mut node = TestNode::new();
+    // With this timing, each takeover waits for nine seconds.
+    (node.raft.timing, node.raft.last_replica_us) = (Timing::from_ms(1200), Some(0));
+    for (seconds, expected) in [(89, Ok(())), (91, Err(TopologyError::AlreadyPrimary))] {
+        let mut ready = MultiRaftReady::default();
+        node.raft.now_us = seconds * 1_000_000;
+        node.raft.schedule_takeover(ProposalId(1), &mut ready);
+        assert_eq!(proposal_results(ready), [expected]);
+    }
 }
 
 /// The node restarts after it has persisted the cluster's topology, but before it has created the data member
