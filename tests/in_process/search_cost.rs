@@ -1,9 +1,10 @@
-//! The limits on the work of indexing and of single query steps, the availability of an index, and the cost
-//! of embeddings.
+//! The limits on the work of indexing and of single query steps, the availability of an index, the cost of
+//! embeddings, and the cost and the recall of loaded indexes.
 
 use aikv::testing::TestServer;
 use aikv_config::Config;
 use aikv_db::client_id::ClientIndex;
+use aikv_db::search::saved::SavedCatalog;
 use aikv_sys::util::rng::Rng;
 use aikv_testkit::encode_request;
 
@@ -383,4 +384,128 @@ fn fpha_rounds_the_arrays_of_numbers_in_the_new_value() {
         session.call(&format!("JSON.SET k $ [{doubles}] {option}"));
         session.expect("JSON.DEBUG MEMORY k", bytes);
     }
+}
+
+/// An index whose documents have the same vector in an HNSW field and in an exact field.
+struct Vectors {
+    session: Session,
+    rng: Rng,
+    /// The queries of [`Vectors::recall`].
+    queries: Vec<String>,
+}
+
+fn random_vector(rng: &mut Rng) -> String {
+    (0..16).map(|_| char::from(b'!' + rng.below(90) as u8)).collect()
+}
+
+impl Vectors {
+    const COUNT: usize = 3_000;
+
+    fn new() -> Vectors {
+        let options = "TYPE INT8 DIM 16 DISTANCE_METRIC L2";
+        let session = Session::new(&[&format!(
+            "FT.CREATE i SCHEMA v AS graph VECTOR HNSW 10 {options} M 8 EF_CONSTRUCTION 64 \
+             v AS exact VECTOR FLAT 6 {options}"
+        )]);
+        let mut rng = Rng::from_seed(1);
+        let queries = (0..200).map(|_| random_vector(&mut rng)).collect();
+        let mut vectors = Vectors { session, rng, queries };
+        for key in 0..Vectors::COUNT {
+            vectors.write(key);
+        }
+        vectors
+    }
+
+    fn write(&mut self, key: usize) {
+        self.session.call(&format!("HSET k{key} v {}", random_vector(&mut self.rng)));
+    }
+
+    fn delete(&mut self, key: usize) {
+        self.session.expect(&format!("DEL k{key}"), ":1");
+    }
+
+    fn expire(&mut self, key: usize) {
+        self.session.expect(&format!("PEXPIRE k{key} 1"), ":1");
+        self.session.server.advance_ms(2);
+        self.session.expect(&format!("EXISTS k{key}"), ":0");
+    }
+
+    fn recall(&mut self) -> f64 {
+        self.session.settle();
+        let mut found = 0;
+        for query in &self.queries {
+            let [graph, exact] = ["@graph~$q~EF_RUNTIME~16", "@exact~$q"].map(|field| {
+                self.session
+                    .call(&format!("FT.SEARCH i *=>[KNN~10~{field}] NOCONTENT PARAMS 2 q {query} DIALECT 2"))
+            });
+            let keys = exact.split(' ').filter(|word| word.starts_with('k'));
+            found += keys.filter(|key| graph.split(' ').any(|word| word == *key)).count();
+        }
+        found as f64 / (10 * self.queries.len()) as f64
+    }
+
+    fn snapshot(&mut self) -> SavedCatalog {
+        self.session.settle();
+        SavedCatalog::with_graphs_of(&self.session.server.search)
+    }
+
+    /// Builds the index from the current keys and an older graph, as a start from an AOF does.
+    fn restart(&mut self, snapshot: &SavedCatalog) {
+        let server = &mut *self.session.server;
+        snapshot.install(&mut server.search, &mut server.keyspace, &server.config).unwrap();
+    }
+}
+
+/// Changes more and more of the vectors since one snapshot, and compares a server that restarts each time
+/// with one that does not.
+fn check_recall_after(change: fn(&mut Vectors, usize), percentages: &[usize]) {
+    let (mut running, mut restarted) = (Vectors::new(), Vectors::new());
+    running.session.settle();
+    let snapshot = restarted.snapshot();
+    let mut keys = (0..Vectors::COUNT).peekable();
+    for percent in percentages {
+        while let Some(key) = keys.next_if(|key| *key < Vectors::COUNT * percent / 100) {
+            change(&mut running, key);
+            change(&mut restarted, key);
+        }
+        restarted.restart(&snapshot);
+        assert_same_recall(&mut running, &mut restarted);
+    }
+}
+
+#[track_caller]
+fn assert_same_recall(running: &mut Vectors, restarted: &mut Vectors) {
+    let (expected, recall) = (running.recall(), restarted.recall());
+    println!("recall {recall} after the restart, and {expected} without it");
+    assert!(expected > 0.8 && recall > expected - 0.02);
+}
+
+#[test]
+fn restart_after_deletions_keeps_the_recall() {
+    check_recall_after(Vectors::delete, &[0, 12, 50, 90]);
+}
+
+#[test]
+fn restart_after_expiry_keeps_the_recall() {
+    check_recall_after(Vectors::expire, &[12, 50]);
+}
+
+#[test]
+fn restart_after_replaced_vectors_keeps_the_recall() {
+    check_recall_after(Vectors::write, &[12, 50]);
+}
+
+#[test]
+fn ten_restarts_after_few_deletions_keep_the_recall() {
+    let (mut running, mut restarted) = (Vectors::new(), Vectors::new());
+    running.session.settle();
+    for round in 0..10 {
+        let snapshot = restarted.snapshot();
+        for key in round * 150..(round + 1) * 150 {
+            running.delete(key);
+            restarted.delete(key);
+        }
+        restarted.restart(&snapshot);
+    }
+    assert_same_recall(&mut running, &mut restarted);
 }

@@ -15,6 +15,9 @@ use crate::{NodeId, VectorIndex, mix};
 use std::fmt;
 
 const VERSION: u8 = 1;
+/// An import copies nothing if more than one in this many saved nodes has lost its vector. A repair cannot
+/// replace a path through several missing nodes, and such paths are then common.
+const NODES_PER_MISSING_NODE: usize = 8;
 
 /// Saved links are corrupt, or do not belong to the index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -69,12 +72,17 @@ impl GraphSnapshot {
 /// A link is created in both directions when the second of its two nodes is read. The graph is therefore
 /// valid after every step, whatever the input. Do not search the graph before the last step, however, because
 /// links are still missing.
+///
+/// The neighbors of a node whose vector is gone are linked to each other, as after a removal. If too many
+/// vectors are gone, all others stay unlinked, so that the owner builds a new graph.
 #[derive(Default)]
 pub struct GraphImport {
     /// The number of bytes that have been read after the version.
     offset: usize,
     /// The position of the next node.
     position: usize,
+    /// The offsets of the saved nodes whose vectors are gone.
+    missing: Vec<usize>,
     /// The nodes for which some saved links could not be restored.
     damaged: Vec<NodeId>,
 }
@@ -84,7 +92,7 @@ pub struct GraphImport {
 pub enum ImportStep {
     /// The links of one node were copied, which takes about a microsecond.
     Copied,
-    /// A node got replacements for its missing neighbors, which can take as long as a search.
+    /// Links to a missing node were replaced, which can take as long as a search.
     Repaired,
     /// No node is left to copy or repair.
     Finished,
@@ -94,10 +102,20 @@ impl GraphImport {
     /// Handles one node. `nodes` holds the current ID of each saved node, or `None` if its vector is gone.
     /// The import stops reading at malformed data, and the remaining vectors stay unlinked.
     pub fn step(&mut self, index: &mut VectorIndex, saved: &[u8], nodes: &[Option<NodeId>]) -> ImportStep {
+        if self.position == 0 && is_outdated(nodes) {
+            return ImportStep::Finished;
+        }
         if self.position < nodes.len() {
             let is_valid = self.copy_next(index, saved, nodes).is_some();
             self.position = if is_valid { self.position + 1 } else { nodes.len() };
             return ImportStep::Copied;
+        }
+        if let Some(offset) = self.missing.pop() {
+            if let (Some((graph, codes)), Some(node)) = (index.graph_mut(), EncodedNode::read(saved, offset))
+            {
+                node.reconnect_neighbors(graph, codes, nodes);
+            }
+            return ImportStep::Repaired;
         }
         let Some(id) = self.damaged.pop() else { return ImportStep::Finished };
         if let Some((graph, codes)) = index.graph_mut() {
@@ -110,19 +128,18 @@ impl GraphImport {
 
     /// Returns `None` if the data is malformed.
     fn copy_next(&mut self, index: &mut VectorIndex, saved: &[u8], nodes: &[Option<NodeId>]) -> Option<()> {
-        let (&levels, mut rest) = saved.strip_prefix(&[VERSION])?.get(self.offset..)?.split_first()?;
-        let levels = Some(usize::from(levels)).filter(|levels| *levels <= MAX_LEVEL + 1)?;
-        let levels: Vec<&[[u8; 4]]> = (0..levels).map(|_| take_links(&mut rest)).collect::<Option<_>>()?;
-        self.offset = saved.len() - 1 - rest.len();
+        let EncodedNode { levels, end } = EncodedNode::read(saved, self.offset)?;
+        let offset = std::mem::replace(&mut self.offset, end);
         let Some(id) = nodes[self.position].filter(|id| !levels.is_empty() && index.take_unlinked(*id))
         else {
+            self.missing.push(offset);
             return Some(());
         };
         let (graph, _) = index.graph_mut()?;
         graph.add_node(id, levels.len());
         let mut is_damaged = false;
         for (level, links) in levels.into_iter().enumerate() {
-            for position in links.iter().map(|link| u32::from_le_bytes(*link) as usize) {
+            for position in positions(links) {
                 match nodes.get(position).copied().flatten() {
                     Some(_) if position >= self.position => {}
                     Some(other) if can_connect(graph, id, other, level) => graph.connect(id, other, level),
@@ -133,6 +150,44 @@ impl GraphImport {
         self.damaged.extend(is_damaged.then_some(id));
         Some(())
     }
+}
+
+fn is_outdated(nodes: &[Option<NodeId>]) -> bool {
+    nodes.iter().filter(|id| id.is_none()).count() > nodes.len() / NODES_PER_MISSING_NODE
+}
+
+/// One node of an encoded [`GraphSnapshot`].
+struct EncodedNode<'a> {
+    /// For each level from 0 upward, the positions of the neighbors.
+    levels: Vec<&'a [[u8; 4]]>,
+    /// The offset of the next node.
+    end: usize,
+}
+
+impl EncodedNode<'_> {
+    /// Returns `None` if the data is malformed. Offsets do not count the version.
+    fn read(saved: &[u8], offset: usize) -> Option<EncodedNode<'_>> {
+        let (&levels, mut rest) = saved.strip_prefix(&[VERSION])?.get(offset..)?.split_first()?;
+        let levels = Some(usize::from(levels)).filter(|levels| *levels <= MAX_LEVEL + 1)?;
+        let levels = (0..levels).map(|_| take_links(&mut rest)).collect::<Option<_>>()?;
+        Some(EncodedNode { levels, end: saved.len() - 1 - rest.len() })
+    }
+
+    /// Repairs the graph as if this node had just been removed from it.
+    fn reconnect_neighbors(&self, graph: &mut Graph, codes: &Codes, nodes: &[Option<NodeId>]) {
+        for (level, links) in self.levels.iter().enumerate() {
+            let ids =
+                positions(links).take(graph.capacity(level)).filter_map(|position| *nodes.get(position)?);
+            let mut neighbors: Vec<NodeId> = ids.filter(|id| graph.levels(*id) > level).collect();
+            neighbors.sort_unstable();
+            neighbors.dedup();
+            graph.reconnect(codes, &neighbors, level);
+        }
+    }
+}
+
+fn positions(links: &[[u8; 4]]) -> impl Iterator<Item = usize> {
+    links.iter().map(|link| u32::from_le_bytes(*link) as usize)
 }
 
 fn take_links<'a>(input: &mut &'a [u8]) -> Option<&'a [[u8; 4]]> {

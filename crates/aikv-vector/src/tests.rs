@@ -456,9 +456,13 @@ fn imported_graph_equals_the_snapshot_or_is_repaired() {
         }
     }
 
+    let (mut most, nodes) = unlinked_copy(&model, |id| !id.get().is_multiple_of(10));
+    import(&mut most, &saved, &nodes);
+    assert_eq!((check_graph(&most), most.unlinked_len()), (0, 0));
+
     let (mut half, nodes) = unlinked_copy(&model, |id| id.get().is_multiple_of(2));
     import(&mut half, &saved, &nodes);
-    assert_eq!((check_graph(&half), half.unlinked_len()), (0, 0));
+    assert_eq!(half.unlinked_len(), half.len());
 }
 
 #[test]
@@ -495,7 +499,7 @@ fn graph_stays_valid_if_vectors_change_during_an_import() {
 fn corrupt_snapshots_give_valid_graphs() {
     let mut model = Model::new(Metric::L2, 4, 30);
     let saved = encode(&model.index.graph_snapshot().unwrap());
-    let (empty, nodes) = unlinked_copy(&model, |_| true);
+    let (empty, nodes) = unlinked_copy(&model, |id| !id.get().is_multiple_of(10));
     for at in 0..saved.len() {
         let mut corrupt = saved.clone();
         corrupt[at] ^= 1 << model.rng.below(8);

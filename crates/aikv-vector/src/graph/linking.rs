@@ -167,15 +167,20 @@ impl Graph {
             for neighbor in &neighbors {
                 self.disconnect(id, *neighbor, level);
             }
-            // Consecutive groups share a node, which connects the groups to each other.
-            for start in (0..neighbors.len()).step_by(REPAIR_GROUP - 1) {
-                self.repair(codes, &neighbors[start..neighbors.len().min(start + REPAIR_GROUP)], level);
-            }
-            for neighbor in &neighbors {
-                self.replenish(codes, *neighbor, &neighbors, level);
-            }
+            self.reconnect(codes, &neighbors, level);
         }
         self.remove_node(id);
+    }
+
+    /// Links the former neighbors of a removed node to each other. They must be distinct, and on `level`.
+    pub(crate) fn reconnect(&mut self, codes: &Codes, neighbors: &[NodeId], level: usize) {
+        // Consecutive groups share a node, which connects the groups to each other.
+        for start in (0..neighbors.len()).step_by(REPAIR_GROUP - 1) {
+            self.repair(codes, &neighbors[start..neighbors.len().min(start + REPAIR_GROUP)], level);
+        }
+        for neighbor in neighbors {
+            self.replenish(codes, *neighbor, neighbors, level);
+        }
     }
 
     /// Adds the shortest links that connect the group again (Kruskal's algorithm). Also links two members if
