@@ -386,6 +386,61 @@ fn fpha_rounds_the_arrays_of_numbers_in_the_new_value() {
     }
 }
 
+/// Returns the steps of background work that the indexes need after a load.
+fn steps_after_load(prefixes: &[String]) -> usize {
+    let mut session = Session::new(&[]);
+    for prefix in prefixes {
+        session.expect(&format!("FT.CREATE {prefix} PREFIX 1 {prefix} SCHEMA n NUMERIC"), "OK");
+    }
+    session.call(&format!("MSET {}", list(20_000, " ", |key| format!("other{key} x"))));
+    for tenant in 0..20 {
+        session.call(&format!("HSET t{tenant}:doc n 1"));
+    }
+    let server = &mut *session.server;
+    SavedCatalog::definitions_of(&server.search)
+        .install(&mut server.search, &mut server.keyspace, &server.config)
+        .unwrap();
+    let steps = (0..).find(|_| server.search.step_background_work(&mut server.keyspace).is_none()).unwrap();
+    assert_eq!(server.search.iter().map(|entry| entry.index().len()).sum::<usize>(), 20);
+    steps
+}
+
+#[test]
+fn load_scans_the_keys_once_for_all_indexes() {
+    let one = steps_after_load(&["t".to_owned()]);
+    let many = steps_after_load(&Vec::from_iter((0..20).map(|tenant| format!("t{tenant}:"))));
+    assert!(many < 2 * one, "{many} steps, against {one}");
+}
+
+#[test]
+fn shared_scan_is_complete_although_its_indexes_change() {
+    for change in ["FT.DROPINDEX a", "FT.ALTER b SCHEMA ADD t TAG", "FT.CREATE c SCHEMA n NUMERIC"] {
+        let mut session = Session::new(&[]);
+        for (db, keys) in [(1, 100), (0, 500)] {
+            session.call(&format!("SELECT {db}"));
+            for key in 0..keys {
+                session.call(&format!("HSET {key} n 1"));
+            }
+            for index in ["a", "b", "i"] {
+                session.expect(&format!("FT.CREATE {index} SKIPINITIALSCAN SCHEMA n NUMERIC"), "OK");
+            }
+        }
+        let server = &mut *session.server;
+        server.search.rescan_all();
+        for _ in 0..6 {
+            server.search.step_background_work(&mut server.keyspace);
+        }
+        assert!(server.search.iter().all(|entry| (1..500).contains(&entry.index().len())));
+        session.expect(change, "OK");
+        session.expect("SWAPDB 0 1", "OK");
+        assert_eq!(session.call(COUNT), "*1 :100");
+        session.settle();
+        for entry in session.server.search.iter() {
+            assert_eq!(entry.index().len(), [100, 500][entry.db()], "{change}");
+        }
+    }
+}
+
 /// An index whose documents have the same vector in an HNSW field and in an exact field.
 struct Vectors {
     session: Session,

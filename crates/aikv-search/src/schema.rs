@@ -138,11 +138,6 @@ impl Schema {
         let fields = [&self.language_field, &self.score_field, &self.payload_field];
         fields.iter().any(|field| field.as_deref() == Some(name))
     }
-
-    /// Returns true if `key` starts with one of the prefixes.
-    pub fn covers_key(&self, key: &[u8]) -> bool {
-        self.prefixes.is_empty() || self.prefixes.iter().any(|prefix| key.starts_with(prefix))
-    }
 }
 
 /// One entry of the SCHEMA clause.

@@ -1,15 +1,10 @@
 //! [`Backlog`], the keys that an index must read before it agrees with the keyspace.
 
-use super::document::KeyDocuments;
-use crate::budget::Budget;
+use super::scan::SharedPass;
 use aikv_search::index::{DocId, Index};
-use aikv_search::work::Progress;
 use std::collections::BTreeSet;
+use std::rc::Rc;
 
-/// The work that is charged for looking at one key without indexing it.
-pub(super) const KEY_WORK: usize = 20;
-/// Number of keys to take from the database at a time.
-const SCAN_BATCH_KEYS: usize = 64;
 /// Queries wait for this much work of a rescan, about 20 ms. In a small index, FT.ALTER and FT.SYNUPDATE
 /// are thus visible to the next query.
 const AWAITED_RESCAN_WORK: usize = 2_000_000;
@@ -25,16 +20,11 @@ pub(super) enum ScanReason {
     Loaded,
 }
 
-/// A pass over the keys of the database.
+/// The need to read all keys of the database.
 struct KeyScan {
     reason: ScanReason,
-    /// `None` once the last batch has been taken.
-    cursor: Option<u64>,
-    /// The keys of the current batch that start with one of the index's prefixes.
-    batch: Vec<Box<[u8]>>,
-    visited_keys: usize,
-    /// The number of keys in the database when the most recent batch was taken.
-    total_keys: usize,
+    /// `None` until the scan begins.
+    pass: Option<SharedPass>,
     spent_steps: usize,
 }
 
@@ -65,8 +55,34 @@ impl Backlog {
     /// Starts to index all keys of the database, from the beginning.
     pub(super) fn start_scan(&mut self, reason: ScanReason) {
         let reason = self.scan_reason().map_or(reason, |earlier| earlier.max(reason));
-        let (cursor, batch) = (Some(0), Vec::new());
-        self.scan = Some(KeyScan { reason, cursor, batch, visited_keys: 0, total_keys: 0, spent_steps: 0 });
+        self.scan = Some(KeyScan { reason, pass: None, spent_steps: 0 });
+    }
+
+    /// Returns true if queries wait for a scan that has not begun, and that will therefore find every key.
+    pub(super) fn awaits_full_scan(&self) -> bool {
+        self.has_blocking_scan() && self.pass().is_none()
+    }
+
+    /// Begins the scan with a pass that has taken no keys yet.
+    pub(super) fn join(&mut self, pass: &SharedPass) {
+        self.scan.as_mut().expect("the index needs a scan").pass = Some(Rc::clone(pass));
+    }
+
+    pub(super) fn pass(&self) -> Option<&SharedPass> {
+        self.scan.as_ref()?.pass.as_ref()
+    }
+
+    pub(super) fn is_in(&self, pass: &SharedPass) -> bool {
+        self.pass().is_some_and(|own| Rc::ptr_eq(own, pass))
+    }
+
+    /// Returns true if the only updates left are the keys that the scan has yet to reach.
+    pub(super) fn needs_keys(&self) -> bool {
+        self.written.is_empty() && self.pass().is_none_or(|pass| !pass.borrow().is_finished())
+    }
+
+    pub(super) fn end_scan(&mut self) {
+        self.scan = None;
     }
 
     /// Starts to remove the documents whose keys were deleted without an entry in the change log.
@@ -86,8 +102,7 @@ impl Backlog {
     }
 
     pub(super) fn add_written(&mut self, key: &[u8]) {
-        let will_find_key = |scan: &KeyScan| scan.cursor == Some(0) && scan.reason != ScanReason::Redefined;
-        if !self.scan.as_ref().is_some_and(will_find_key) {
+        if !self.awaits_full_scan() {
             self.key_bytes += usize::from(self.written.insert(key.into())) * queued_bytes(key);
         }
     }
@@ -138,9 +153,12 @@ impl Backlog {
     }
 
     pub(super) fn scan_fraction(&self) -> f64 {
-        let fraction = |scan: &KeyScan| (scan.visited_keys as f64 / scan.total_keys.max(1) as f64).min(0.99);
         // Clients poll for 1 to learn that all their writes are indexed.
-        self.scan.as_ref().map_or(if self.written.is_empty() { 1.0 } else { 0.99 }, fraction)
+        match self.scan {
+            Some(_) => self.pass().map_or(0.0, |pass| pass.borrow().fraction().min(0.99)),
+            None if self.written.is_empty() => 1.0,
+            None => 0.99,
+        }
     }
 
     /// Returns the next key that may have been deleted.
@@ -154,31 +172,8 @@ impl Backlog {
         Some(index.key(id).into())
     }
 
-    /// Returns the next key to index. If there is none, advances the scan instead: takes the next batch of
-    /// keys or, after the last batch, applies the vector graphs that were loaded from a file.
-    pub(super) fn next_update(
-        &mut self,
-        index: &mut Index,
-        keys: KeyDocuments<'_>,
-        work: &Budget,
-    ) -> Option<Box<[u8]>> {
-        if let Some(key) = self.written.first().cloned().or_else(|| self.scan.as_mut()?.batch.pop()) {
-            return Some(key);
-        }
-        let scan = self.scan.as_mut()?;
-        let Some(cursor) = scan.cursor else {
-            self.scan.take_if(|_| index.finish_loading(work) == Progress::Done);
-            return None;
-        };
-        let (database, schema) = (keys.ks.db(keys.db), index.schema());
-        let next = database.scan(cursor, SCAN_BATCH_KEYS, &mut |entry| {
-            scan.visited_keys += 1;
-            if schema.covers_key(entry.key()) {
-                scan.batch.push(entry.key().into());
-            }
-        });
-        work.spend(SCAN_BATCH_KEYS * (KEY_WORK + schema.prefixes.len()));
-        (scan.cursor, scan.total_keys) = ((next != 0).then_some(next), database.len());
-        None
+    /// Returns the next key that was written but not indexed.
+    pub(super) fn next_written(&self) -> Option<Box<[u8]>> {
+        self.written.first().cloned()
     }
 }

@@ -11,6 +11,7 @@
 use super::backlog::{ScanReason, queued_bytes};
 use super::cursors::Cursors;
 use super::prefixes::PrefixTable;
+use super::scan::Builder;
 use super::throttle::Throttle;
 use super::{CatalogEntry, Definition, Pause, SearchError, definition};
 use crate::budget::Budget;
@@ -366,14 +367,19 @@ impl Catalog {
     /// is for commands from a Redis primary or its AOF. Other callers must first reach [`Goal::Complete`].
     pub fn document_keys(&mut self, ks: &mut Keyspace, id: IndexId) -> Vec<Vec<u8>> {
         self.sync(ks);
-        let Some(entry) = self.entries.get_mut(&id) else { return Vec::new() };
-        let mut throttle = Throttle::UNLIMITED;
-        while entry.build(ks, Goal::Complete, &mut throttle, &Budget::unlimited()) == Ok(Readiness::Building)
-        {
+        if self.get(id).is_none() {
+            return Vec::new();
         }
-        let index = entry.index();
+        let mut unlimited = Throttle::UNLIMITED;
+        let mut builder = Builder { throttle: &mut unlimited, ..self.builder() };
+        while builder.build(ks, id, Goal::Complete, &Budget::unlimited()) == Ok(Readiness::Building) {}
+        let index = self.entries[&id].index();
         let ids = std::iter::successors(index.next_document(None), |last| index.next_document(Some(*last)));
         ids.map(|id| index.key(id).to_vec()).collect()
+    }
+
+    fn builder(&mut self) -> Builder<'_> {
+        Builder { entries: &mut self.entries, prefixes: &self.prefixes, throttle: &mut self.throttle }
     }
 
     fn update_subscription(&self, ks: &mut Keyspace) {
@@ -565,14 +571,14 @@ impl Catalog {
     ) -> Result<Option<Readiness>, SearchError> {
         self.sync(ks);
         let work = self.work();
-        let Some(entry) = self.entries.get_mut(&id) else { return Ok(None) };
+        let Some(entry) = self.get(id) else { return Ok(None) };
         // An earlier query may have found that the codes of a vector field are imprecise.
         if entry.index().needs_encoding() {
             self.busy.insert(id);
         }
         let spent_before = work.spent_steps();
-        let readiness = entry.build(ks, goal, &mut self.throttle, &work)?;
-        if goal == Goal::AnswerAtOnce && entry.backlog.has_blocking_scan() {
+        let readiness = self.builder().build(ks, id, goal, &work)?;
+        if goal == Goal::AnswerAtOnce && self.entries[&id].backlog.has_blocking_scan() {
             self.blocking_scan_work =
                 self.blocking_scan_work.saturating_sub(work.spent_steps() - spent_before);
             if self.blocking_scan_work == 0 {
@@ -611,19 +617,23 @@ impl Catalog {
         let work = self.work();
         self.blocking_scan_work = BLOCKING_SCAN_WORK;
         let next = self.busy.range(IndexId(self.last_served.0 + 1)..).next();
-        self.last_served = *next.or(self.busy.first())?;
-        let entry = self.entries.get_mut(&self.last_served)?;
-        with_activity(&entry.activity(), || {
+        let id = *next.or(self.busy.first())?;
+        self.last_served = id;
+        with_activity(&self.get(id)?.activity(), || {
             // A scan leaves garbage and outdated codes behind, so the three kinds of work run side by side,
             // each with a step of its own.
+            let entry = self.entries.get_mut(&id)?;
             entry.encode_vectors_again(ks, &mut self.throttle, &work);
             work.reset_steps(self.step_work);
             while !work.is_exhausted() && entry.reclaim(ks, &mut self.throttle, &work) {}
             work.reset_steps(self.step_work);
-            if entry.build(ks, Goal::Complete, &mut self.throttle, &work) != Ok(Readiness::Building) {
+            if self.builder().build(ks, id, Goal::Complete, &work) != Ok(Readiness::Building) {
+                let entry = self.entries.get_mut(&id)?;
                 let _ = self.throttle.measure(|| entry.index_mut().maintain(&work));
             }
+            Some(())
         });
+        let entry = self.entries.get_mut(&id)?;
         if !entry.has_background_work(&self.throttle) {
             self.busy.remove(&entry.id);
         }

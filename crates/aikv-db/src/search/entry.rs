@@ -3,9 +3,10 @@
 //! Every update reads the current value or expire time of a key. Updates are therefore idempotent,
 //! and the scan of the existing keys can overlap with writes in any order.
 
-use super::backlog::{Backlog, KEY_WORK, ScanReason};
+use super::backlog::{Backlog, ScanReason};
 use super::document::{KeyDocument, KeyDocuments, SchemaPaths};
 use super::field_expiry::FieldExpiry;
+use super::scan::{BuildStop, KEY_WORK};
 use super::throttle::Throttle;
 use super::{Definition, Goal, IndexId, Pause, Readiness, SearchError, definition};
 use crate::budget::{BYTES_PER_STEP, Budget, Exceeded, TemporaryMemory};
@@ -15,7 +16,7 @@ use aikv_search::document::{Attribute, Document, Value};
 use aikv_search::expr::Expr;
 use aikv_search::index::{Index, IndexSettings};
 use aikv_search::schema::{Field, FieldKind, IndexFlags, Schema};
-use aikv_search::work::within_document_limit;
+use aikv_search::work::{Progress, within_document_limit};
 use aikv_sys::clock::MonoMs;
 use aikv_sys::crash::{Excerpt, Report, with_activity, with_key};
 use aikv_sys::util::num;
@@ -306,14 +307,14 @@ impl CatalogEntry {
         }
     }
 
-    /// Works on the backlog until the index has reached `goal` or `work` is used up.
+    /// Works on the backlog until the index has reached `goal`, `work` is used up, or the scan must advance.
     pub(super) fn build(
         &mut self,
         ks: &Keyspace,
         goal: Goal,
         throttle: &mut Throttle,
         work: &Budget,
-    ) -> Result<Readiness, Pause> {
+    ) -> Result<BuildStop, Pause> {
         self.index.set_expiry_cutoff(ks.expiry_cutoff_ms());
         loop {
             let expired = self.field_expiry.next_due(ks.expiry_cutoff_ms());
@@ -324,15 +325,16 @@ impl CatalogEntry {
                 Goal::Complete => self.is_building(),
             };
             if expired.is_none() && !is_behind {
-                return Ok(Readiness::Ready);
+                return Ok(BuildStop::At(Readiness::Ready));
             }
             if work.is_exhausted() {
-                return Ok(Readiness::Building);
+                return Ok(BuildStop::At(Readiness::Building));
             }
             match (self.backlog.has_removals(), throttle.pause(), expired) {
                 (true, _, _) => throttle.measure(|| self.remove_next(ks, work)),
                 (_, Some(pause), _) => return Err(pause),
                 (_, _, Some(key)) => throttle.measure(|| self.refresh(ks, &key, work)),
+                (_, _, None) if self.backlog.needs_keys() => return Ok(BuildStop::NeedsKeys),
                 (_, _, None) => throttle.measure(|| self.update_next(ks, work)),
             }
         }
@@ -346,11 +348,14 @@ impl CatalogEntry {
         }
     }
 
+    /// Indexes a written key. If there is none, the scan has read all keys, and this function continues to
+    /// apply the vector graphs that were loaded from a file.
     fn update_next(&mut self, ks: &Keyspace, work: &Budget) {
-        let keys = KeyDocuments { ks, db: self.db, key_type: self.schema().key_type, paths: &self.paths };
         let spent_before = work.spent_steps();
-        if let Some(key) = self.backlog.next_update(&mut self.index, keys, work) {
+        if let Some(key) = self.backlog.next_written() {
             self.refresh(ks, &key, work);
+        } else if self.index.finish_loading(work) == Progress::Done {
+            self.backlog.end_scan();
         }
         self.backlog.record_work(work.spent_steps() - spent_before);
     }

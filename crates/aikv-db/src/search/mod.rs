@@ -22,6 +22,7 @@ mod field_expiry;
 mod path_budget;
 mod prefixes;
 pub mod saved;
+mod scan;
 mod throttle;
 
 pub use catalog::{Catalog, FlushPolicy, Goal, IndexId, Readiness, delete_keys};

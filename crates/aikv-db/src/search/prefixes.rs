@@ -39,6 +39,11 @@ impl PrefixTable {
         self.lengths.retain(|_, count| *count > 0);
     }
 
+    /// Returns the largest number of lookups that [`PrefixTable::matches`] makes for a key.
+    pub(super) fn max_lookups(&self) -> usize {
+        self.lengths.len()
+    }
+
     /// Looks up the prefixes that `key` starts with, and returns their indexes.
     pub(super) fn matches<'a>(&'a self, key: &'a [u8]) -> impl Iterator<Item = IndexId> + 'a {
         let prefixes = self.lengths.keys().map_while(|length| key.get(..*length));
