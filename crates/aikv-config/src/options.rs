@@ -95,8 +95,9 @@ options_with_ignored! {
         "bgsave-cpulist" bgsave_cpulist: String = String::new(), CpuList, IMMUTABLE,
             aliases: &["bgsave_cpulist"];
         /// Redis version reported to clients in INFO and HELLO. Empty reports 8.8.0.
-        /// Clients enable features by this version. It also selects the default scorer of search and the
-        /// layout of a few replies. Below 8, JSON.DEL keeps a document that it has emptied.
+        /// Clients enable features by this version. It also selects the default scorer of search, the
+        /// error for a missing index and the layout of a few replies. Below 8, JSON.DEL keeps a document
+        /// that it has emptied.
         "announce-redis-version" announce_redis_version: String = String::new(),
             checked("a version such as 8.2.0", version), MODIFIABLE, scope: Scope::Cluster;
     }

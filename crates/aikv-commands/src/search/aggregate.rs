@@ -3,7 +3,9 @@
 use super::pipeline::{
     Completeness, LocalQuery, Page, PipelineRequest, new_aggregation, write_aggregate_row,
 };
-use super::{READ_ACL, READS, READS_INDEX, allow_partial_result, find_index, index_entry, start_query};
+use super::{
+    OldError, READ_ACL, READS, READS_INDEX, allow_partial_result, find_index, index_entry, start_query,
+};
 use aikv_db::command::args;
 use aikv_db::command::cluster_scope::ClusterScope;
 use aikv_db::command::error::SYNTAX;
@@ -110,7 +112,7 @@ pub(super) struct AggregateCall {
 
 impl AggregateCall {
     pub(super) fn parse(ctx: &mut Ctx<'_>) -> Result<AggregateCall, CmdError> {
-        let id = find_index(ctx, ctx.args.get(1))?;
+        let id = find_index(ctx, ctx.args.get(1), OldError::Query)?;
         let args: Vec<_> = ctx.args.skip(2).iter().collect();
         let mut rest = Arguments::new(&args);
         let text = rest.take().ok_or(SYNTAX)?;
@@ -223,8 +225,12 @@ fn cursor_id(ctx: &Ctx<'_>) -> Result<CursorId, CmdError> {
 }
 
 fn take_cursor(ctx: &mut Ctx<'_>, id: CursorId) -> Result<Option<Cursor>, CmdError> {
-    let index = find_index(ctx, ctx.args.get(2))?;
-    Ok(ctx.search.cursors.take(id, index, ctx.ks.now_ms()))
+    match find_index(ctx, ctx.args.get(2), OldError::AboutQuery) {
+        Ok(index) => Ok(ctx.search.cursors.take(id, index, ctx.ks.now_ms())),
+        Err(error) if ctx.config.is_announced_at_least(8, 0) => Err(error),
+        // Earlier versions report the missing cursor instead.
+        Err(_) => Ok(None),
+    }
 }
 
 fn read_cursor(ctx: &mut Ctx<'_>) -> CmdResult {

@@ -2,7 +2,7 @@
 
 use super::options::engine_error;
 use super::request::SearchRequest;
-use super::{READS_INDEX, find_index, index_entry};
+use super::{OldError, READS_INDEX, find_index, index_entry};
 use aikv_db::budget::Budget;
 use aikv_db::command::cluster_scope::ClusterScope;
 use aikv_db::command::spec::Spec;
@@ -50,7 +50,7 @@ fn explain_lines(ctx: &mut Ctx<'_>) -> CmdResult {
 }
 
 fn describe(ctx: &mut Ctx<'_>) -> Result<String, CmdError> {
-    let id = find_index(ctx, ctx.args.get(1))?;
+    let id = find_index(ctx, ctx.args.get(1), OldError::AboutQuery)?;
     let SearchRequest { query, options, .. } = SearchRequest::parse(ctx.args.skip(2), ctx.config)?;
     let index = index_entry(ctx, id)?.index();
     let query = options.parse_query(&query, index, ctx.config)?;

@@ -6,7 +6,8 @@ use super::pipeline::{
     LocalQuery, Page, PipelineRequest, allocate_cursor_id, new_aggregation, store_cursor, write_cells,
 };
 use super::{
-    READ_ACL, READS_INDEX, TIMEOUT_WARNING, allow_partial_result, find_index, index_entry, start_query,
+    OldError, READ_ACL, READS_INDEX, TIMEOUT_WARNING, allow_partial_result, find_index, index_entry,
+    start_query,
 };
 use aikv_db::command::cluster_scope::ClusterScope;
 use aikv_db::command::spec::Spec;
@@ -61,7 +62,7 @@ pub(super) struct HybridCall {
 
 impl HybridCall {
     pub(super) fn parse(ctx: &mut Ctx<'_>) -> Result<HybridCall, CmdError> {
-        let id = find_index(ctx, ctx.args.get(1))?;
+        let id = find_index(ctx, ctx.args.get(1), OldError::Query)?;
         let args: Vec<&[u8]> = ctx.args.skip(2).iter().collect();
         let mut rest = Arguments::new(&args);
         let mut clauses = Hybrid::parse(&mut rest).map_err(engine_error)?;

@@ -1,7 +1,7 @@
 //! FT.INFO. Clients read parts of the reply by position, so the reply has exactly the fields of RediSearch,
 //! in the same order.
 
-use super::{READS_INDEX, find_index, index_entry};
+use super::{OldError, READS_INDEX, find_index, index_entry};
 use aikv_db::command::cluster_scope::{ClusterScope, Distributed, INVALID_PART};
 use aikv_db::command::spec::Spec;
 use aikv_db::command::{CmdError, CmdResult, Ctx, DataFn, Outcome};
@@ -153,7 +153,7 @@ fn combine(name: &str, mut values: Vec<f64>) -> f64 {
 }
 
 fn describe_index(ctx: &mut Ctx<'_>) -> Result<Pairs, CmdError> {
-    let id = find_index(ctx, ctx.args.get(1))?;
+    let id = find_index(ctx, ctx.args.get(1), OldError::Definition)?;
     let entry = index_entry(ctx, id)?;
     let (schema, index) = (entry.schema(), entry.index());
     let mut stats = index.stats();

@@ -4,7 +4,9 @@
 //! is nothing to do, for example because the index already exists.
 
 use super::deletion::Deletion;
-use super::{READS, READS_INDEX, WRITE_ACL, WRITES, WRITES_INDEX, build_index, find_index, index_entry};
+use super::{
+    OldError, READS, READS_INDEX, WRITE_ACL, WRITES, WRITES_INDEX, build_index, find_index, index_entry,
+};
 use aikv_db::command::args::is_keyword;
 use aikv_db::command::cluster_scope::ClusterScope;
 use aikv_db::command::error::wrong_arity;
@@ -132,8 +134,13 @@ const SCAN_WAIT_MS: u64 = 10;
 /// Maximum number of keys in one propagated DEL.
 const KEYS_PER_DEL: usize = 1024;
 
-const UNKNOWN_ALIAS_TARGET: CmdError =
-    CmdError::new("SEARCH_INDEX_NOT_FOUND Unknown index name (or name is an alias itself)");
+const UNKNOWN_ALIAS_TARGET: &str = "Unknown index name (or name is an alias itself)";
+
+/// Returns the error of an alias command. Redis 8.8 has added the code.
+fn alias_error(ctx: &Ctx<'_>, message: &str) -> CmdError {
+    let code = if ctx.config.is_announced_at_least(8, 8) { "SEARCH_INDEX_NOT_FOUND " } else { "" };
+    CmdError::text(format!("{code}{message}"))
+}
 
 fn has_index(ctx: &mut Ctx<'_>) -> bool {
     ctx.search.sync(ctx.ks);
@@ -236,7 +243,7 @@ struct Alteration {
 }
 
 fn parse_alteration(ctx: &mut Ctx<'_>) -> Result<Alteration, CmdError> {
-    let id = find_index(ctx, ctx.args.get(1))?;
+    let id = find_index(ctx, ctx.args.get(1), OldError::Definition)?;
     let args: Vec<_> = ctx.args.skip(2).iter().collect();
     let mut cursor = Arguments::new(&args);
     let skips_scan = cursor.take_keyword("SKIPINITIALSCAN");
@@ -326,7 +333,7 @@ fn finish_scan(ctx: &mut Ctx<'_>, id: IndexId) -> Result<(), CmdError> {
 
 /// Deletes the documents of an index on one shard, and keeps the index.
 fn delete_documents(ctx: &mut Ctx<'_>) -> CmdResult {
-    let id = find_index(ctx, ctx.args.get(1))?;
+    let id = find_index(ctx, ctx.args.get(1), OldError::Other)?;
     finish_scan(ctx, id)?;
     let mut keys = ctx.search.document_keys(ctx.ks, id);
     keys.retain(|key| ctx.key_filter.is_none_or(|is_in_scope| is_in_scope(key)));
@@ -338,7 +345,7 @@ fn remove_index(ctx: &mut Ctx<'_>, documents: Option<Documents>) -> CmdResult {
     if ctx.args.len() > 3 {
         return Err(wrong_arity(ctx.name));
     }
-    let id = find_index(ctx, ctx.args.get(1))?;
+    let id = find_index(ctx, ctx.args.get(1), OldError::Other)?;
     let documents = documents.ok_or_else(|| Code::Unrecognized.error("Unknown argument"))?;
     match (documents, Deletion::new(ctx, id)) {
         (Documents::Delete, Some(deletion)) => continue_with(deletion),
@@ -382,8 +389,15 @@ pub(super) fn del_commands(keys: &[Vec<u8>]) -> impl Iterator<Item = OwnedArgs> 
 }
 
 fn alias_target(ctx: &mut Ctx<'_>) -> Result<IndexId, CmdError> {
+    if ctx.config.is_announced_at_least(8, 0) && !ctx.config.is_announced_at_least(8, 8) {
+        // Only these versions report a missing index as the other commands do.
+        find_index(ctx, ctx.args.get(2), OldError::Other)?;
+    }
     ctx.search.sync(ctx.ks);
-    let id = ctx.search.find_name(ctx.db, ctx.args.get(2)).ok_or(UNKNOWN_ALIAS_TARGET)?;
+    let id = ctx
+        .search
+        .find_name(ctx.db, ctx.args.get(2))
+        .ok_or_else(|| alias_error(ctx, UNKNOWN_ALIAS_TARGET))?;
     if has_index(ctx) && !ctx.is_applying {
         return Err(CmdError::new("SEARCH_ALIAS_CONFLICT Alias conflicts with an existing index name"));
     }
@@ -407,17 +421,16 @@ fn alias_del(ctx: &mut Ctx<'_>) -> CmdResult {
     if ctx.search.remove_alias(ctx.db, ctx.args.get(1)) {
         return finish_change(ctx);
     }
-    Err(CmdError::new(if is_index {
-        "SEARCH_INDEX_NOT_FOUND Alias does not belong to provided spec"
-    } else {
-        "Alias does not exist"
-    }))
+    if is_index {
+        return Err(alias_error(ctx, "Alias does not belong to provided spec"));
+    }
+    Err(CmdError::new("Alias does not exist"))
 }
 
 fn alias_list(ctx: &mut Ctx<'_>) -> CmdResult {
     ctx.search.sync(ctx.ks);
     let entry = ctx.search.find_name(ctx.db, ctx.args.get(1)).and_then(|id| ctx.search.get(id));
-    let aliases = entry.ok_or(UNKNOWN_ALIAS_TARGET)?.aliases();
+    let aliases = entry.ok_or_else(|| alias_error(ctx, UNKNOWN_ALIAS_TARGET))?.aliases();
     ctx.reply.set(aliases.len());
     for alias in aliases {
         ctx.reply.bulk(alias);

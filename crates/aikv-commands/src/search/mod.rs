@@ -59,14 +59,46 @@ pub(crate) const UNKNOWN_INDEX: CmdError = CmdError::new("SEARCH_INDEX_NOT_FOUND
 const INDEX_DROPPED: CmdError =
     CmdError::new("SEARCH_INDEX_DROPPED_BG The index was dropped while the query was running");
 
+/// The error for a missing index in Redis before 8.8, which depended on the command. Programs compare the
+/// text to decide whether to create their index.
+#[derive(Clone, Copy)]
+pub(crate) enum OldError {
+    /// FT.SEARCH, FT.AGGREGATE and FT.HYBRID.
+    Query,
+    /// FT.EXPLAIN, FT.PROFILE and FT.CURSOR.
+    AboutQuery,
+    /// FT.INFO, FT.ALTER and the commands for synonyms.
+    Definition,
+    /// FT.GET and FT.DEL.
+    Document,
+    /// FT.DROPINDEX and the remaining commands.
+    Other,
+}
+
+impl OldError {
+    /// Returns the error of the announced version.
+    fn for_version(self, config: &Config, name: &[u8]) -> CmdError {
+        let name = quoted(name);
+        if config.is_announced_at_least(8, 8) {
+            return CmdError::text(format!("SEARCH_INDEX_NOT_FOUND Index not found: {name}"));
+        }
+        match (self, config.is_announced_at_least(8, 0)) {
+            (OldError::Query, true) => CmdError::text(format!("No such index {name}")),
+            (OldError::Definition, false) => CmdError::new("Unknown index name"),
+            (OldError::Document, _) | (OldError::Other, false) => CmdError::new("Unknown Index name"),
+            _ => CmdError::text(format!("{name}: no such index")),
+        }
+    }
+}
+
 /// Finds an index of the selected database by its name or an alias, and counts the use.
 ///
 /// # Errors
 /// Fails if there is no such index.
-pub(crate) fn find_index(ctx: &mut Ctx<'_>, name: &[u8]) -> Result<IndexId, CmdError> {
+pub(crate) fn find_index(ctx: &mut Ctx<'_>, name: &[u8], old_error: OldError) -> Result<IndexId, CmdError> {
     ctx.budget.without_counting_memory(|| ctx.search.sync(ctx.ks));
     let Some(entry) = ctx.search.find(ctx.db, name).and_then(|id| ctx.search.get_mut(id)) else {
-        return Err(CmdError::text(format!("SEARCH_INDEX_NOT_FOUND Index not found: {}", quoted(name))));
+        return Err(old_error.for_version(ctx.config, name));
     };
     entry.record_use();
     Ok(entry.id())

@@ -6,8 +6,8 @@ use super::options::{ValueFormat, engine_error, query_error};
 use super::reply::{FOR_CLIENT, PageFormat, PageWriter};
 use super::request::{Content, SearchRequest};
 use super::{
-    READ_ACL, READS_INDEX, allow_partial_result, find_index, index_entry, prepare_index, start_query,
-    timeout_ms,
+    OldError, READ_ACL, READS_INDEX, allow_partial_result, find_index, index_entry, prepare_index,
+    start_query, timeout_ms,
 };
 use aikv_db::budget::BYTES_PER_STEP;
 use aikv_db::budget::Budget;
@@ -83,7 +83,7 @@ pub(super) fn search(ctx: &mut Ctx<'_>) -> CmdResult {
 }
 
 pub(super) fn parse_search(ctx: &mut Ctx<'_>) -> Result<(IndexId, SearchRequest), CmdError> {
-    let id = find_index(ctx, ctx.args.get(1))?;
+    let id = find_index(ctx, ctx.args.get(1), OldError::Query)?;
     let request = SearchRequest::parse(ctx.args.skip(2), ctx.config)?;
     request.options.check_format(ctx.reply.proto, index_entry(ctx, id)?.schema())?;
     Ok((id, request))

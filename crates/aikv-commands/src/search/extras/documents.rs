@@ -1,7 +1,7 @@
 //! FT.GET, FT.MGET and FT.DEL, which date from RediSearch 1, where an index owned its documents. These
 //! commands take keys as arguments, so a cluster routes them by key, like ordinary commands.
 
-use crate::search::{READ_ACL, READS_INDEX, WRITE_ACL, WRITES_INDEX, find_index};
+use crate::search::{OldError, READ_ACL, READS_INDEX, WRITE_ACL, WRITES_INDEX, find_index};
 use aikv_db::budget::BYTES_PER_STEP;
 use aikv_db::command::cluster_scope::ClusterScope;
 use aikv_db::command::error::{CmdError, CmdResult, wrong_arity};
@@ -55,18 +55,14 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
     ),
 ];
 
-fn named_index(ctx: &mut Ctx<'_>) -> Result<IndexId, CmdError> {
-    find_index(ctx, ctx.args.get(1))
-}
-
 fn get(ctx: &mut Ctx<'_>) -> CmdResult {
-    let id = named_index(ctx)?;
+    let id = find_index(ctx, ctx.args.get(1), OldError::Document)?;
     reply_document(ctx, id, ctx.args.get(2))?;
     Ok(Outcome::Done)
 }
 
 fn mget(ctx: &mut Ctx<'_>) -> CmdResult {
-    let id = named_index(ctx)?;
+    let id = find_index(ctx, ctx.args.get(1), OldError::Other)?;
     ctx.reply.array(ctx.args.len() - 2);
     (2..ctx.args.len()).try_for_each(|at| reply_document(ctx, id, ctx.args.get(at)))?;
     Ok(Outcome::Done)
@@ -105,7 +101,7 @@ fn del(ctx: &mut Ctx<'_>) -> CmdResult {
     if ctx.args.len() > 4 {
         return Err(wrong_arity(ctx.name));
     }
-    named_index(ctx)?;
+    find_index(ctx, ctx.args.get(1), OldError::Document)?;
     let key = ctx.key(2);
     let is_removed = ctx.ks.remove(ctx.db, key, DeleteReason::User);
     if is_removed {

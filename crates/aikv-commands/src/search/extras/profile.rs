@@ -5,8 +5,8 @@
 
 use crate::search::options::{QueryOptions, engine_error, query_error};
 use crate::search::{
-    READ_ACL, READS_INDEX, TIMEOUT_WARNING, aggregate, allow_partial_result, find_index, hybrid, index_entry,
-    prepare_index, query,
+    OldError, READ_ACL, READS_INDEX, TIMEOUT_WARNING, aggregate, allow_partial_result, find_index, hybrid,
+    index_entry, prepare_index, query,
 };
 use aikv_db::budget::{Budget, Exceeded};
 use aikv_db::command::args::is_keyword;
@@ -58,7 +58,7 @@ fn profile(ctx: &mut Ctx<'_>) -> CmdResult {
     let is_hybrid = is_keyword(ctx.args.get(2), "HYBRID");
     let keyword = rest.iter().position(|arg| is_hybrid && is_keyword(arg, "SEARCH"));
     let text = rest.try_get(keyword.map_or(0, |at| at + 1)).unwrap_or_default();
-    let id = find_index(ctx, ctx.args.get(1))?;
+    let id = find_index(ctx, ctx.args.get(1), OldError::AboutQuery)?;
     let query = options.parse_query(text, index_entry(ctx, id)?.index(), ctx.config);
     let mut args = OwnedArgs::from_slices(&[ctx.args.get(0), ctx.args.get(1)]);
     args.extend(&rest);

@@ -1,7 +1,7 @@
 //! FT.SPELLCHECK, which proposes corrections for each query word that occurs in no document.
 
 use crate::search::options::QueryOptions;
-use crate::search::{READS_INDEX, UNKNOWN_INDEX, find_index, prepare_index};
+use crate::search::{OldError, READS_INDEX, UNKNOWN_INDEX, find_index, prepare_index};
 use aikv_db::command::args::is_keyword;
 use aikv_db::command::error::{CmdError, CmdResult};
 use aikv_db::command::spec::Spec;
@@ -34,7 +34,7 @@ const NO_TERMS: CmdError = CmdError::new("TERM arg is given but no TERM params c
 const BAD_TERMS: CmdError = CmdError::new("bad format, exclude/include operation was not given");
 
 fn spellcheck(ctx: &mut Ctx<'_>) -> CmdResult {
-    let id = find_index(ctx, ctx.args.get(1))?;
+    let id = find_index(ctx, ctx.args.get(1), OldError::Other)?;
     let mut options = SpellCheckOptions { distance: 1, include: Vec::new(), exclude: Vec::new() };
     let mut query_options = QueryOptions::default();
     let args: Vec<_> = ctx.args.skip(3).iter().collect();

@@ -2,7 +2,7 @@
 
 use crate::search::rows::EncodedRows;
 use crate::search::{
-    READ_ACL, READS_INDEX, UNKNOWN_INDEX, WRITES_INDEX, find_index, index_entry, prepare_index,
+    OldError, READ_ACL, READS_INDEX, UNKNOWN_INDEX, WRITES_INDEX, find_index, index_entry, prepare_index,
 };
 use aikv_db::budget::{BYTES_PER_STEP, Estimate};
 use aikv_db::command::cluster_scope::ClusterScope;
@@ -59,7 +59,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
 ];
 
 fn tagvals(ctx: &mut Ctx<'_>) -> CmdResult {
-    let id = find_index(ctx, ctx.args.get(1))?;
+    let id = find_index(ctx, ctx.args.get(1), OldError::Other)?;
     let schema = ctx.search.get(id).ok_or(UNKNOWN_INDEX)?.schema();
     let field = schema.field_id(ctx.args.get(2)).ok_or(CmdError::new("SEARCH_ATTR_BAD No such field"))?;
     if !matches!(schema.field(field).kind, FieldKind::Tag(_)) {
@@ -98,7 +98,7 @@ impl Task for TagValues {
 }
 
 fn synupdate(ctx: &mut Ctx<'_>) -> CmdResult {
-    let id = find_index(ctx, ctx.args.get(1))?;
+    let id = find_index(ctx, ctx.args.get(1), OldError::Definition)?;
     let args: Vec<_> = ctx.args.skip(3).iter().collect();
     let mut cursor = Arguments::new(&args);
     let skips_scan = cursor.take_keyword("SKIPINITIALSCAN");
@@ -120,7 +120,7 @@ fn synupdate(ctx: &mut Ctx<'_>) -> CmdResult {
 }
 
 fn syndump(ctx: &mut Ctx<'_>) -> CmdResult {
-    let id = find_index(ctx, ctx.args.get(1))?;
+    let id = find_index(ctx, ctx.args.get(1), OldError::Definition)?;
     let mut words: Vec<_> = ctx.search.get(id).ok_or(UNKNOWN_INDEX)?.index().synonyms().iter().collect();
     words.sort();
     ctx.reply.map(words.len());
