@@ -581,6 +581,7 @@ options_with_ignored! {
         /// definitions are still saved and replicated. A query fails if its index is not up to date.
         "search-indexing" search_indexing: bool = true, YesNo, MODIFIABLE, scope: Scope::Node;
         /// Dialect of queries that have no DIALECT argument.
+        /// A query with a KNN clause uses at least dialect 2.
         "search-default-dialect" search_default_dialect: u8 = 1, int(1, 4), MODIFIABLE;
         /// Scoring function of queries that have no SCORER argument.
         /// If empty, the scorer is `BM25STD` when the announced Redis version is 8 or later, and `TFIDF`

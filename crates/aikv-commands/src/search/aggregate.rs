@@ -1,5 +1,6 @@
 //! FT.AGGREGATE and FT.CURSOR.
 
+use super::options::QueryOptions;
 use super::pipeline::{
     Completeness, LocalQuery, Page, PipelineRequest, new_aggregation, write_aggregate_row,
 };
@@ -116,7 +117,8 @@ impl AggregateCall {
         let args: Vec<_> = ctx.args.skip(2).iter().collect();
         let mut rest = Arguments::new(&args);
         let text = rest.take().ok_or(SYNTAX)?;
-        let mut request = PipelineRequest::parse(rest, ctx.config, Steps::default(), parse_layout)?;
+        let options = QueryOptions::for_query(text);
+        let mut request = PipelineRequest::parse(rest, ctx.config, options, Steps::default(), parse_layout)?;
         let query = request.options.parse_query(text, index_entry(ctx, id)?.index(), ctx.config)?;
         let returned = |name, source| Property { name, source, is_returned: true };
         let distances = query.distance_names().into_iter().enumerate();

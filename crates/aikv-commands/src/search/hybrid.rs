@@ -1,7 +1,7 @@
 //! FT.HYBRID, which runs a text query and a vector query and fuses their rankings. The syntax and the replies
 //! follow Redis 8.8.
 
-use super::options::engine_error;
+use super::options::{QueryOptions, engine_error};
 use super::pipeline::{
     LocalQuery, Page, PipelineRequest, allocate_cursor_id, new_aggregation, store_cursor, write_cells,
 };
@@ -66,9 +66,11 @@ impl HybridCall {
         let args: Vec<&[u8]> = ctx.args.skip(2).iter().collect();
         let mut rest = Arguments::new(&args);
         let mut clauses = Hybrid::parse(&mut rest).map_err(engine_error)?;
-        let mut request = PipelineRequest::parse(rest, ctx.config, Steps::for_hybrid(), |args, _| {
-            clauses.parse_option(args)
-        })?;
+        let options = QueryOptions::default();
+        let mut request =
+            PipelineRequest::parse(rest, ctx.config, options, Steps::for_hybrid(), |args, _| {
+                clauses.parse_option(args)
+            })?;
         // Use at least dialect 2, because dialect 1 does not support query parameters. The scorer defaults to
         // BM25STD, as in Redis 8, which introduced this command.
         request.options.dialect = Some(request.options.dialect_number(ctx.config).max(2));

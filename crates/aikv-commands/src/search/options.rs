@@ -35,6 +35,8 @@ pub(crate) enum ValueFormat {
 pub(crate) struct QueryOptions {
     /// From 1 to 4.
     pub(crate) dialect: Option<u8>,
+    /// Raises the default dialect to 2. Programs for Valkey send KNN queries without DIALECT.
+    has_knn_clause: bool,
     pub(crate) params: Option<Params>,
     pub(crate) timeout_ms: Option<u64>,
     pub(crate) verbatim: bool,
@@ -54,6 +56,11 @@ pub(crate) struct QueryOptions {
 }
 
 impl QueryOptions {
+    /// Returns the default options for the text of a query.
+    pub(crate) fn for_query(text: &[u8]) -> QueryOptions {
+        QueryOptions { has_knn_clause: query::has_knn_clause(text), ..QueryOptions::default() }
+    }
+
     /// Consumes the next option. Returns false if the next argument is not one of these options.
     pub(crate) fn parse_option(&mut self, cursor: &mut Arguments<'_>) -> Result<bool, CmdError> {
         if cursor.take_keyword("VERBATIM") {
@@ -132,7 +139,8 @@ impl QueryOptions {
     }
 
     pub(crate) fn dialect_number(&self, config: &Config) -> u8 {
-        self.dialect.unwrap_or(config.search_default_dialect)
+        let lowest_default = if self.has_knn_clause { 2 } else { 1 };
+        self.dialect.unwrap_or(config.search_default_dialect.max(lowest_default))
     }
 
     fn syntax(&self, config: &Config) -> Dialect {

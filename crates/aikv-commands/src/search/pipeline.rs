@@ -39,10 +39,11 @@ impl PipelineRequest {
     pub(super) fn parse(
         mut rest: Arguments<'_>,
         config: &Config,
+        options: QueryOptions,
         steps: Steps,
         mut parse_own: impl FnMut(&mut Arguments<'_>, &mut Steps) -> Result<bool, ArgError>,
     ) -> Result<PipelineRequest, CmdError> {
-        let mut request = PipelineRequest { steps, ..PipelineRequest::default() };
+        let mut request = PipelineRequest { options, steps, ..PipelineRequest::default() };
         while !rest.is_done() {
             if rest.take_keyword("ADDSCORES") {
                 request.adds_scores = true;

@@ -68,7 +68,8 @@ impl SearchRequest {
         let args: Vec<_> = args.iter().collect();
         let mut cursor = Arguments::new(&args);
         let query = cursor.take().ok_or(SYNTAX)?.to_vec();
-        let mut request = SearchRequest { query, limit: DEFAULT_LIMIT, ..SearchRequest::default() };
+        let options = QueryOptions::for_query(&query);
+        let mut request = SearchRequest { query, options, limit: DEFAULT_LIMIT, ..SearchRequest::default() };
         let mut has_empty_filter = false;
         while !cursor.is_done() {
             let (before, filters) = (cursor.rest(), request.filters.len());

@@ -15,6 +15,7 @@ mod vector;
 pub use ast::*;
 pub use explain::{Expander, explain};
 pub use parser::parse;
+pub use vector::has_knn_clause;
 pub(crate) use vector::{VectorUse, check_shard_ratio};
 
 use std::collections::HashMap;

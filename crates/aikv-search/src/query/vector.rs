@@ -1,10 +1,10 @@
 //! Parses KNN and VECTOR_RANGE clauses, and validates their options.
 
-use super::lexer::{self, TokenKind};
+use super::lexer::{self, Token, TokenKind};
 use super::parser::Parser;
 use super::{
-    FieldName, Knn, Node, NodeKind, ParseError, VectorOption, VectorOptionError, VectorRange, VectorSearch,
-    lossy,
+    Dialect, FieldName, Knn, Node, NodeKind, ParseError, VectorOption, VectorOptionError, VectorRange,
+    VectorSearch, lossy,
 };
 use aikv_sys::util::num::{parse_f64, parse_u64};
 
@@ -25,6 +25,18 @@ impl VectorUse {
     pub(crate) fn knn(filter: &Node) -> VectorUse {
         if filter.kind == NodeKind::All { VectorUse::Knn } else { VectorUse::FilteredKnn }
     }
+}
+
+/// Returns true if dialect 1 finds the tokens `=>[KNN` in a query. That dialect rejects every such query,
+/// because it allows only `{` after an arrow.
+pub fn has_knn_clause(text: &[u8]) -> bool {
+    let is_knn = |[arrow, bracket, word]: &[Token<'_>; 3]| {
+        [arrow.kind, bracket.kind, word.kind] == [TokenKind::Arrow, TokenKind::Symbol(b'['), TokenKind::Word]
+            && word.text.eq_ignore_ascii_case(b"knn")
+    };
+    // Most queries have no arrow, and need not be split twice.
+    text.contains(&b'>')
+        && lexer::tokenize(text, Dialect::V1).is_ok_and(|tokens| tokens.array_windows().any(is_knn))
 }
 
 impl Parser<'_> {

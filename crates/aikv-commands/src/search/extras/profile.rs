@@ -52,7 +52,7 @@ fn profile(ctx: &mut Ctx<'_>) -> CmdResult {
         return Err(CmdError::new("The QUERY keyword is expected"));
     }
     let rest = ctx.args.skip(ctx.args.len() - cursor.rest().len());
-    let options = scan_options(Arguments::new(&cursor.rest()[1..]))?;
+    let options = scan_options(cursor.rest()[0], Arguments::new(&cursor.rest()[1..]))?;
     // The text query of FT.HYBRID follows the keyword SEARCH. Only the clauses of that text query are
     // profiled, not the vector query.
     let is_hybrid = is_keyword(ctx.args.get(2), "HYBRID");
@@ -84,8 +84,8 @@ fn profile(ctx: &mut Ctx<'_>) -> CmdResult {
 
 /// Extracts the options that determine which documents match. Skips other options, because the profiled
 /// command validates them.
-fn scan_options(mut cursor: Arguments<'_>) -> Result<QueryOptions, CmdError> {
-    let mut options = QueryOptions::default();
+fn scan_options(query: &[u8], mut cursor: Arguments<'_>) -> Result<QueryOptions, CmdError> {
+    let mut options = QueryOptions::for_query(query);
     while !cursor.is_done() {
         if cursor.take_keyword("WITHCURSOR") {
             return Err(CmdError::new("FT.PROFILE does not support cursor"));

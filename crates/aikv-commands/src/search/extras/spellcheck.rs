@@ -36,7 +36,7 @@ const BAD_TERMS: CmdError = CmdError::new("bad format, exclude/include operation
 fn spellcheck(ctx: &mut Ctx<'_>) -> CmdResult {
     let id = find_index(ctx, ctx.args.get(1), OldError::Other)?;
     let mut options = SpellCheckOptions { distance: 1, include: Vec::new(), exclude: Vec::new() };
-    let mut query_options = QueryOptions::default();
+    let mut query_options = QueryOptions::for_query(ctx.args.get(2));
     let args: Vec<_> = ctx.args.skip(3).iter().collect();
     let mut cursor = Arguments::new(&args);
     while !cursor.is_done() {
