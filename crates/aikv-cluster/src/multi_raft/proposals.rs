@@ -7,7 +7,7 @@ use super::{ClusterEvent, MultiRaftReady};
 use crate::ids::{MemberId, NodeId, ProposalId};
 use crate::message::ClusterMessage;
 use crate::raft_group::request_id_base;
-use crate::topology::{TopologyChange, TopologyError};
+use crate::topology::{Topology, TopologyChange, TopologyError};
 
 /// Interval at which a pending proposal is resent.
 const PROPOSAL_RETRY_US: u64 = 200_000;
@@ -129,6 +129,25 @@ impl Proposals {
                 self.deferred.push((proposal, error));
             }
             result => proposal.report(result, ready),
+        }
+    }
+
+    /// Reports success for the proposals up to `seq` whose success is evident from `topology`. A snapshot
+    /// contains no results, and after a takeover, the other nodes start from one.
+    pub(super) fn complete_from_snapshot(
+        &mut self,
+        seq: u64,
+        topology: &Topology,
+        ready: &mut MultiRaftReady,
+    ) {
+        let has_succeeded = |change: &TopologyChange| match change {
+            // A topology that is sealed for a merge rejects even this change.
+            TopologyChange::Noop => topology.merging_into.is_none(),
+            TopologyChange::ForceNewShard { new_shard_id, .. } => topology.shards.contains_key(new_shard_id),
+            _ => false,
+        };
+        for proposal in self.in_flight.extract_if(.., |it| it.seq <= seq && has_succeeded(&it.change)) {
+            proposal.report(Ok(()), ready);
         }
     }
 

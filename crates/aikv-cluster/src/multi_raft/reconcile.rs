@@ -42,8 +42,6 @@ impl MultiRaft {
             ready.dropped_members.push(self.groups.promote_next_meta());
             // The new topology does not yet record the term in which this node is primary.
             self.announced_term = Term::default();
-            let last_seq = self.topology().nodes.get(&self.node_id).map_or(0, |node| node.last_proposal_seq);
-            self.proposals.abandon_up_to(last_seq, ready);
             self.is_forgotten = false;
             self.meta_replacement_us = None;
             ready.log_lines.push(format!("Joined a cluster of {} nodes", self.topology().nodes.len()));
@@ -55,6 +53,12 @@ impl MultiRaft {
         }
         for outcome in outcomes.into_iter().filter(|outcome| outcome.node_id == self.node_id) {
             self.proposals.complete(outcome.seq, outcome.result, ready);
+        }
+        let topology = self.groups.meta().topology();
+        let last_seq = topology.nodes.get(&self.node_id).map_or(0, |node| node.last_proposal_seq);
+        self.proposals.complete_from_snapshot(last_seq, topology, ready);
+        if is_next {
+            self.proposals.abandon_up_to(last_seq, ready);
         }
         if self.topology().merging_into.is_none() {
             self.proposals.resume_deferred(&self.node_id);

@@ -232,6 +232,27 @@ fn primary_accepts_a_takeover_for_as_long_as_the_takeovers_of_other_shards_can_t
     }
 }
 
+#[test]
+fn takeover_succeeds_if_the_snapshot_of_the_new_metadata_group_contains_it() {
+    let force = |shard| TopologyChange::ForceNewShard {
+        node_id: "a".into(),
+        old_shard_id: ShardId::new(9),
+        new_shard_id: ShardId::new(shard),
+        member_id: MemberId(13),
+    };
+    for (change, is_ok) in [(TopologyChange::Noop, true), (force(11), true), (force(31), false)] {
+        let (mut node, mut topology) = (TestNode::new(), TestNode::topology());
+        node.raft.proposals.push(&"a".into(), Some(ProposalId(1)), &change, node.now_us);
+        let myself = topology.nodes.get_mut(&NodeId::from("a")).expect("the node");
+        (myself.meta_member_id, myself.last_proposal_seq) = (MemberId(77), u64::MAX);
+        let meta = bootstrap_members(&"a".into(), &topology).remove(0);
+        let group = node.raft.create_member(meta.member_id, meta.kind, meta.log);
+        node.raft.groups.set_next_meta(MetaGroup::new(meta.group_id, group));
+        let expected = if is_ok { Ok(()) } else { Err(TopologyError::ChangedDuringMerge) };
+        assert_eq!(proposal_results(node.iterate()), [expected]);
+    }
+}
+
 /// The node restarts after it has persisted the cluster's topology, but before it has created the data member
 /// that this topology assigns to it.
 #[test]
