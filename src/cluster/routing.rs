@@ -4,9 +4,10 @@
 
 use super::address::ShownAddress;
 use super::route_error::{Redirect, RouteError};
-use super::service::reader::check_reader_command;
+use super::service::reader::{ReadRounds, check_reader_command};
 use super::service::{log_node_port_write, require_node_port};
 use super::state::ClusterState;
+use crate::lifecycle::Lifecycle;
 use crate::rejection::{Rejection, queued_commands, reveals_data};
 use crate::scripting::Scripts;
 use aikv_clients::client::multi::MultiQueue;
@@ -15,7 +16,7 @@ use aikv_clients::client::{BlockReason, Client, ClientRole};
 use aikv_clients::pubsub::SubscriptionKind;
 use aikv_cluster::ids::NodeId;
 use aikv_cluster::multi_raft::ClusterRequest;
-use aikv_config::Config;
+use aikv_config::{Config, WriteAcks};
 use aikv_db::command::CmdError;
 use aikv_db::command::key_specs::{KeyRef, effective_access, find_keys, single_key_index};
 use aikv_db::command::spec::access::{NOT_KEY, RO};
@@ -139,9 +140,11 @@ fn reject(error: RouteError<'_>) -> Rejection {
 /// use the larger `ClusterCtx`.
 pub(crate) struct Router<'a> {
     pub node: &'a mut ClusterState,
+    pub read_rounds: &'a ReadRounds,
     pub config: &'a Config,
     pub time: &'a CachedClock,
     pub keyspace: &'a Keyspace,
+    pub lifecycle: &'a Lifecycle,
     pub scripts: &'a mut Scripts,
 }
 
@@ -167,6 +170,12 @@ impl ClusterState {
             return Some(RouteError::ClusterDown);
         }
         (!self.owns_or_imports(slot)).then(|| self.redirect_to_owner(config, slot, client))
+    }
+
+    /// Returns true if a slot of this shard is migrating to another one, key by key or atomically.
+    fn is_moving_away(&self, slot: u16) -> bool {
+        !self.routing.is_slot_stable(slot)
+            || self.topology().active_migrations().any(|migration| migration.contains(slot))
     }
 
     /// Returns the MOVED error for a slot of another shard, or CLUSTERDOWN if that shard has no primary.
@@ -304,8 +313,19 @@ impl Router<'_> {
         if is_up && self.node.serves_stable_slot(slot) {
             return Ok(());
         }
-        let result =
+        let mut result =
             self.check_cluster_state(access).and_then(|()| self.check_slot_owner(request, slot, access));
+        if result.is_ok() && self.needs_read_round(request) {
+            let (client, rounds) = (request.client, self.read_rounds);
+            if self.node.is_moving_away(slot) {
+                // After MOVED, a client would reload its slot map and then ask a replica again.
+                result = Err(self.redirect_to_primary(RouteError::Ask, client, slot));
+            } else if self.config.cluster_write_acks == WriteAcks::Local || rounds.has_timed_out() {
+                result = Err(self.redirect_to_primary(RouteError::Moved, client, slot));
+            } else if !rounds.confirms(client, self.node, self.lifecycle) {
+                return Err(Rejection::Wait(WaitCause::ReadIndex));
+            }
+        }
         match result {
             Ok(()) => Ok(()),
             Err(RouteError::NoPrimary) => Err(self.wait_for_primary()),
@@ -315,6 +335,14 @@ impl Router<'_> {
             }
             Err(error) => Err(reject(error)),
         }
+    }
+
+    /// Returns true if `cluster-consistent-reads` applies to a request for a slot. A shard channel is no key.
+    fn needs_read_round(&self, request: RoutedRequest<'_>) -> bool {
+        self.config.has_consistent_reads()
+            && request.client.flags.readonly
+            && !self.node.is_primary()
+            && !has_shard_channels(request.command.spec)
     }
 
     /// Returns true if the request may write to a key whose writers a slot export is delaying.
@@ -446,18 +474,20 @@ impl Router<'_> {
         // age.
         let may_read = matches!(access, SlotAccess::Channel)
             || (is_replica_read && (is_stale || self.node.has_caught_up()));
-        match self.node.recorded_primary() {
-            _ if may_read => Ok(()),
-            Some(primary) if primary != self.node.my_id() && !self.node.shard.is_promotion_pending() => {
-                Err(self.node.redirect(self.config, RouteError::Moved, slot, primary, client))
-            }
-            _ => {
-                let leader = self.unannounced_leader();
-                Err(leader.map_or(RouteError::NoPrimary, |to| {
-                    self.node.redirect(self.config, RouteError::Moved, slot, to, client)
-                }))
-            }
-        }
+        if may_read { Ok(()) } else { Err(self.redirect_to_primary(RouteError::Moved, client, slot)) }
+    }
+
+    /// Returns a redirect of the given kind from a replica to its primary.
+    fn redirect_to_primary<'a>(
+        &'a self,
+        kind: fn(Redirect<'a>) -> RouteError<'a>,
+        client: &Client,
+        slot: u16,
+    ) -> RouteError<'a> {
+        let is_other =
+            |primary: &&NodeId| *primary != self.node.my_id() && !self.node.shard.is_promotion_pending();
+        let primary = self.node.recorded_primary().filter(is_other).or_else(|| self.unannounced_leader());
+        primary.map_or(RouteError::NoPrimary, |to| self.node.redirect(self.config, kind, slot, to, client))
     }
 
     /// Returns the shard's Raft leader if the topology is late in naming a new primary. This happens when
@@ -550,7 +580,10 @@ impl Router<'_> {
         if !wrote && self.check_cluster_state(access).is_err() {
             return Err(RouteError::ClusterDownInScript);
         }
+        // A script cannot wait, so only the slot with which it was admitted is confirmed.
+        let is_confirmed = || self.scripts.run.as_ref().is_some_and(|run| run.slot == Some(slot));
         if self.node.routing.is_slot_paused(slot)
+            || (self.needs_read_round(request) && !is_confirmed())
             || !(self.node.serves_stable_slot(slot) || self.check_slot_owner(request, slot, access).is_ok())
         {
             return Err(RouteError::NotLocalInScript);

@@ -208,6 +208,11 @@ impl ClusterState {
     pub(crate) fn serves_data(&self) -> bool {
         self.is_primary() && self.is_in_data_shard()
     }
+
+    /// Returns true if this node serves as a primary in its mode.
+    pub(crate) fn serves_clients(&self, config: &Config) -> bool {
+        if config.is_ha_mode() { self.serves_data() } else { self.is_primary() }
+    }
 }
 
 impl Cluster {
@@ -230,12 +235,10 @@ impl Cluster {
             && self.node.as_ref().is_some_and(|node| !node.is_primary())
     }
 
-    /// Advances the read rounds of a node that does not serve as the primary; see [`reader::ReadRounds`].
-    pub(crate) fn advance_read_rounds(&mut self, has_waiting_requests: bool, polled_at: MonoMs, now: MonoMs) {
-        if let Some(node) = &mut self.node {
-            self.service.reader.rounds.check_timeout(node, polled_at);
-            self.service.reader.rounds.advance(node, has_waiting_requests, now);
-        }
+    /// Returns this node together with its read rounds, or `None` on a standalone server.
+    #[inline]
+    pub(crate) fn node_and_read_rounds(&mut self) -> Option<(&mut ClusterState, &mut reader::ReadRounds)> {
+        Some((self.node.as_deref_mut()?, &mut self.service.reader.rounds))
     }
 
     /// Returns the leader's service port, which the reader port names to `conn` as its primary.

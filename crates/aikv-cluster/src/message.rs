@@ -4,9 +4,9 @@
 use crate::fan_out::FanOutMessage;
 use crate::health::{NodeReport, SettingDigests};
 use crate::ids::{GroupId, LogIndex, MemberId, MergeId, MigrationId, NodeId, ShardId, Term};
-use crate::raft_group::ManualFailover;
 use crate::raft_group::message::{MessageBody, RaftMessage, SenderStatus};
 use crate::raft_group::storage::{LogId, MAX_ENTRY_BYTES};
+use crate::raft_group::{LeaderView, ManualFailover};
 use crate::topology::Topology;
 use crate::topology::slot_migration::{Cutover, ImportStatus, MigrationChunk};
 use aikv_sys::alloc::ledger::Buffer;
@@ -517,9 +517,9 @@ fn encode_envelope(envelope: &RaftMessage, encoded: &mut EncodedMessage) {
             bytes.push(b'q');
             push_u64s(bytes, &[*id]);
         }
-        MessageBody::ReadResponse { id, committed, leader_time } => {
+        MessageBody::ReadResponse { id, committed, leader } => {
             bytes.push(b'Q');
-            push_u64s(bytes, &[*id, leader_time.as_ms().cast_unsigned()]);
+            push_u64s(bytes, &[*id, leader.time.as_ms().cast_unsigned(), leader.topology_version]);
             push_log_id(bytes, *committed);
         }
         MessageBody::ApplyReport => bytes.push(b'a'),
@@ -599,7 +599,10 @@ fn decode_envelope(reader: &mut Reader<'_>, buffer: &Bytes) -> Option<RaftMessag
         b'q' => MessageBody::ReadRequest(reader.read_u64()?),
         b'Q' => MessageBody::ReadResponse {
             id: reader.read_u64()?,
-            leader_time: UnixMs::from_ms(reader.read_u64()?.cast_signed()),
+            leader: LeaderView {
+                time: UnixMs::from_ms(reader.read_u64()?.cast_signed()),
+                topology_version: reader.read_u64()?,
+            },
             committed: reader.read_log_id()?,
         },
         b'a' => MessageBody::ApplyReport,

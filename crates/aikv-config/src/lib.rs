@@ -167,6 +167,18 @@ impl Config {
         self.reader_port != 0 || self.reader_tls_port != 0
     }
 
+    /// Returns true if `cluster-consistent-reads` is set, and has an effect in this mode.
+    #[inline]
+    pub fn has_consistent_reads(&self) -> bool {
+        self.cluster_consistent_reads && !self.is_ha_mode()
+    }
+
+    /// Returns true if a follower confirms some reads with its leader.
+    #[inline]
+    pub fn uses_read_rounds(&self) -> bool {
+        self.has_reader_port() || self.has_consistent_reads()
+    }
+
     /// Checks that the service, reader and Sentinel ports do not conflict with other options.
     ///
     /// # Errors

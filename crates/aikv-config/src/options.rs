@@ -849,6 +849,10 @@ options_with_ignored! {
         /// does, so a failover can lose acknowledged writes.
         "cluster-write-acks" cluster_write_acks: WriteAcks = WriteAcks::Quorum, OneOf, MODIFIABLE,
             apply: ApplyHook::Cluster, scope: Scope::Cluster;
+        /// In a sharded cluster, make each READONLY read of a key see all writes that were acknowledged before
+        /// it. The replica then needs a round trip to its primary, and redirects the read if that fails.
+        "cluster-consistent-reads" cluster_consistent_reads: bool = false, YesNo, MODIFIABLE,
+            scope: Scope::Cluster;
         /// Reject all commands while any hash slot is not served.
         "cluster-require-full-coverage" cluster_require_full_coverage: bool = true, YesNo, MODIFIABLE;
         /// Serve reads while the cluster is down.

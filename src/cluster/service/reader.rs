@@ -1,12 +1,13 @@
 //! The state of the reader port, and the commands that the port accepts. A follower runs a request only after
 //! a *read round* that started after the request had arrived. In a round, the node learns the leader's commit
 //! index and applies the log up to there. The steps that involve clients are in `server::exec::reader_port`.
-//! See "The reader port" in `docs/design/high-availability.md`.
+//! With `cluster-consistent-reads`, routing uses the same rounds for the replicas of a sharded cluster. See
+//! "The reader port" in `docs/design/high-availability.md`.
 
 use crate::cluster::state::ClusterState;
+use crate::lifecycle::Lifecycle;
 use aikv_clients::client::push::INVALIDATE_CHANNEL;
 use aikv_clients::client::{Client, Clients};
-use aikv_cluster::ids::LogIndex;
 use aikv_cluster::multi_raft::ClusterRequest;
 use aikv_cluster::raft_group::ReadIndex;
 use aikv_cluster::raft_group::safety_rules::{SafetyRule, SafetyRules};
@@ -97,22 +98,34 @@ impl ReadRounds {
         self.ended.is_some() && !self.has_timed_out()
     }
 
-    /// Returns the index that this follower must have applied to run the client's current request, or `None`
-    /// if the request needs a later round.
-    pub(crate) fn index_for(&self, client: &Client) -> Option<LogIndex> {
-        if !self.rules.is_enabled(SafetyRule::ReadIndexWait) {
-            return Some(LogIndex(0));
-        }
+    /// Returns the result of the last round, or `None` if the client's current request needs a later round.
+    pub(crate) fn result_for(&self, client: &Client) -> Option<ReadIndex> {
         let joins_round = self.is_running() && !self.rules.is_enabled(SafetyRule::ReadIndexAfterRequest);
         let needed = client.read_round(self.started + u64::from(!joins_round));
         let result = self.ended.as_ref()?.result;
-        (result.round >= needed).then_some(result.index)
+        (result.round >= needed).then_some(result)
+    }
+
+    /// Returns true if this follower may run the client's current request. Each request checks the data again,
+    /// because a reload can take it back.
+    pub(crate) fn confirms(&self, client: &Client, node: &ClusterState, lifecycle: &Lifecycle) -> bool {
+        let is_current = |result| node.can_read_at(result, lifecycle) && self.has_topology_of(result, node);
+        self.result_for(client).is_some_and(is_current) || !self.rules.is_enabled(SafetyRule::ReadIndexWait)
+    }
+
+    /// A round confirms the shard's log, but not who owns a slot. With an older topology than the leader's,
+    /// this node could serve a slot that has left. With a newer one, it could serve a slot whose keys have
+    /// arrived after the round.
+    fn has_topology_of(&self, result: ReadIndex, node: &ClusterState) -> bool {
+        !node.topology().mode.is_sharded()
+            || node.topology().version == result.leader.topology_version
+            || !self.rules.is_enabled(SafetyRule::ReadIndexTopology)
     }
 
     /// Returns the leader's wall clock as Unix time in ms, or `None` if no round has ended.
     pub(crate) fn leader_time_ms(&self, now: MonoMs) -> Option<i64> {
         let EndedRound { result, ended_at } = self.ended.as_ref()?;
-        Some(result.leader_time.as_ms().saturating_add_unsigned(now.ms_since(*ended_at)))
+        Some(result.leader.time.as_ms().saturating_add_unsigned(now.ms_since(*ended_at)))
     }
 
     /// Starts or repeats a round if that is due.
@@ -137,11 +150,30 @@ impl ReadRounds {
         }
     }
 
-    /// Ends the running round. Ignores the result of an earlier one, whose request was repeated.
-    pub(crate) fn end(&mut self, result: ReadIndex, now: MonoMs) {
-        if result.round == self.started && self.running.take().is_some() {
-            self.ended = Some(EndedRound { result, ended_at: now });
+    /// Returns true if [`ReadRounds::advance`] should run without delay.
+    pub(crate) fn is_due(&self, has_waiting_requests: bool, now: MonoMs) -> bool {
+        self.running.as_ref().map_or(has_waiting_requests, |round| now >= round.repeat_at)
+    }
+
+    /// Ends the running round. Ignores the result of an earlier one, whose request was repeated. A topology
+    /// change reaches all nodes at about the same time, so a result for another topology is requested again.
+    pub(crate) fn end(&mut self, result: ReadIndex, node: &ClusterState, now: MonoMs) {
+        let has_topology = self.has_topology_of(result, node);
+        let Some(round) = self.running.as_mut().filter(|_| result.round == self.started) else { return };
+        if has_topology {
+            (self.running, self.ended) = (None, Some(EndedRound { result, ended_at: now }));
+        } else if !round.has_timed_out {
+            round.repeat_at = now;
         }
+    }
+}
+
+impl ClusterState {
+    /// Returns true if the data of this follower is that of a committed index from the round's index on.
+    pub(crate) fn can_read_at(&self, result: ReadIndex, lifecycle: &Lifecycle) -> bool {
+        self.shard.has_committed_state()
+            && self.shard.applied_index() >= Some(result.index)
+            && !lifecycle.is_loading()
     }
 }
 

@@ -199,6 +199,12 @@ impl ShardState {
         !self.has_uncommitted_writes && !self.is_halted()
     }
 
+    /// Lets a primary that has handed over serve replica reads before it has applied an entry.
+    pub(crate) fn mark_writes_committed(&mut self) {
+        assert_eq!(self.role, ShardRole::Replica, "this node has stepped down");
+        self.has_uncommitted_writes = false;
+    }
+
     pub(crate) fn mark_unresolved_writes(&mut self) {
         assert_eq!(self.role, ShardRole::Replica, "this node has stepped down");
         self.has_unresolved_writes = true;

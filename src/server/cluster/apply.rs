@@ -138,8 +138,11 @@ impl Server {
         let is_planned = node.shard.is_pause_reported();
         if let Some(sink) = node.shard.step_down() {
             let waits_for_quorum = self.config.cluster_write_acks == WriteAcks::Quorum;
-            if waits_for_quorum && self.repl_stream.fsynced_offset(sink) < self.repl_stream.end_offset() {
+            let is_committed = self.repl_stream.fsynced_offset(sink) >= self.repl_stream.end_offset();
+            if waits_for_quorum && !is_committed {
                 node.shard.mark_unresolved_writes();
+            } else if is_planned && is_committed {
+                node.shard.mark_writes_committed();
             }
             self.close_clients_of_term();
             settings::end_temporary_modes(self);

@@ -12,8 +12,16 @@ impl Server {
     /// Returns the request router, or `None` on a standalone server.
     #[inline]
     pub(crate) fn router(&mut self) -> Option<Router<'_>> {
-        let (node, scripts) = (self.cluster.node_mut()?, &mut self.scripting.scripts);
-        Some(Router { node, config: &self.config, time: &self.time, keyspace: &self.keyspace, scripts })
+        let (node, read_rounds) = self.cluster.node_and_read_rounds()?;
+        Some(Router {
+            node,
+            read_rounds,
+            config: &self.config,
+            time: &self.time,
+            keyspace: &self.keyspace,
+            lifecycle: &self.lifecycle,
+            scripts: &mut self.scripting.scripts,
+        })
     }
 
     /// Unblocks the clients whose slot is no longer served here. This applies to clients that are blocked on

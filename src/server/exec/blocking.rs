@@ -164,9 +164,9 @@ impl Server {
         let (last, mut from) = (self.blocked.last_seq(), BlockSeq::default());
         loop {
             let name = HashedKey::new(&key.1);
-            // On a follower, wake the clients of the reader port even if the key has expired by the local
+            // On a follower, wake the clients of read rounds even if the key has expired by the local
             // clock. Their retry uses the leader's clock.
-            let found = if self.lifecycle.is_replica() && self.config.has_reader_port() {
+            let found = if self.lifecycle.is_replica() && self.config.uses_read_rounds() {
                 self.keyspace.db(key.0).find(name).map(|entry| entry.value_type())
             } else {
                 self.keyspace.peek(key.0, name).map(|entry| entry.value_type())

@@ -1,6 +1,6 @@
 //! Keeps the reader port from serving stale data. A request on a follower waits for a *read round*, in which
 //! the node learns the leader's commit index and applies the log up to there. The port closes while rounds
-//! fail. The state is in `cluster::service::reader`.
+//! fail. The state is in `cluster::service::reader`. The rounds also serve `cluster-consistent-reads`.
 
 use super::waiting::Waits;
 use crate::cluster::service::reader::{Closure, reader_clients};
@@ -11,7 +11,6 @@ use crate::server::scheduler::Due;
 use aikv_clients::acl::StoredUsers;
 use aikv_clients::client::waiting::WaitCause;
 use aikv_clients::client::{BlockReason, Client, CloseMode};
-use aikv_cluster::ids::LogIndex;
 use aikv_cluster::raft_group::ReadIndex;
 use aikv_db::command::CmdError;
 use aikv_db::command::spec::OnReaderPort;
@@ -37,9 +36,8 @@ pub(super) fn check_read_index(
     }
     let rounds = &server.cluster.service().reader.rounds;
     // The primary needs no round. It holds the reply until the data is committed, as on the service port.
-    if server.cluster.is_serving_service(&server.config)
-        || rounds.index_for(client).is_some_and(|index| server.can_read_at(index))
-    {
+    let is_confirmed = |node| rounds.confirms(client, node, &server.lifecycle) && server.has_data_and_users();
+    if server.cluster.is_serving_service(&server.config) || server.cluster.node().is_some_and(is_confirmed) {
         server.cluster.service_mut().reader.count_request();
         client.confirm_login();
         Ok(())
@@ -51,14 +49,9 @@ pub(super) fn check_read_index(
 }
 
 impl Server {
-    /// Returns true if the data and the users of this follower are those of a committed index from `index`
-    /// on. Each request checks that again, because a reload can take the data back.
-    fn can_read_at(&self, index: LogIndex) -> bool {
-        let Some(node) = self.cluster.node() else { return false };
-        node.is_in_data_shard()
-            && node.shard.has_committed_state()
-            && node.shard.applied_index() >= Some(index)
-            && !self.is_loading()
+    /// Returns false if the shard's log does not give this node of an HA cluster its data and its users.
+    fn has_data_and_users(&self) -> bool {
+        self.cluster.node().is_some_and(|node| node.is_in_data_shard())
             && !matches!(self.acl.stored, StoredUsers::Recovering(_))
     }
 
@@ -74,33 +67,39 @@ impl Server {
     /// Ends a round, and wakes the requests that had arrived before it started. If this node cannot read, the
     /// round continues toward its timeout.
     pub(in crate::server) fn end_read_round(&mut self, result: ReadIndex) {
-        if !self.can_read_at(result.index) {
+        let is_usable = !self.config.is_ha_mode() || self.has_data_and_users();
+        let Some((node, rounds)) = self.cluster.node_and_read_rounds() else { return };
+        if !is_usable || !node.can_read_at(result, &self.lifecycle) {
             return;
         }
-        let rounds = &mut self.cluster.service_mut().reader.rounds;
-        rounds.end(result, self.time.now.mono());
+        rounds.end(result, node, self.time.now.mono());
         let mut waits =
             Waits { clients: &mut self.clients, blocked: &mut self.blocked, tasks: &mut self.tasks };
-        waits.wake_if(WaitCause::ReadIndex, |client| rounds.index_for(client).is_some());
+        waits.wake_if(WaitCause::ReadIndex, |client| rounds.result_for(client).is_some());
     }
 
     #[inline]
     pub(in crate::server) fn read_rounds_due(&self) -> Due {
-        if !self.config.has_reader_port() {
-            return Due::Never;
+        let has_waiting_requests = self.blocked.waiting().has(WaitCause::ReadIndex);
+        if !self.config.uses_read_rounds() {
+            // `cluster-consistent-reads` may just have been turned off.
+            return Due::now_if(has_waiting_requests, Due::Never);
         }
-        let is_running = self.cluster.service().reader.rounds.is_running();
-        Due::now_if(!is_running && self.blocked.waiting().has(WaitCause::ReadIndex), Due::POLLED)
+        let rounds = &self.cluster.service().reader.rounds;
+        Due::now_if(rounds.is_due(has_waiting_requests, self.time.now.mono()), Due::POLLED)
     }
 
     /// Starts one round for all requests of this iteration, and wakes those that can wait no longer.
     pub(in crate::server) fn advance_read_rounds(&mut self) {
         let has_waiting_requests = self.blocked.waiting().has(WaitCause::ReadIndex);
-        if self.cluster.is_serving_service(&self.config) || self.cluster.node().is_none() {
-            self.cluster.service_mut().reader.rounds.reset();
-        } else {
-            let polled_at = MonoMs::from_ms(self.cron.scheduler.iteration_start_ns() / 1_000_000);
-            self.cluster.advance_read_rounds(has_waiting_requests, polled_at, self.time.now.mono());
+        let polled_at = MonoMs::from_ms(self.cron.scheduler.iteration_start_ns() / 1_000_000);
+        let config = &self.config;
+        match self.cluster.node_and_read_rounds() {
+            Some((node, rounds)) if config.uses_read_rounds() && !node.serves_clients(config) => {
+                rounds.check_timeout(node, polled_at);
+                rounds.advance(node, has_waiting_requests, self.time.now.mono());
+            }
+            _ => self.cluster.service_mut().reader.rounds.reset(),
         }
         let rounds = &self.cluster.service().reader.rounds;
         if has_waiting_requests && (!rounds.is_running() || rounds.has_timed_out()) {

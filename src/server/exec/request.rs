@@ -129,6 +129,7 @@ impl Server {
                 }
             }
             let args = input.args(request);
+            client.locate_request(input);
             if let Some(cluster) = self.cluster.node_mut() {
                 cluster
                     .routing
@@ -254,7 +255,7 @@ impl Server {
     pub(crate) fn begin_command(&mut self, client: &Client) -> CallStart {
         let call_start = self.resume_command(client);
         self.enter_unit();
-        if client.conn.is_reader() {
+        if client.conn.is_reader() || (client.flags.readonly && self.config.has_consistent_reads()) {
             self.use_leader_time();
         }
         if self.repl_stream.is_holding_replies() {

@@ -51,10 +51,9 @@ impl Server {
             WaitCause::Throttle => {
                 is_paused || node.is_some_and(|node| node.slot_migrations.has_postponed_writers())
             }
-            WaitCause::Routing => node.is_some_and(|node| {
-                let serves = if self.config.is_ha_mode() { node.serves_data() } else { node.is_primary() };
-                !serves || node.routing.is_in_cutover()
-            }),
+            WaitCause::Routing => {
+                node.is_some_and(|node| !node.serves_clients(&self.config) || node.routing.is_in_cutover())
+            }
             WaitCause::ReadIndex => {
                 self.cluster.service().reader.rounds.is_running() || self.read_rounds_due() == Due::Now
             }

@@ -166,6 +166,10 @@ impl Server {
         flags: ScriptFlags,
         read_only: bool,
     ) -> CmdResult {
+        // A short script would end before the first check of its time.
+        if self.unit.deny_blocking && self.is_reader_overdue(client) {
+            return Err(CmdError::text(format!("ERR {TOO_SLOW_FOR_READER}")));
+        }
         self.scripting.scripts.start(target, flags, read_only, self.time.now.mono_ns);
         if let Some(mut router) = self.router() {
             router.record_script_keys(command, &args);
@@ -198,7 +202,13 @@ impl Server {
                     self.scripting.debug_interrupt(&self.time.clock)
                 }
                 ScriptStep::Interrupt if can_suspend && self.poll_should_yield() => return false,
-                ScriptStep::Interrupt if self.is_reader_script_overdue() => {
+                ScriptStep::Interrupt
+                    if self
+                        .scripting
+                        .client
+                        .as_ref()
+                        .is_some_and(|client| self.is_reader_overdue(client)) =>
+                {
                     self.scripting.scripts.vm().kill(TOO_SLOW_FOR_READER)
                 }
                 ScriptStep::Interrupt => self.scripting.scripts.vm().proceed(),
@@ -227,16 +237,16 @@ impl Server {
     }
 
     /// A script of the reader port ends where another one would become busy. A busy node is not ready, and so
-    /// loses the clients of its service port too, and SCRIPT KILL might not reach this node.
-    fn is_reader_script_overdue(&self) -> bool {
-        let is_reader = self.scripting.client.as_ref().is_some_and(|client| client.conn.is_reader());
-        self.scripting.scripts.run.as_ref().filter(|_| is_reader).is_some_and(|run| {
-            let ms = self.time.clock.mono_ns().saturating_sub(run.start_ns) / 1_000_000;
+    /// loses the clients of its service port too, and SCRIPT KILL might not reach this node. The scripts of a
+    /// transaction share the limit.
+    fn is_reader_overdue(&self, client: &Client) -> bool {
+        client.conn.is_reader() && {
+            let ms = self.time.clock.mono_ns().saturating_sub(self.unit.time_ns) / 1_000_000;
             match self.config.busy_reply_threshold {
                 0 => ms >= READER_SCRIPT_FALLBACK_MS,
                 limit_ms => ms >= limit_ms,
             }
-        })
+        }
     }
 
     /// Like `should_yield`, but reads the clock first. The first time that the result is true, the script is

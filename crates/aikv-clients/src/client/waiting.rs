@@ -7,7 +7,9 @@ use super::{Client, ReplyMode, RequestId};
 use aikv_db::client_id::ClientId;
 use aikv_db::command::spec::Flags;
 use aikv_db::command::table::Command;
+use aikv_db::resp::QueryBuffer;
 use aikv_sys::clock::MonoMs;
+use std::cell::Cell;
 use std::collections::BTreeMap;
 
 /// An EOF may be a half-close, whose client still expects its replies. After a wait of this length, a timeout
@@ -26,7 +28,7 @@ pub enum WaitCause {
     Throttle,
     /// An election, a handover or the cutover of a slot migration.
     Routing,
-    /// On the reader port, a follower must learn and apply what the leader has committed.
+    /// A follower must learn and apply what the leader has committed.
     ReadIndex,
     /// The KEYS or SCAN of another client.
     Listing,
@@ -101,8 +103,10 @@ pub(super) enum Hangup {
 #[derive(Clone, Copy, Default)]
 pub(super) struct ReadStamp {
     round: u64,
-    /// The value of [`Client::bytes_in`] at that time. `None` before the first request.
-    bytes_in: Option<u64>,
+    /// The value of [`Client::bytes_in`] at that time.
+    bytes_in: u64,
+    /// The current request lies within this many bytes of the client's input.
+    request_end: u64,
     /// A request within that input. It keeps its round when more input arrives, so that it cannot starve.
     pub(super) request: Option<RequestId>,
     /// A request has passed the wait, so the node has all changes of users from before the connection.
@@ -111,18 +115,33 @@ pub(super) struct ReadStamp {
 
 impl Client {
     /// Returns the first read round that is known to start after the arrival of the current request.
-    /// `next_round` must not have started yet. The requests of a pipeline share a round.
+    /// `next_round` must not have started yet. All requests that have arrived by now share that round, even if
+    /// more input follows before they run.
     ///
     /// # Panics
-    /// Panics unless the client uses the reader port.
+    /// Panics unless the client uses the reader port, or has called [`Client::prepare_for_read_rounds`].
     pub fn read_round(&self, next_round: u64) -> u64 {
-        let cell = self.read_stamp.as_ref().expect("the client uses the reader port");
+        let cell = self.read_stamp.as_ref().expect("the client can use read rounds");
         let (mut stamp, request) = (cell.get(), Some(self.current_request()));
-        if stamp.request != request && stamp.bytes_in != Some(self.bytes_in) {
-            (stamp.round, stamp.bytes_in) = (next_round, Some(self.bytes_in));
+        if stamp.request != request && stamp.request_end > stamp.bytes_in {
+            (stamp.round, stamp.bytes_in) = (next_round, self.bytes_in);
         }
         cell.set(ReadStamp { request, ..stamp });
         stamp.round
+    }
+
+    /// Lets a client that has sent READONLY use [`Client::read_round`].
+    pub fn prepare_for_read_rounds(&mut self) {
+        let stamp = ReadStamp { is_login_confirmed: true, ..ReadStamp::default() };
+        self.read_stamp.get_or_insert_with(|| Box::new(Cell::new(stamp)));
+    }
+
+    /// Records the position of the request that was last taken from `input`, for [`Client::read_round`].
+    #[inline]
+    pub fn locate_request(&mut self, input: &QueryBuffer) {
+        if let Some(cell) = &mut self.read_stamp {
+            cell.get_mut().request_end = self.bytes_in.saturating_sub(input.min_untaken_bytes() as u64);
+        }
     }
 
     /// Records that a request of the reader port has seen the current users.

@@ -25,7 +25,7 @@ pub(crate) use fitness::Fitness;
 pub use fitness::{DefaultUser, Unfitness};
 pub(crate) use monitor::{HealthLog, HealthMonitor};
 
-use crate::ids::{GroupId, LogIndex, MemberId, NodeId, Term};
+use crate::ids::{GroupId, LogIndex, MemberId, NodeId, ShardId, Term};
 use crate::topology::Topology;
 use crate::version::NodeVersions;
 use serde::{Deserialize, Serialize};
@@ -137,6 +137,8 @@ pub struct NodeReport {
     pub priority: Option<u32>,
     /// `None` at the start of the node.
     pub versions: Option<NodeVersions>,
+    /// The node's data lags so far that it redirects READONLY reads, as a new replica does.
+    pub is_behind: bool,
 }
 
 /// One member of a group.
@@ -300,6 +302,17 @@ impl GroupHealth {
     }
 }
 
+/// Whether clients can read from a replica. The names are those of `health` in `CLUSTER SHARDS`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ReplicaHealth {
+    /// Nothing is known against it.
+    Online,
+    /// It is still getting its data.
+    Loading,
+    /// It has stopped, or cannot follow its primary.
+    Fail,
+}
+
 /// Everything that the Raft thread knows about the health of the cluster.
 #[derive(Clone, Debug, Default)]
 pub struct ClusterHealth {
@@ -317,6 +330,30 @@ pub struct ClusterHealth {
 }
 
 impl ClusterHealth {
+    /// Judges a replica only on evidence, so that a node that has just started or is cut off hides nobody. A
+    /// replica is measured against its leader, and so cannot be unreachable or behind without one.
+    pub fn replica_health(&self, shard_id: ShardId, node_id: &NodeId) -> ReplicaHealth {
+        let Some((node, group)) = self.nodes.get(node_id).zip(self.groups.get(&shard_id.group_id())) else {
+            return ReplicaHealth::Online;
+        };
+        let member_on = |id: &NodeId| group.members.iter().find(|member| member.node_id == *id);
+        let leader = group.leader.as_ref().and_then(member_on);
+        let is_led = leader.is_some_and(|leader| leader.state != MemberState::Unreachable)
+            && group.has_reachable_majority();
+        let Some(member) = member_on(node_id).filter(|member| member.report.is_some()) else {
+            // The node is known, but has not reported from this shard yet.
+            return ReplicaHealth::Loading;
+        };
+        match member.state {
+            MemberState::Unreachable if is_led => ReplicaHealth::Fail,
+            MemberState::Unreachable => ReplicaHealth::Online,
+            MemberState::DiskStalled | MemberState::Stuck | MemberState::Halted => ReplicaHealth::Fail,
+            _ if member.is_stopping => ReplicaHealth::Fail,
+            _ if node.is_loading || (node.is_behind && is_led) => ReplicaHealth::Loading,
+            _ => ReplicaHealth::Online,
+        }
+    }
+
     /// Returns the nodes that have recently reported as members of the metadata group.
     pub fn running_nodes(&self) -> Vec<NodeId> {
         let members = self.groups.iter().filter(|(id, _)| id.is_meta()).flat_map(|(_, group)| &group.members);

@@ -118,7 +118,7 @@ fn report_encoding_is_stable_and_can_be_extended() {
         ..NodeReport::default()
     };
     let member = [1, 2, 2, 1, 1, 1, 3, 1, 2, 3, 0, 0, 0, 9, 1, 0, 0, 0, 0, 0, 0, 0];
-    let mut bytes = [&b"R\x01"[..], &member, &[0, 7, 0, 0, 0, 0, 100, 0, 0, 0, 1, 10, 0]].concat();
+    let mut bytes = [&b"R\x01"[..], &member, &[0, 7, 0, 0, 0, 0, 100, 0, 0, 0, 1, 10, 0, 0]].concat();
     assert_eq!(ClusterMessage::NodeReport(report.clone().into()).encode().to_vec(), bytes);
     bytes.extend(b"the fields of a later release");
     let decoded = ClusterMessage::decode(&bytes.into());

@@ -78,6 +78,7 @@ fn has_role_changed(old: &NodeReport, new: &NodeReport) -> bool {
         || old.default_user != new.default_user
         || old.priority != new.priority
         || old.is_stopping != new.is_stopping
+        || old.is_behind != new.is_behind
         || !old.silent_nodes.is_subset(&new.silent_nodes)
         || old.wall_ms.is_none() != new.wall_ms.is_none()
 }
@@ -144,6 +145,7 @@ impl MultiRaft {
             repl_offset: status.repl_offset.load(Ordering::Relaxed),
             is_loading: status.is_loading.load(Ordering::Relaxed),
             is_stopping: state.is_stopping,
+            is_behind: !self.groups.data().has_caught_up(),
             metrics_address: status.metrics_address.get().copied(),
         });
         let is_due = now_us >= state.sent_us + REPORT_INTERVAL_US || has_role_changed(&state.sent, &report);

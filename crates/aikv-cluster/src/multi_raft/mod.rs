@@ -48,8 +48,8 @@ use crate::ids::{GroupId, LogIndex, MemberId, NodeId, ProposalId, Term};
 use crate::message::ClusterMessage;
 use crate::raft_group::safety_rules::SafetyRules;
 use crate::raft_group::{
-    ApplyResult, GroupEvent, GroupParams, GroupReady, InvalidMessage, MemberKind, MemberLog, RaftConfig,
-    RaftGroup, RaftMessage,
+    ApplyResult, GroupEvent, GroupParams, GroupReady, InvalidMessage, LeaderView, MemberKind, MemberLog,
+    RaftConfig, RaftGroup, RaftMessage,
 };
 use crate::timing::Timing;
 use crate::topology::{ClusterNode, Topology, TopologyChange};
@@ -761,13 +761,13 @@ impl MultiRaft {
         if self.appends_due_us().is_some_and(|due_us| now_us >= due_us) {
             self.groups.data_mut().mark_dirty();
         }
-        let read_time_ms = self.health.wall_ms(now_us).filter(|_| !self.health.has_local_acks);
         // A second round, because applied topology changes may have created work for any group.
         for _ in 0..2 {
+            let view = self.view_for_reads(now_us);
             self.for_each_dirty_member(ready, |group, out| {
                 group.handle_ready(out);
-                if let Some(ms) = read_time_ms {
-                    group.respond_to_reads(now_us, UnixMs::from_ms(ms), out);
+                if let Some(view) = view {
+                    group.respond_to_reads(now_us, view, out);
                 }
                 group.pace_appends(now_us, out);
             });
@@ -776,6 +776,19 @@ impl MultiRaft {
             self.groups.assert_nothing_skipped();
         }
         self.collect_obsolete_files(ready);
+    }
+
+    /// Returns `None` if this node must confirm no read of a follower. Only the recorded primary is sure to
+    /// know of each slot that has left its shard: it has either allowed the cutover, or was recorded after it.
+    fn view_for_reads(&self, now_us: u64) -> Option<LeaderView> {
+        let (topology, group) = (self.topology(), self.groups.data());
+        let is_recorded = || {
+            let shard = topology.shards.get(&self.groups.shard_id());
+            shard.is_some_and(|shard| shard.primary == group.id() && shard.term == group.term())
+        };
+        let may_confirm = !self.health.has_local_acks && (!topology.mode.is_sharded() || is_recorded());
+        let time = UnixMs::from_ms(self.health.wall_ms(now_us).filter(|_| may_confirm)?);
+        Some(LeaderView { time, topology_version: topology.version })
     }
 }
 

@@ -32,12 +32,8 @@ use std::sync::Arc;
 /// An [`ApplyTask::Apply`] batch ends once it reaches this many payload bytes.
 const MAX_APPLY_BATCH_BYTES: usize = 1 << 20;
 
-/// Under load, a replica collects this many committed entries before it wakes its state machine. No entry
-/// waits beyond the next tick.
-const DEFERRED_APPLY_ENTRIES: u64 = 16;
-/// The replica wakes its state machine sooner if this many bytes of entries are waiting.
-const DEFERRED_APPLY_BYTES: u64 = 64 << 10;
-/// The only limit besides the tick for a replica that no client observes.
+/// A replica that no client observes collects this many bytes of committed entries before it wakes its state
+/// machine. No entry waits beyond the next tick.
 const UNOBSERVED_APPLY_BYTES: u64 = 256 << 10;
 /// Limit for an entry that [`ApplyResult::try_merge`] creates. Copying more costs more than an entry does.
 const MAX_MERGED_BYTES: usize = 16 << 10;
@@ -689,20 +685,11 @@ impl RaftGroup {
         }
     }
 
-    /// Returns true if the committed entries can wait for a larger batch, at most until the next tick. An
-    /// observed replica applies the last write of a burst as soon as it commits. That write has no successor
-    /// in the log.
+    /// Returns true if the committed entries can wait for a larger batch, at most until the next tick.
     fn can_defer_apply(&self) -> bool {
-        let (sent, committed) = (self.apply_state.applied_index, self.commit_index());
-        let bytes = self.log().bytes_after(sent);
-        let is_small = if self.is_observed(self.id) {
-            committed < self.last_index()
-                && committed.entries_since(sent) < DEFERRED_APPLY_ENTRIES
-                && bytes < DEFERRED_APPLY_BYTES
-        } else {
-            bytes < UNOBSERVED_APPLY_BYTES
-        };
-        is_small
+        let sent = self.apply_state.applied_index;
+        !self.is_observed(self.id)
+            && self.log().bytes_after(sent) < UNOBSERVED_APPLY_BYTES
             && self.kind == MemberKind::Data
             && !self.is_leader()
             && self.apply_state.last_apply_tick == self.ticks

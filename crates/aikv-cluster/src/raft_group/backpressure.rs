@@ -299,6 +299,12 @@ impl RaftGroup {
         }
     }
 
+    /// Takes the first sample of a primary that has handed over, and so has all data of its successor.
+    pub(super) fn assume_caught_up(&mut self, term: Term) {
+        let last_index = self.commit_index();
+        self.staleness = StalenessProbe { term, last_index, sample_tick: self.ticks, was_on_time: true };
+    }
+
     fn is_sample_overdue(&self) -> bool {
         self.ticks > self.staleness.sample_tick + self.stall_timeout_ticks()
     }

@@ -2,11 +2,13 @@
 //! applied the log.
 //!
 //! Replicas learn from each append that the earlier entries are committed. No append follows the last write
-//! of a burst, so the leader sends a commit notice for that write: at once if a client observes a replica,
-//! and otherwise within two ticks. The notice names the committed entry by term and index. A replica that has
-//! this entry also has all earlier ones (Raft paper, section 5.3). The leader can therefore send the notice
-//! without waiting for that replica's acknowledgment. If a notice or report is lost, the next heartbeat
-//! exchange carries the same information.
+//! of a burst, so the leader sends a commit notice for that write within two ticks. A replica that a client
+//! observes gets a notice of every commit at once, because that client may be about to read its own write.
+//!
+//! The notice names the committed entry by term and index. A replica that has this entry also has all earlier
+//! ones (Raft paper, section 5.3). The leader can therefore send the notice without waiting for that
+//! replica's acknowledgment. If a notice or report is lost, the next heartbeat exchange carries the same
+//! information.
 
 use super::leader::LeaderState;
 use super::{GroupReady, LogId, MemberKind, MessageBody, RaftConfig, RaftGroup};
@@ -21,7 +23,7 @@ pub(crate) type Unobserved = BTreeSet<MemberId>;
 pub(crate) struct SentNotices {
     /// The value of the commit index at the last check.
     seen_commit: LogIndex,
-    /// The commit index in the last notice or append.
+    /// The commit index in the last notice or append that all replicas were sent.
     announced_commit: LogIndex,
     /// The commit index at the latest tick.
     tick_commit: LogIndex,
@@ -91,36 +93,32 @@ impl RaftGroup {
         !self.unobserved.contains(&id) && !self.membership.is_witness(id)
     }
 
-    /// Sends a notice to each replica if no other message has carried the commit index in time, or if a
-    /// client waits for the replicas.
+    /// Sends the observed replicas a notice of a new commit. Sends one to all replicas if no other message
+    /// has carried the commit index in time, or if a client waits for the replicas.
     pub(super) fn send_commit_notices(&mut self, out: &mut GroupReady) {
-        let (index, last_index) = (self.commit_index(), self.last_index());
+        let index = self.commit_index();
         let is_committing = |state: &LeaderState| self.kind == MemberKind::Data && index >= state.first_index;
         if !self.leader_state.as_ref().is_some_and(is_committing) {
             return;
         }
-        let mut members = self.raft.raft.prs().iter().map(|(id, _)| MemberId(*id));
-        let is_observed = members.any(|id| id != self.id && self.is_observed(id));
         let leader_state = self.leader_state.as_mut().expect("this member is the leader");
         let sent = &mut leader_state.notices;
-        sent.commits_this_tick += u32::from(index > std::mem::replace(&mut sent.seen_commit, index));
-        let due_index = if !is_observed {
-            sent.previous_tick_commit
-        } else if sent.is_busy(&self.config) || index < last_index {
-            sent.tick_commit
-        } else {
-            index
-        };
+        let is_new = index > std::mem::replace(&mut sent.seen_commit, index);
+        sent.commits_this_tick += u32::from(is_new);
         let wants_report = sent.requested_index < sent.awaited_index.min(index);
         if wants_report {
             sent.requested_index = index;
-        } else if due_index <= sent.announced_commit {
+        }
+        let is_for_all = wants_report || sent.previous_tick_commit > sent.announced_commit;
+        if is_for_all {
+            sent.on_announced(index);
+        } else if !is_new {
             return;
         }
-        sent.on_announced(index);
         let committed = LogId { term: leader_state.term, index };
-        let others = self.membership.all_ids().into_iter().filter(|id| *id != self.id);
-        for id in others.filter(|id| !self.membership.is_witness(*id)) {
+        let members = self.raft.raft.prs().iter().map(|(id, _)| MemberId(*id));
+        let replicas = members.filter(|id| *id != self.id && !self.membership.is_witness(*id));
+        for id in replicas.filter(|id| is_for_all || self.is_observed(*id)) {
             out.messages.push(self.envelope_to(id, MessageBody::CommitNotice { committed, wants_report }));
         }
     }

@@ -101,6 +101,9 @@ impl RaftGroup {
             && (!is_leader || leader_state.term != term)
         {
             let term = leader_state.term;
+            if leader_state.has_sent_timeout_now && self.apply_state.is_primary() {
+                self.assume_caught_up(term);
+            }
             self.record_yield();
             self.leader_state = None;
             out.events.push(GroupEvent::SteppedDown { term });

@@ -1,9 +1,9 @@
 //! Messages between members of a Raft group. A [`RaftMessage`] holds a message of the `raft` crate or one of
 //! this crate's own messages, together with the sender's log and snapshot indexes.
 
+use super::LeaderView;
 use super::storage::LogId;
 use crate::ids::{LogIndex, MemberId, Term};
-use aikv_sys::clock::UnixMs;
 use bytes::Bytes;
 use raft::eraftpb::{Message, MessageType};
 
@@ -61,7 +61,7 @@ pub(crate) enum MessageBody {
     /// The sender needs the leader's commit index for its reads. The field is the request ID.
     ReadRequest(u64),
     /// The leader's response, which also serves as a [`MessageBody::CommitNotice`].
-    ReadResponse { id: u64, committed: LogId, leader_time: UnixMs },
+    ReadResponse { id: u64, committed: LogId, leader: LeaderView },
 }
 
 /// Returns true for the heartbeat response of a member whose disk is stalled. The mark is the `reject` field,

@@ -55,7 +55,7 @@ pub use fsync_barrier::FsyncedOffsets;
 use leader::LeaderState;
 pub use leader::ManualFailover;
 pub(crate) use leader::{MainThread, MemberRanks};
-pub use lease::read_index::ReadIndex;
+pub use lease::read_index::{LeaderView, ReadIndex};
 pub(crate) use membership::DesiredMembership;
 pub use membership::Follower;
 use membership::Membership;
@@ -547,8 +547,8 @@ impl RaftGroup {
             MessageBody::NotVoter => self.on_not_voter(from),
             MessageBody::SnapshotRequest(index) => self.on_snapshot_request(from, index),
             MessageBody::ReadRequest(id) => self.on_read_request(from, id),
-            MessageBody::ReadResponse { id, committed, leader_time } => {
-                self.on_read_response(id, committed, leader_time)
+            MessageBody::ReadResponse { id, committed, leader } => {
+                self.on_read_response(id, committed, leader)
             }
         }
     }

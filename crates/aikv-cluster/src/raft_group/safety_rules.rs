@@ -48,6 +48,8 @@ pub enum SafetyRule {
     ReadIndexAfterRequest,
     /// A leader returns a read index only under its lease, or after a later heartbeat round.
     ReadIndexLease,
+    /// In a sharded cluster, a read index holds only for the topology that the leader had.
+    ReadIndexTopology,
 }
 
 /// The set of enabled [`SafetyRule`]s. In a non-test build, all rules are enabled and this type is

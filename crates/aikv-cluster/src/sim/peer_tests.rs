@@ -5,10 +5,9 @@ use super::tests::{append, deliver, env_or, witness};
 use crate::ids::{LogIndex, MemberId, Term};
 use crate::raft_group::safety_rules::{SafetyRule, SafetyRules};
 use crate::raft_group::{
-    ApplyResult, GroupParams, GroupReady, InvalidMessage, LogId, MemberKind, MemberLog, MessageBody,
-    RaftConfig, RaftGroup, RaftMessage, SenderStatus,
+    ApplyResult, GroupParams, GroupReady, InvalidMessage, LeaderView, LogId, MemberKind, MemberLog,
+    MessageBody, RaftConfig, RaftGroup, RaftMessage, SenderStatus,
 };
-use aikv_sys::clock::UnixMs;
 use aikv_sys::util::rng::{Rng, test_size};
 use protobuf::{Message as _, ProtobufEnum};
 use raft::eraftpb::{ConfChangeSingle, ConfChangeV2, ConfState, Entry, Message, MessageType};
@@ -151,7 +150,7 @@ fn new_leader_returns_no_read_index_before_its_first_commit() {
     group.step(RaftMessage { from, to, status: SenderStatus::default(), body }, &mut GroupReady::default());
     let read_index = |group: &mut RaftGroup| {
         let mut out = GroupReady::default();
-        group.respond_to_reads(0, UnixMs::from_ms(0), &mut out);
+        group.respond_to_reads(0, LeaderView::default(), &mut out);
         let MessageBody::ReadResponse { committed, .. } = out.messages.pop()?.body else { return None };
         Some(committed.index)
     };

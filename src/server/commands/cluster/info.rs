@@ -4,7 +4,7 @@ use super::cluster_state;
 use crate::cluster::address::ShownAddress;
 use crate::cluster::state::ClusterState;
 use crate::server::{Server, ServerCtx};
-use aikv_cluster::health::NodeReport;
+use aikv_cluster::health::{ClusterHealth, ReplicaHealth};
 use aikv_cluster::ids::{NodeId, ShardId, SlotRange};
 use aikv_cluster::topology::{ClusterNode, NodeAddress, Shard, Topology};
 use aikv_config::{Config, EndpointType};
@@ -285,6 +285,7 @@ fn nodes_primary_first<'a>(topology: &'a Topology, shard: &'a Shard) -> Vec<(&'a
 pub(super) fn slots(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let cluster = ctx.server.cluster.node().ok_or(super::DISABLED)?;
     let (topology, server, reply) = (cluster.topology(), &*ctx.server, &mut ctx.client.reply);
+    let health = cluster.raft_status.health();
     let mut ranges: Vec<(SlotRange, ShardId)> = Vec::new();
     let slots = topology.shard_slots();
     for id in slots.owners() {
@@ -294,8 +295,10 @@ pub(super) fn slots(ctx: &mut ServerCtx<'_>) -> CmdResult {
     reply.array(ranges.len());
     for (SlotRange { first, last }, id) in ranges {
         let mut nodes = nodes_primary_first(topology, &topology.shards[&id]);
-        // Omit failed replicas, so that clients do not try to read from them.
-        nodes.retain(|(name, node)| !node.failed || topology.is_primary(name));
+        // Clients read from any replica that is listed.
+        nodes.retain(|(name, node)| {
+            topology.is_primary(name) || replica_health(&health, name, node) == ReplicaHealth::Online
+        });
         reply.array(2 + nodes.len());
         reply.int(i64::from(first));
         reply.int(i64::from(last));
@@ -326,11 +329,6 @@ pub(super) fn slots(ctx: &mut ServerCtx<'_>) -> CmdResult {
 pub(super) fn shards(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let cluster = ctx.server.cluster.node().ok_or(super::DISABLED)?;
     let (topology, server, reply) = (cluster.topology(), &*ctx.server, &mut ctx.client.reply);
-    let local = NodeReport {
-        repl_offset: server.repl_stream.end_offset().0,
-        is_loading: server.is_loading(),
-        ..NodeReport::default()
-    };
     let health = cluster.raft_status.health();
     let slots = topology.shard_slots();
     reply.array(topology.shards.len());
@@ -346,14 +344,23 @@ pub(super) fn shards(ctx: &mut ServerCtx<'_>) -> CmdResult {
         let nodes = nodes_primary_first(topology, shard);
         reply.array(nodes.len());
         for (name, node) in nodes {
-            let role = if topology.is_primary(name) { "master" } else { "replica" };
-            let report = if name == cluster.my_id() {
-                Some(&local)
-            } else {
-                health.nodes.get(name).map(AsRef::as_ref)
+            let report = health.nodes.get(name);
+            let (mut is_loading, mut repl_offset) =
+                report.map_or((false, 0), |report| (report.is_loading, report.repl_offset));
+            if name == cluster.my_id() {
+                (is_loading, repl_offset) = (server.is_loading(), server.repl_stream.end_offset().0);
+            }
+            let is_primary = topology.is_primary(name);
+            let health = match replica_health(&health, name, node) {
+                ReplicaHealth::Fail if node.failed || !is_primary => "fail",
+                ReplicaHealth::Loading if !is_primary => "loading",
+                _ if is_loading => "loading",
+                _ => "online",
             };
+            let state =
+                NodeState { role: if is_primary { "master" } else { "replica" }, health, repl_offset };
             let address = ShownAddress::for_client(node, &ctx.client.conn);
-            write_shard_node(&server.config, &address, name, node, role, report, reply);
+            write_shard_node(&server.config, &address, name, node, &state, reply);
         }
     }
     Ok(Outcome::Done)
@@ -364,8 +371,7 @@ fn write_shard_node(
     address: &ShownAddress<'_>,
     name: &str,
     node: &ClusterNode,
-    role: &str,
-    report: Option<&NodeReport>,
+    state: &NodeState,
     reply: &mut Reply,
 ) {
     let NodeAddress { hostname, port, tls_port, .. } = &node.address;
@@ -385,21 +391,25 @@ fn write_shard_node(
     if !hostname.is_empty() {
         field("hostname", hostname);
     }
-    field("role", role);
-    field(
-        "health",
-        match report {
-            _ if node.failed => "fail",
-            Some(report) if report.is_loading => "loading",
-            _ => "online",
-        },
-    );
+    field("role", state.role);
+    field("health", state.health);
     for (name, port) in ports {
         reply.bulk_str(name);
         reply.int(i64::from(port));
     }
     reply.bulk_str("replication-offset");
-    reply.int(report.map_or(0, |report| report.repl_offset as i64));
+    reply.int(state.repl_offset as i64);
+}
+
+/// The changing fields of a node in CLUSTER SHARDS.
+struct NodeState {
+    role: &'static str,
+    health: &'static str,
+    repl_offset: u64,
+}
+
+fn replica_health(health: &ClusterHealth, name: &NodeId, node: &ClusterNode) -> ReplicaHealth {
+    if node.failed { ReplicaHealth::Fail } else { health.replica_health(node.shard_id, name) }
 }
 
 pub(super) fn links(ctx: &mut ServerCtx<'_>) -> CmdResult {

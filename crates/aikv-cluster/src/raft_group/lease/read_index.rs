@@ -15,8 +15,17 @@ pub struct ReadIndex {
     pub round: u64,
     /// The log up to here has every write that was acknowledged before the round started.
     pub index: LogIndex,
-    /// The leader's wall clock, which decides whether a key has expired.
-    pub leader_time: UnixMs,
+    /// What else the reads of this round depend on.
+    pub leader: LeaderView,
+}
+
+/// The state of the leader's node, outside the shard's log, when it responded.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct LeaderView {
+    /// Its wall clock, which decides whether a key has expired.
+    pub time: UnixMs,
+    /// The version of its topology, which decides who owns a slot.
+    pub topology_version: u64,
 }
 
 /// A follower's side of the rounds.
@@ -60,13 +69,13 @@ impl RaftGroup {
         self.reads.current = Some(Round { number: round, sent_in: None, response });
     }
 
-    pub(in crate::raft_group) fn on_read_response(&mut self, id: u64, committed: LogId, leader_time: UnixMs) {
+    pub(in crate::raft_group) fn on_read_response(&mut self, id: u64, committed: LogId, leader: LeaderView) {
         self.on_commit_notice(committed, false);
         let ReadRounds { id_base, current: Some(round) } = &mut self.reads else { return };
         // Each response to a repeated request is valid. A lagging follower might never reach the latest one.
         let is_lowest = round.response.is_none_or(|earlier| committed.index < earlier.index);
         if id == *id_base + round.number && is_lowest {
-            round.response = Some(ReadIndex { round: round.number, index: committed.index, leader_time });
+            round.response = Some(ReadIndex { round: round.number, index: committed.index, leader });
         }
     }
 
@@ -101,7 +110,7 @@ impl RaftGroup {
 
     /// Responds to each request that arrived while no other leader could exist. Either the lease proves that,
     /// or a quorum's response to a later heartbeat. `now_us` must have been read after the requests arrived.
-    pub(crate) fn respond_to_reads(&mut self, now_us: u64, leader_time: UnixMs, out: &mut GroupReady) {
+    pub(crate) fn respond_to_reads(&mut self, now_us: u64, leader: LeaderView, out: &mut GroupReady) {
         let committed = LogId { term: self.term(), index: self.commit_index() };
         // Until a leader has committed an entry, its commit index can be below that of its predecessor.
         let state = self.leader_state.as_ref();
@@ -115,7 +124,7 @@ impl RaftGroup {
             has_lease || state.confirmed_round_us > Some(request.last_heartbeat_us)
         });
         for (to, ReadRequest { id, .. }) in Vec::from_iter(confirmed) {
-            out.messages.push(self.envelope_to(to, MessageBody::ReadResponse { id, committed, leader_time }));
+            out.messages.push(self.envelope_to(to, MessageBody::ReadResponse { id, committed, leader }));
         }
     }
 }

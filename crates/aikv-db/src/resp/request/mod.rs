@@ -369,6 +369,11 @@ impl QueryBuffer {
         self.filled - self.front + self.big_bytes
     }
 
+    /// Returns the number of bytes behind the last request that was taken, without any big arguments.
+    pub fn min_untaken_bytes(&self) -> usize {
+        self.filled - self.requests[..self.next].last().map_or(self.front, |request| request.end as usize)
+    }
+
     /// Returns the bytes that the allocator adds to the big arguments, which can be a quarter of their size.
     pub fn big_rounding_bytes(&self) -> usize {
         self.big.iter().map(|blob| blob.allocated_bytes().saturating_sub(blob.capacity())).sum()
