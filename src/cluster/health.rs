@@ -264,6 +264,7 @@ impl Cluster {
         }
         node.raft_status.repl_offset.store(ctx.repl_stream.end_offset().0, Ordering::Relaxed);
         node.raft_status.is_loading.store(is_loading, Ordering::Relaxed);
+        node.limit_received_messages(ctx.config);
         node.raft_status.set_priority(ctx.config.replica_priority);
         node.raft_status.vitals.set_disk_reserve(ctx.config.cluster_disk_reserve);
         let boot_wall_ms =

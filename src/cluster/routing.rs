@@ -13,9 +13,7 @@ use crate::scripting::Scripts;
 use aikv_clients::client::multi::MultiQueue;
 use aikv_clients::client::waiting::WaitCause;
 use aikv_clients::client::{BlockReason, Client, ClientRole};
-use aikv_clients::pubsub::SubscriptionKind;
 use aikv_cluster::ids::NodeId;
-use aikv_cluster::multi_raft::ClusterRequest;
 use aikv_config::{Config, WriteAcks};
 use aikv_db::command::CmdError;
 use aikv_db::command::key_specs::{KeyRef, effective_access, find_keys, single_key_index};
@@ -149,13 +147,6 @@ pub(crate) struct Router<'a> {
 }
 
 impl ClusterState {
-    /// Forwards a published message to all other nodes or, for a shard channel, to the nodes of this shard.
-    pub(crate) fn publish_to_nodes(&mut self, kind: SubscriptionKind, channel: &[u8], message: &[u8]) {
-        let (channel, message) = (channel.to_vec(), message.to_vec());
-        let is_sharded = kind == SubscriptionKind::Shard;
-        self.send(ClusterRequest::Publish { channel, message, is_sharded });
-    }
-
     /// Returns true if every slot has a working primary, or if `cluster-require-full-coverage` is off.
     pub(super) fn is_cluster_up(&self, config: &Config) -> bool {
         self.routing.has_full_coverage() || !config.cluster_require_full_coverage
@@ -217,6 +208,11 @@ impl Router<'_> {
             super::fan_out::check_cluster_scope(self.config, client, command).map_err(Rejection::Error)?;
         }
         let request = RoutedRequest { client, command, args };
+        if self.node.must_publishers_wait()
+            && request.calls().any(|(command, _)| command.has_flag(Flags::MAY_REPLICATE))
+        {
+            return Err(Rejection::Wait(WaitCause::Throttle));
+        }
         if self.config.is_ha_mode() {
             return self.route_in_ha_mode(request);
         }
@@ -258,7 +254,7 @@ impl Router<'_> {
     fn route_in_ha_mode(&mut self, request: RoutedRequest<'_>) -> Result<(), Rejection> {
         let RoutedRequest { client, command, .. } = request;
         if client.conn.is_reader() {
-            return check_reader_command(command, request.args).map_err(Rejection::Error);
+            return check_reader_command(command).map_err(Rejection::Error);
         }
         // The service port imitates a standalone server, so reject cluster commands. Client libraries use
         // this error to detect standalone mode.

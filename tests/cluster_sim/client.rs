@@ -56,8 +56,12 @@ const RETRYABLE_ERRORS: [&str; 6] =
     ["MISCONF", "TRYAGAIN", "CLUSTERDOWN", "LOADING", "MASTERDOWN", "READONLY"];
 
 impl World {
-    fn reads_replicas(worker: usize) -> bool {
-        worker == WORKERS - 1
+    fn has_consistent_reads(&self) -> bool {
+        self.options.contains(&("cluster-consistent-reads", "yes"))
+    }
+
+    fn reads_replicas(&self, worker: usize) -> bool {
+        worker == WORKERS - 1 || (worker == WORKERS - 2 && self.has_consistent_reads())
     }
 
     fn port_of(&self, worker: usize) -> PortKind {
@@ -70,7 +74,7 @@ impl World {
 
     /// Returns true if the worker only reads, and picks a random node each time.
     fn reads_anywhere(&self, worker: usize) -> bool {
-        World::reads_replicas(worker) || self.port_of(worker) == PortKind::Reader
+        self.reads_replicas(worker) || self.port_of(worker) == PortKind::Reader
     }
 
     /// Starts a worker's next operation.
@@ -104,7 +108,7 @@ impl World {
         };
         self.workers[worker].connections.insert(idx, connection);
         let (mut bytes, mut skip) = (Vec::new(), 0);
-        if is_new && World::reads_replicas(worker) {
+        if is_new && self.reads_replicas(worker) {
             bytes.extend(encode_request(&["READONLY"]));
             skip += 1;
         }
@@ -150,17 +154,20 @@ impl World {
             RespReply::Int(_) => self.end_op(worker, Reply::Done),
             RespReply::Array(_) => {
                 let value = numbers(&reply).expect("a list of numbers");
-                if World::reads_replicas(worker) {
+                if self.reads_replicas(worker) && !self.has_consistent_reads() {
                     self.replica_reads.push((key, idx, self.now, value));
                     return self.end_op(worker, Reply::Rejected);
                 }
-                self.stats.reader_replies += u64::from(self.port_of(worker) == PortKind::Reader);
+                let is_replica = self.server(idx).is_some_and(|server| {
+                    server.cluster.node().is_some_and(|node| node.shard.term().is_none())
+                });
+                self.stats.reader_replies += u64::from(is_replica && self.reads_anywhere(worker));
                 self.end_op(worker, Reply::Value(value));
             }
             RespReply::Error(error) => {
                 let parts: Vec<&str> = error.split(' ').collect();
                 let asking = parts[0] == "ASK";
-                if (parts[0] == "MOVED" || asking) && !World::reads_replicas(worker) {
+                if (parts[0] == "MOVED" || asking) && !self.reads_replicas(worker) {
                     let to = parts[2].rsplit_once(':').and_then(|(host, _)| self.node_at(host));
                     let to = to.unwrap_or_else(|| panic!("{error}: unknown node"));
                     let previous = self.workers[worker].owners.insert(key, to);

@@ -5,7 +5,7 @@ use crate::byte_string::ByteString;
 use crate::fan_out::{Body, FanOutMessage, OpenSlot, Pacing, Refusal, Request, RequestId, Scope};
 use crate::ids::{GatherId, Revision};
 use crate::ids::{GroupId, LogIndex, MemberId, MergeId, MigrationId, NodeId, ShardId, SlotRange, Term};
-use crate::message::{ClusterMessage, MetaPosition};
+use crate::message::{ClusterMessage, MessageBatch, MetaPosition, PublishedMessage, StreamPosition};
 use crate::raft_group::{LogId, MessageBody, RaftMessage, SenderStatus};
 use crate::topology::merge::{MergeRank, NodeContact, NodeSecret, PendingMerge};
 use crate::topology::slot_migration::{Cutover, MigrationChunk, MigrationState, SlotMigration};
@@ -348,12 +348,20 @@ fn cluster_message_encodings_are_stable() {
         ClusterMessage::MergeRequest(Box::default()),
         &[b"J", Topology::default().encode().as_bytes()],
     );
-    let publish = ClusterMessage::Publish {
-        channel: b"c".to_vec(),
-        message: Bytes::from_static(b"text"),
-        is_sharded: true,
-    };
-    assert_message(publish, &[b"p\x01", &u64s(&[1]), b"c", &u64s(&[4]), b"text"]);
+    let mut bytes = Vec::new();
+    PublishedMessage { channel: b"c", text: b"text" }.encode(&mut bytes);
+    let position = Some(StreamPosition {
+        shard_id: ShardId::new(3),
+        term: Term(5),
+        count: 9,
+        follows_handover: true,
+        is_final: false,
+    });
+    let batch = MessageBatch { is_sharded: true, position, count: 1, bytes: bytes.into() };
+    assert_message(
+        ClusterMessage::Publish(batch),
+        &[b"p\x01\x01\x01\x00", &u64s(&[3, 5, 9, 1, 1]), b"c", &u64s(&[4]), b"text"],
+    );
     let chunk = |cutover| {
         let bytes = b"DEL".to_vec();
         ClusterMessage::MigrationChunk(MigrationChunk {

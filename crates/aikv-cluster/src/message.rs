@@ -1,6 +1,10 @@
 //! Wire format of node-to-node messages. The transport authenticates the sender and frames each message.
 //! Decoding still treats the bytes as untrusted and rejects malformed input.
 
+mod pubsub;
+
+pub use pubsub::{MessageBatch, PublishedMessage, StreamPosition};
+
 use crate::fan_out::FanOutMessage;
 use crate::health::{NodeReport, SettingDigests};
 use crate::ids::{GroupId, LogIndex, MemberId, MergeId, MigrationId, NodeId, ShardId, Term};
@@ -98,15 +102,8 @@ pub enum ClusterMessage {
     MergeRequest(Box<Topology>),
     /// The sender's cluster will never accept this merge.
     MergeRejected(MergeId),
-    /// A Pub/Sub message. `is_sharded` is true for `SPUBLISH`.
-    Publish {
-        /// The channel to which the message was published.
-        channel: Vec<u8>,
-        /// The published payload.
-        message: Bytes,
-        /// The channel is a shard channel.
-        is_sharded: bool,
-    },
+    /// Pub/Sub messages.
+    Publish(MessageBatch),
     /// Data of an atomic slot migration, from the source primary to the target primary.
     MigrationChunk(MigrationChunk),
     /// Measures the round trip of the network. The receiver's Raft thread returns the send time in a `Pong`,
@@ -204,9 +201,9 @@ impl ClusterMessage {
     pub fn is_bulk(&self) -> bool {
         match self {
             ClusterMessage::Raft { envelope, .. } => envelope.has_log_data(),
-            ClusterMessage::Publish { .. }
-            | ClusterMessage::MigrationChunk(_)
-            | ClusterMessage::FanOut(_) => true,
+            ClusterMessage::Publish(_) | ClusterMessage::MigrationChunk(_) | ClusterMessage::FanOut(_) => {
+                true
+            }
             ClusterMessage::Propose(_)
             | ClusterMessage::LeaderProbe { .. }
             | ClusterMessage::TransferLeadership { .. }
@@ -367,12 +364,7 @@ impl ClusterMessage {
             ClusterMessage::MovedNodes(addresses) => push_json(bytes, b'M', addresses),
             ClusterMessage::MergeRequest(topology) => push_json(bytes, b'J', topology),
             ClusterMessage::MergeRejected(id) => push_json(bytes, b'N', id),
-            ClusterMessage::Publish { channel, message, is_sharded } => {
-                bytes.extend([b'p', u8::from(*is_sharded)]);
-                push_bytes(bytes, channel);
-                push_u64s(bytes, &[message.len() as u64]);
-                encoded.push_payload(message);
-            }
+            ClusterMessage::Publish(batch) => batch.encode(encoded),
             ClusterMessage::MigrationChunk(chunk) => encode_chunk(chunk, encoded),
             ClusterMessage::MigrationAck { migration_id, stream_id, status } => {
                 let offset = match status {
@@ -422,14 +414,7 @@ impl ClusterMessage {
             b'M' => ClusterMessage::MovedNodes(serde_json::from_slice(reader.0).ok()?),
             b'J' => ClusterMessage::MergeRequest(serde_json::from_slice(reader.0).ok()?),
             b'N' => ClusterMessage::MergeRejected(serde_json::from_slice(reader.0).ok()?),
-            b'p' => {
-                let is_sharded = reader.read_u8()? != 0;
-                ClusterMessage::Publish {
-                    channel: reader.read_bytes()?.to_vec(),
-                    message: bytes.slice_ref(reader.read_bytes()?),
-                    is_sharded,
-                }
-            }
+            b'p' => ClusterMessage::Publish(MessageBatch::decode(&mut reader, bytes)?),
             b'c' => ClusterMessage::MigrationChunk(decode_chunk(&mut reader, bytes)?),
             b'd' => ClusterMessage::MigrationAck {
                 migration_id: MigrationId(reader.read_u64()?),
@@ -682,16 +667,10 @@ mod tests {
                 term: Term(3),
                 index: LogIndex(4),
             }),
-            ClusterMessage::Publish {
-                channel: b"c".to_vec(),
-                message: b"text".as_slice().into(),
-                is_sharded: true,
-            },
-            ClusterMessage::Publish {
-                channel: b"c".to_vec(),
-                message: vec![b'x'; ZERO_COPY_MIN_BYTES].into(),
-                is_sharded: true,
-            },
+            ClusterMessage::Publish(MessageBatch {
+                bytes: vec![b'x'; ZERO_COPY_MIN_BYTES].into(),
+                ..MessageBatch::default()
+            }),
             ClusterMessage::MigrationChunk(MigrationChunk {
                 migration_id: MigrationId(1),
                 stream_id: 2,

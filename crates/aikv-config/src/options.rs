@@ -849,8 +849,9 @@ options_with_ignored! {
         /// does, so a failover can lose acknowledged writes.
         "cluster-write-acks" cluster_write_acks: WriteAcks = WriteAcks::Quorum, OneOf, MODIFIABLE,
             apply: ApplyHook::Cluster, scope: Scope::Cluster;
-        /// In a sharded cluster, make each READONLY read of a key see all writes that were acknowledged before
-        /// it. The replica then needs a round trip to its primary, and redirects the read if that fails.
+        /// In a sharded cluster, make each READONLY read of a key see all writes that were acknowledged
+        /// before it. The replica then needs a round trip to its primary, and redirects the read if that
+        /// fails.
         "cluster-consistent-reads" cluster_consistent_reads: bool = false, YesNo, MODIFIABLE,
             scope: Scope::Cluster;
         /// Reject all commands while any hash slot is not served.

@@ -6,7 +6,6 @@
 
 use crate::cluster::state::ClusterState;
 use crate::lifecycle::Lifecycle;
-use aikv_clients::client::push::INVALIDATE_CHANNEL;
 use aikv_clients::client::{Client, Clients};
 use aikv_cluster::multi_raft::ClusterRequest;
 use aikv_cluster::raft_group::ReadIndex;
@@ -15,7 +14,6 @@ use aikv_config::{Config, Scope};
 use aikv_db::command::CmdError;
 use aikv_db::command::spec::{Flags, OnReaderPort};
 use aikv_db::command::table::Command;
-use aikv_db::resp::Args;
 use aikv_metrics::info::{Info, InfoValue};
 use aikv_sys::clock::MonoMs;
 use std::fmt;
@@ -106,8 +104,8 @@ impl ReadRounds {
         (result.round >= needed).then_some(result)
     }
 
-    /// Returns true if this follower may run the client's current request. Each request checks the data again,
-    /// because a reload can take it back.
+    /// Returns true if this follower may run the client's current request. Each request checks the data
+    /// again, because a reload can take it back.
     pub(crate) fn confirms(&self, client: &Client, node: &ClusterState, lifecycle: &Lifecycle) -> bool {
         let is_current = |result| node.can_read_at(result, lifecycle) && self.has_topology_of(result, node);
         self.result_for(client).is_some_and(is_current) || !self.rules.is_enabled(SafetyRule::ReadIndexWait)
@@ -224,19 +222,16 @@ pub(crate) fn reader_clients(clients: &Clients) -> impl Iterator<Item = &Client>
 ///
 /// # Errors
 /// Fails with an error that names the right port.
-pub(crate) fn check_reader_command(command: &Command, args: &Args<'_>) -> Result<(), CmdError> {
+pub(crate) fn check_reader_command(command: &Command) -> Result<(), CmdError> {
     const ANY_PORT: &str = "the service port, or to the node port (the option 'port') for this node alone";
     let spec = command.spec;
     if let Some(error) = spec.service_port_error {
         return Err(CmdError::new(error));
     }
-    // Messages reach a follower outside the log, and can be lost. Invalidations follow from the log.
-    let is_for_invalidations =
-        || command.has_flag(Flags::PUSH_REPLY) && args.iter().skip(1).all(|name| name == INVALIDATE_CHANNEL);
     let port = match spec.on_reader_port {
         OnReaderPort::Allowed | OnReaderPort::Immediate => return Ok(()),
         _ if command.has_flag(Flags::WRITE) => return Err(READ_ONLY),
-        _ if command.has_flag(Flags::PUBSUB) && !is_for_invalidations() => "the service port",
+        _ if command.has_flag(Flags::PUBSUB | Flags::MAY_REPLICATE) => "the service port",
         _ if spec.scope == Some(Scope::Node) => "the node port (the option 'port')",
         _ if spec.flags.any(Flags::ADMIN | Flags::WRITE_IN_CLUSTER) => ANY_PORT,
         OnReaderPort::Refused => ANY_PORT,

@@ -3,6 +3,7 @@
 
 mod history;
 mod leader_change;
+pub(crate) mod messages;
 mod proposals;
 mod replica_migration;
 mod routing_cache;
@@ -83,6 +84,7 @@ pub struct ClusterState {
     dir: PathBuf,
     rng: Rng,
     outbox: Vec<ClusterRequest>,
+    messages: messages::MessageState,
 }
 
 impl ClusterState {
@@ -144,6 +146,7 @@ impl ClusterState {
             dir,
             rng,
             outbox: Vec::new(),
+            messages: messages::MessageState::default(),
         }
     }
 
@@ -455,6 +458,7 @@ impl ClusterState {
 
     /// Takes all queued requests for the Raft thread.
     pub fn take_outbox(&mut self) -> Vec<ClusterRequest> {
+        self.flush_messages();
         std::mem::take(&mut self.outbox)
     }
 

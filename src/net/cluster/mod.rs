@@ -421,7 +421,11 @@ impl RaftThread {
         if !output.events.is_empty() {
             // Sending fails only if the main thread has exited.
             for event in output.events.drain(..) {
-                drop(self.event_tx.send(event));
+                let event = match event {
+                    ClusterEvent::Publish(batch) => self.admit_messages(batch).map(ClusterEvent::Publish),
+                    event => Some(event),
+                };
+                drop(event.map(|event| self.event_tx.send(event)));
             }
             let _gone = self.main_waker.wake();
         }

@@ -10,14 +10,17 @@ use super::{
 use crate::environment::loopback_alias;
 use crate::relay::Link;
 use aikv_cluster::ids::NodeId;
-use aikv_cluster::message::ClusterMessage;
+use aikv_cluster::message::{ClusterMessage, MessageBatch};
 use aikv_cluster::multi_raft::{LocalInput, MultiRaftReady};
+use aikv_sys::alloc::ledger::MessageMemory;
 use aikv_sys::blocking_socket;
 use aikv_sys::clock::boot_time_us;
 use aikv_sys::log;
 use mio::{Interest, Token};
+use std::fmt;
 use std::io::{self, ErrorKind};
 use std::os::fd::AsFd;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// Minimum interval between connection attempts to a node.
@@ -61,7 +64,7 @@ impl RaftThread {
 
     pub(super) fn publish_connection_count(&self) {
         let open = self.connections.values().filter(|conn| conn.state == ConnState::Open).count();
-        self.raft_status.connections.store(open as u64, std::sync::atomic::Ordering::Relaxed);
+        self.raft_status.connections.store(open as u64, Ordering::Relaxed);
     }
 
     pub(super) fn accept(&mut self) {
@@ -188,6 +191,31 @@ impl RaftThread {
             self.encoded.bytes.shrink_to(IDLE_CAPACITY_MAX);
             self.encoded.large_payloads.clear();
             self.flush_soon(id);
+        } else if let ClusterMessage::Publish(batch) = &message {
+            self.record_dropped(batch, format_args!("the link to node {node_id} is too slow"));
+        }
+    }
+
+    /// Keeps received messages out of `maxmemory`. Returns `None` if too many are waiting already.
+    pub(super) fn admit_messages(&self, batch: MessageBatch) -> Option<MessageBatch> {
+        if MessageMemory::total_bytes() > self.raft_status.max_received_message_bytes.load(Ordering::Relaxed)
+        {
+            self.record_dropped(&batch, format_args!("this node is too busy to deliver them"));
+            return None;
+        }
+        let heap_bytes = batch.bytes.len() + MessageBatch::OVERHEAD_BYTES;
+        Some(MessageBatch { bytes: MessageMemory::share(batch.bytes, heap_bytes), ..batch })
+    }
+
+    fn record_dropped(&self, batch: &MessageBatch, reason: fmt::Arguments<'_>) {
+        if batch.count > 0 {
+            self.raft_status.dropped_messages.fetch_add(batch.count, Ordering::Relaxed);
+            log::limited!(
+                Warn,
+                "dropped messages",
+                "Dropping published messages, because {reason}. Publish less at once. \
+                 total_cluster_links_buffer_limit_exceeded in CLUSTER INFO counts them"
+            );
         }
     }
 

@@ -5,6 +5,7 @@ use super::settings;
 use crate::cluster::options::OptionValues;
 use crate::cluster::session_move::CloseReason;
 use crate::cluster::state::ClusterState;
+use crate::cluster::state::messages::Continuity;
 use crate::lifecycle::{LoadSource, Pause, PauseReason};
 use crate::server::Server;
 use crate::server::persistence::state::{LoadInput, LoadJob, LoadRequester};
@@ -73,6 +74,13 @@ impl Server {
             self.with_primary(|primary| primary.log_repl_id());
         }
         self.cluster.expect_node().shard.become_primary(term);
+        if is_new
+            && self.config.is_ha_mode()
+            && self.cluster.expect_node().begin_message_stream(term) == Continuity::Gap
+        {
+            self.close_reader_subscribers();
+        }
+        self.cluster.expect_node().send_message_position();
         if is_new {
             self.cluster.expect_node().find_slots_to_trim(&self.keyspace);
             self.with_users(|users| users.update_stored_users());
@@ -100,6 +108,7 @@ impl Server {
         // The Raft thread limits the transfer, and ends it with `StepDown` or `BecomePrimary`.
         self.begin_pause(PauseReason::Failover, Pause { all: true, until: MonoMs::MAX });
         if self.config.is_ha_mode() {
+            self.cluster.expect_node().send_message_position();
             self.announce_handover();
         }
         self.cluster.expect_node().shard.seal_log(self.repl_stream.end_offset());
@@ -261,6 +270,8 @@ impl Server {
             }
             Err(error) => return self.exit_with_error(load_failure(&path, &error)),
         };
+        // The writes in the snapshot cause no keyspace events.
+        self.close_reader_subscribers();
         self.empty_for_full_resync();
         self.cluster.service_mut().moves.announced = None;
         self.search.begin_catch_up();

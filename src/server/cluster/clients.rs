@@ -62,7 +62,8 @@ impl Server {
     /// Disconnects the clients that this node can no longer serve or reach. Called once per second.
     pub(crate) fn service_cron(&mut self) {
         self.with_users(|users| users.update_stored_users());
-        let Some(node) = self.cluster.node().filter(|_| self.config.is_ha_mode()) else { return };
+        let Some(node) = self.cluster.node_mut().filter(|_| self.config.is_ha_mode()) else { return };
+        node.send_message_position();
         let running_nodes = node.raft_status.health().running_nodes();
         let has_current_data = node.has_applied_acl_changes(&self.lifecycle);
         if node.shard.term().is_none() || !node.is_in_data_shard() {

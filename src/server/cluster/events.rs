@@ -3,12 +3,15 @@
 use crate::cluster::Cluster;
 use crate::cluster::service::check_topology_mode;
 use crate::cluster::state::ClusterState;
+use crate::cluster::state::messages::Continuity;
 use crate::cluster::version::check_release;
 use crate::lifecycle::{Pause, PauseReason};
 use crate::server::Server;
+use aikv_clients::client::waiting::WaitCause;
 use aikv_clients::client::{BlockReason, Client};
 use aikv_clients::pubsub::SubscriptionKind;
 use aikv_cluster::ids::{MemberId, ProposalId};
+use aikv_cluster::message::MessageBatch;
 use aikv_cluster::multi_raft::ClusterEvent;
 use aikv_cluster::raft_group::ApplyTask;
 use aikv_cluster::topology::{Topology, TopologyError};
@@ -37,9 +40,10 @@ impl Server {
             ClusterEvent::FallbackHost(host) => {
                 self.with_node(|node, ctx| node.announce_first_host(ctx, host))
             }
-            ClusterEvent::Publish { channel, message, is_sharded } => {
-                let kind = if is_sharded { SubscriptionKind::Shard } else { SubscriptionKind::Channel };
-                self.publish_from_node(kind, &channel, &message);
+            ClusterEvent::Publish(batch) => self.on_message_batch(&batch),
+            ClusterEvent::MessagesForwarded => {
+                node.on_messages_forwarded();
+                self.waits().wake(WaitCause::Throttle);
             }
             ClusterEvent::MigrationChunk { from, chunk } => self.handle_import_chunk(&from, chunk),
             ClusterEvent::MigrationAck { migration_id, stream_id, status } => {
@@ -70,6 +74,16 @@ impl Server {
             self.begin_pause(PauseReason::Backpressure, Pause { all: false, until: MonoMs::MAX });
         } else {
             self.end_pause(PauseReason::Backpressure);
+        }
+    }
+
+    fn on_message_batch(&mut self, batch: &MessageBatch) {
+        if self.cluster.expect_node().on_message_batch(batch) == Continuity::Gap {
+            self.close_reader_subscribers();
+        }
+        let kind = if batch.is_sharded { SubscriptionKind::Shard } else { SubscriptionKind::Channel };
+        for message in batch.messages() {
+            self.publish_from_node(kind, message.channel, message.text);
         }
     }
 

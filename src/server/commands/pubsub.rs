@@ -4,6 +4,7 @@
 use crate::server::{ServerCtx, ServerHandler};
 use aikv_clients::client::AdmissionFlags;
 use aikv_clients::pubsub::SubscriptionKind;
+use aikv_cluster::message::PublishedMessage;
 use aikv_db::command::error::{self, CmdError, CmdResult};
 use aikv_db::command::spec::{Acl, ChannelArgs, Flags, KeySpec, SPEC, Spec, access, key, range};
 use aikv_db::command::{Outcome, Propagate};
@@ -297,7 +298,7 @@ fn publish(ctx: &mut ServerCtx<'_>, kind: SubscriptionKind) -> CmdResult {
     if let Some(node) = ctx.server.cluster.node_mut() {
         // Forward the message directly to the other nodes. If it went through the Raft log, each shard member
         // would publish it again.
-        node.publish_to_nodes(kind, ctx.args.get(1), ctx.args.get(2));
+        node.publish_to_nodes(kind, PublishedMessage { channel: ctx.args.get(1), text: ctx.args.get(2) });
         if kind == SubscriptionKind::Shard && ctx.server.config.cluster_slot_stats_enabled.is_tracking() {
             // Each `smessage` is as long as the SPUBLISH request.
             let bytes_out = (receivers * request_len(ctx.args.iter())) as u64;

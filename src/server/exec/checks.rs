@@ -13,6 +13,7 @@ use crate::server::Server;
 use crate::server::memory::MemoryStatus;
 use crate::server::memory_guard::check_container;
 use crate::server::persistence::snapshot::check_readers;
+use crate::server::scripting::TOO_SLOW_FOR_READER;
 use aikv_clients::client::waiting::WaitCause;
 use aikv_clients::client::{AdmissionFlags, Client, ClientRole};
 use aikv_config::Config;
@@ -109,6 +110,10 @@ impl Server {
         if client.active_checks().contains(AdmissionFlags::ACL) {
             auth::check_acl_in_exec(self, client, command, args)?;
         }
+        // A short script would end before the first check of its time.
+        if command.has_flag(Flags::SCRIPT_RUNNER) && self.is_reader_overdue(client) {
+            return Err(Rejection::Error(CmdError::text(format!("ERR {TOO_SLOW_FOR_READER}"))));
+        }
         // The server's state was checked once for the whole transaction when EXEC was admitted.
         let checked_by_exec = AdmissionFlags::CLUSTER
             | AdmissionFlags::PAUSE
@@ -139,7 +144,7 @@ impl Server {
         }
         if self.cluster.node().is_some() {
             if client.conn.is_reader() {
-                return check_reader_command(command, args).map_err(Rejection::Error);
+                return check_reader_command(command).map_err(Rejection::Error);
             }
             if command.has_flag(Flags::MODULE) && !self.is_already_admitted() {
                 check_cluster_scope(&self.config, client, command).map_err(Rejection::Error)?;

@@ -9,8 +9,10 @@ use crate::rejection::Rejection;
 use crate::server::Server;
 use crate::server::scheduler::Due;
 use aikv_clients::acl::StoredUsers;
+use aikv_clients::client::push::INVALIDATE_CHANNEL;
 use aikv_clients::client::waiting::WaitCause;
 use aikv_clients::client::{BlockReason, Client, CloseMode};
+use aikv_clients::pubsub::{SubscriptionKind, Subscriptions};
 use aikv_cluster::raft_group::ReadIndex;
 use aikv_db::command::CmdError;
 use aikv_db::command::spec::OnReaderPort;
@@ -150,8 +152,28 @@ impl Server {
         }
     }
 
-    /// Disconnects the readers that take silence to mean that nothing has changed: those that wait for keys
-    /// or for invalidations. The other readers learn of the failure from their next request.
+    /// Disconnects the subscribers of the reader port, which may have missed a message. Invalidations follow
+    /// from the log, so a subscriber of those alone has missed nothing.
+    pub(in crate::server) fn close_reader_subscribers(&mut self) {
+        let has_messages = |subscriptions: &Subscriptions| {
+            subscriptions.iter(SubscriptionKind::Channel).any(|name| **name != *INVALIDATE_CHANNEL)
+                || subscriptions.len(SubscriptionKind::Pattern) + subscriptions.len(SubscriptionKind::Shard)
+                    > 0
+        };
+        let subscribers = reader_clients(&self.clients)
+            .filter(|client| client.subscriptions.as_deref().is_some_and(has_messages));
+        for index in Vec::from_iter(subscribers.map(|client| client.index)) {
+            log::limited!(
+                Info,
+                "reader subscribers",
+                "Closing a subscriber of the reader port that may have missed a message"
+            );
+            self.close_client(index, CloseMode::AfterReply);
+        }
+    }
+
+    /// Disconnects the readers that take silence to mean that nothing has changed: those that wait for keys,
+    /// messages or invalidations. The other readers learn of the failure from their next request.
     fn close_observing_readers(&mut self) {
         let is_observing = |client: &&Client| match client.blocked.as_deref() {
             Some(BlockReason::Keys(_)) => true,

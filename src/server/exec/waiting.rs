@@ -49,7 +49,10 @@ impl Server {
             WaitCause::Pause => is_paused || self.replication.failover.is_some(),
             WaitCause::Loading => self.lifecycle.is_in_startup_wait(),
             WaitCause::Throttle => {
-                is_paused || node.is_some_and(|node| node.slot_migrations.has_postponed_writers())
+                is_paused
+                    || node.is_some_and(|node| {
+                        node.slot_migrations.has_postponed_writers() || node.must_publishers_wait()
+                    })
             }
             WaitCause::Routing => {
                 node.is_some_and(|node| !node.serves_clients(&self.config) || node.routing.is_in_cutover())

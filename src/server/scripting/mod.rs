@@ -44,7 +44,7 @@ const READER_SCRIPT_FALLBACK_MS: u64 = 5_000;
 /// The error raised in a busy script that would delay shutdown.
 const SHUT_DOWN: &str = "Script killed by server shutdown";
 /// The error raised in a script of the reader port, instead of making the node busy.
-const TOO_SLOW_FOR_READER: &str = "Script killed on the reader port after busy-reply-threshold";
+pub(super) const TOO_SLOW_FOR_READER: &str = "Script killed on the reader port after busy-reply-threshold";
 /// The error for a return value whose reply would exceed `lua-memory-limit`.
 const REPLY_TOO_LONG: &str = "ERR Script reply exceeds lua-memory-limit";
 /// One pass over the Lua heap is free. A result costs more only if it contains a table or string many times.
@@ -166,10 +166,6 @@ impl Server {
         flags: ScriptFlags,
         read_only: bool,
     ) -> CmdResult {
-        // A short script would end before the first check of its time.
-        if self.unit.deny_blocking && self.is_reader_overdue(client) {
-            return Err(CmdError::text(format!("ERR {TOO_SLOW_FOR_READER}")));
-        }
         self.scripting.scripts.start(target, flags, read_only, self.time.now.mono_ns);
         if let Some(mut router) = self.router() {
             router.record_script_keys(command, &args);
@@ -239,7 +235,7 @@ impl Server {
     /// A script of the reader port ends where another one would become busy. A busy node is not ready, and so
     /// loses the clients of its service port too, and SCRIPT KILL might not reach this node. The scripts of a
     /// transaction share the limit.
-    fn is_reader_overdue(&self, client: &Client) -> bool {
+    pub(super) fn is_reader_overdue(&self, client: &Client) -> bool {
         client.conn.is_reader() && {
             let ms = self.time.clock.mono_ns().saturating_sub(self.unit.time_ns) / 1_000_000;
             match self.config.busy_reply_threshold {

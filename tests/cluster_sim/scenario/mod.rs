@@ -11,6 +11,7 @@ mod operator;
 mod promises;
 mod readers;
 mod repair;
+mod replica_reads;
 mod replicas;
 mod sessions;
 mod settings;

@@ -152,11 +152,11 @@ pub fn node_id_of(idx: usize) -> String {
 /// A slot migration by the operator. `from` and `to` are nodes of the source and the target shard.
 #[derive(Debug)]
 pub struct SlotMove {
-    slot: u16,
+    pub slot: u16,
     /// Use atomic slot migration instead of moving key by key.
-    atomic: bool,
-    from: usize,
-    to: usize,
+    pub atomic: bool,
+    pub from: usize,
+    pub to: usize,
 }
 
 pub struct Operator {

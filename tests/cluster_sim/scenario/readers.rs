@@ -139,6 +139,78 @@ fn clients_and_pipelines_share_rounds() {
 }
 
 #[test]
+fn client_that_keeps_sending_shares_rounds_but_joins_none_that_has_started() {
+    run(|| {
+        let (conn, rounds) = (reader(1), || info_field(1, "reader_rounds").parse::<u64>().unwrap());
+        let (before, writer) = (rounds(), Conn::open(0, PortKind::Service));
+        // The responses to node 1 are late, while node 2 lets the writes commit at once.
+        world(|world| world.network.slow_link = Some((0, 1)));
+        for number in 0..200 {
+            assert_eq!(writer.ask(&format!("SET key {number}")), "OK");
+            conn.send("GET key");
+            sleep_ms(1);
+        }
+        assert!((0..200).all(|number| conn.reply().parse::<u32>().unwrap() >= number));
+        assert!(rounds() < before + 100, "{} rounds", rounds() - before);
+    });
+}
+
+fn subscriber(idx: usize) -> Conn {
+    let conn = reader(idx);
+    assert!(conn.ask("SUBSCRIBE news").contains("subscribe"));
+    conn
+}
+
+fn publish(idx: usize, text: &str) {
+    call(idx, &["PUBLISH", "news", text]).unwrap();
+}
+
+#[test]
+fn subscribers_stay_through_planned_leader_changes_but_not_through_others() {
+    run(|| {
+        let (subscribers, cache) = ([0, 1, 2].map(subscriber), reader(1));
+        cache.ask("SUBSCRIBE __redis__:invalidate");
+        for leader in [1, 0, 2] {
+            call(leader, &["CLUSTER", "FAILOVER"]).unwrap();
+            publish(leader, "hello");
+            assert!(subscribers.iter().all(|conn| conn.reply().contains("hello")));
+            sleep_ms(1_500);
+        }
+        world(|world| world.kill(2));
+        assert_eq!([subscribers[0].reply(), subscribers[1].reply()], [CLOSED; 2]);
+        assert!(!cache.is_closed());
+    });
+}
+
+#[test]
+fn subscriber_that_has_missed_a_message_gets_no_later_one() {
+    run(|| {
+        for has_later_message in [true, false] {
+            let [cut_off, other] = [1, 2].map(subscriber);
+            world(|world| world.isolate(1, Direction::Both));
+            publish(0, "missed");
+            sleep_ms(20);
+            world(World::heal);
+            if has_later_message {
+                publish(0, "later");
+            }
+            assert!(cut_off.reply() == CLOSED && other.reply().contains("missed") && !other.is_closed());
+        }
+    });
+}
+
+#[test]
+fn publisher_waits_for_the_raft_thread_but_not_for_a_follower() {
+    run(|| {
+        world(|world| world.isolate(1, Direction::Both));
+        let conn = Conn::open(0, PortKind::Node);
+        conn.send(&["EVAL \"for i = 1, 50 do redis.call('publish', 'c', string.rep('x', 100000)) end return 'done'\" 0"; 3].join("\r\n"));
+        assert!((0..3).all(|_| conn.reply() == "done"));
+        assert!(info_field(0, "total_waits_by_cause").contains("throttle=2"));
+    });
+}
+
+#[test]
 fn expiry_follows_the_clock_of_the_leader() {
     run(|| {
         write(0, "SET key live EX 20");

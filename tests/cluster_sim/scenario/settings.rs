@@ -240,7 +240,8 @@ fn joining_node_drops_its_own_settings() {
     });
 }
 
-/// Follows the user `app`, to which each change adds a key pattern, and the user `old`, which is deleted once.
+/// Follows the user `app`, to which each change adds a key pattern, and the user `old`, which is deleted
+/// once.
 struct Observer {
     patterns: Vec<BTreeSet<String>>,
     has_lost_old: Vec<bool>,

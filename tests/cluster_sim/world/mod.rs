@@ -209,6 +209,8 @@ pub struct Traffic {
 #[derive(Default)]
 pub struct Network {
     pub cut_links: BTreeSet<(usize, usize)>,
+    /// Messages from the first node to the second take 20 ms longer.
+    pub slow_link: Option<(usize, usize)>,
     pub loss_rate: u64,
     pub delay_rate: u64,
 }
@@ -232,7 +234,7 @@ pub struct SimStats {
     pub moved_reads: u64,
     pub full_resyncs: u64,
     pub partial_resyncs: u64,
-    /// The reads that have succeeded on a reader port.
+    /// The reads that a follower has served after a read round.
     pub reader_replies: u64,
 }
 

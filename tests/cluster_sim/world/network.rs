@@ -23,6 +23,9 @@ impl World {
         let to = self.link_to(idx, node_id).filter(|to| !self.network.cut_links.contains(&(idx, *to)));
         let to = to.filter(|_| self.rng.below(1000) >= self.network.loss_rate);
         let mut after = self.distance_us + 80 + self.rng.below(150);
+        if to.is_some_and(|to| self.network.slow_link == Some((idx, to))) {
+            after += 20_000;
+        }
         if let ClusterMessage::Raft { group_id, envelope } = &mut message
             && let Some(data) = envelope.snapshot_data()
         {

@@ -23,8 +23,8 @@ pub enum WaitCause {
     Pause,
     /// A standalone primary has only just started to load its data.
     Loading,
-    /// Work that Redis does not have must catch up: the Raft log, a slot migration, moving sessions, the
-    /// AOF of a promoted replica, or a snapshot that has used up the memory.
+    /// Work that Redis does not have must catch up: the Raft log, a slot migration, moving sessions,
+    /// published messages, the AOF of a promoted replica, or a snapshot that has used up the memory.
     Throttle,
     /// An election, a handover or the cutover of a slot migration.
     Routing,
@@ -115,8 +115,8 @@ pub(super) struct ReadStamp {
 
 impl Client {
     /// Returns the first read round that is known to start after the arrival of the current request.
-    /// `next_round` must not have started yet. All requests that have arrived by now share that round, even if
-    /// more input follows before they run.
+    /// `next_round` must not have started yet. All requests that have arrived by now share that round, even
+    /// if more input follows before they run.
     ///
     /// # Panics
     /// Panics unless the client uses the reader port, or has called [`Client::prepare_for_read_rounds`].

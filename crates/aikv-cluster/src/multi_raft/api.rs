@@ -4,7 +4,7 @@
 use crate::fan_out::FanOutMessage;
 use crate::health::{ClusterHealth, DefaultUser, SettingDigests};
 use crate::ids::{ClusterVersion, GroupId, MemberId, MigrationId, NodeId, ProposalId};
-use crate::message::ClusterMessage;
+use crate::message::{ClusterMessage, MessageBatch};
 use crate::raft_group::{ApplyResult, ApplyTask, Follower, MemberKind, WalBatch};
 use crate::timing::Timing;
 use crate::topology::slot_migration::{ImportStatus, MigrationChunk};
@@ -13,7 +13,7 @@ use crate::version::NodeVersions;
 use aikv_sys::clock::MonoMs;
 use bytes::Bytes;
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 
 /// The variant of `CLUSTER FAILOVER`.
@@ -102,15 +102,10 @@ pub enum ClusterRequest {
     RepairFollowers,
     /// Takes a snapshot as soon as possible, unless one is in progress.
     TakeSnapshot,
-    /// Forwards a Pub/Sub message to other nodes.
-    Publish {
-        /// The channel to which the message was published.
-        channel: Vec<u8>,
-        /// The published payload.
-        message: Vec<u8>,
-        /// True for `SPUBLISH`, which reaches only the nodes of this shard.
-        is_sharded: bool,
-    },
+    /// Forwards Pub/Sub messages to other nodes.
+    Publish(MessageBatch),
+    /// Requests [`ClusterEvent::MessagesForwarded`].
+    ConfirmMessages,
     /// Sends a message to the main thread of another node.
     Send {
         /// The receiving node.
@@ -164,15 +159,10 @@ pub enum ClusterEvent {
     ObservedAddress(String),
     /// Another node reached this node at the given host. This node announces the host only if it has none.
     FallbackHost(String),
-    /// A Pub/Sub message from another node.
-    Publish {
-        /// The channel to which the message was published.
-        channel: Vec<u8>,
-        /// The published payload.
-        message: Bytes,
-        /// The channel is a shard channel.
-        is_sharded: bool,
-    },
+    /// Pub/Sub messages from another node.
+    Publish(MessageBatch),
+    /// The messages before a [`ClusterRequest::ConfirmMessages`] have left the Raft thread's inbox.
+    MessagesForwarded,
     /// Data of a slot migration to this shard.
     MigrationChunk {
         /// The sending node.
@@ -266,6 +256,15 @@ pub struct MultiRaftReady {
     pub log_warnings: Vec<String>,
 }
 
+impl MultiRaftReady {
+    /// Frees what a burst has added to the empty lists. That memory would count as data for good.
+    pub(super) fn release_spare(&mut self) {
+        const KEPT_ITEMS: usize = 1024;
+        self.messages.shrink_to(KEPT_ITEMS);
+        self.events.shrink_to(KEPT_ITEMS);
+    }
+}
+
 /// Status that the Raft thread and the main thread share without exchanging messages. The Raft thread writes
 /// all fields unless noted otherwise.
 ///
@@ -315,6 +314,10 @@ pub struct SharedRaftStatus {
     /// No client of this node has read from a replica lately, so the node may apply the log up to two ticks
     /// late. Written by the main thread.
     pub is_unobserved: AtomicBool,
+    /// The limit for received Pub/Sub messages that wait for the main thread. Written by that thread.
+    pub max_received_message_bytes: AtomicUsize,
+    /// The Pub/Sub messages that were dropped at that limit, or at the limit of a send queue.
+    pub dropped_messages: AtomicU64,
     /// The address of the metrics port, for the node's report. Set by the main thread if the port is open.
     pub metrics_address: OnceLock<SocketAddr>,
     /// The ID of the shard whose data this node stores. After a restart, the topology may be outdated and

@@ -447,9 +447,7 @@ impl MultiRaft {
                 ready.events.extend(own.map(|(_, address)| ClusterEvent::FallbackHost(host_of(*address))));
             }
             ClusterMessage::ObservedAddress(host) => ready.events.push(ClusterEvent::ObservedAddress(host)),
-            ClusterMessage::Publish { channel, message, is_sharded } => {
-                ready.events.push(ClusterEvent::Publish { channel, message, is_sharded });
-            }
+            ClusterMessage::Publish(batch) => ready.events.push(ClusterEvent::Publish(batch)),
             ClusterMessage::MigrationChunk(chunk) => {
                 ready.events.push(ClusterEvent::MigrationChunk { from: from.clone(), chunk })
             }
@@ -558,12 +556,13 @@ impl MultiRaft {
             }
             ClusterRequest::TakeSnapshot => self.groups.data_mut().schedule_snapshot(),
             ClusterRequest::RepairFollowers => self.groups.data_mut().repair_halted_members(),
-            ClusterRequest::Publish { channel, message, is_sharded } => {
+            ClusterRequest::ConfirmMessages => ready.events.push(ClusterEvent::MessagesForwarded),
+            ClusterRequest::Publish(batch) => {
                 let is_recipient =
-                    |node: &ClusterNode| !is_sharded || node.shard_id == self.groups.shard_id();
+                    |node: &ClusterNode| !batch.is_sharded || node.shard_id == self.groups.shard_id();
                 let nodes = self.topology().nodes.iter();
                 let to = nodes.filter(|(node_id, node)| **node_id != self.node_id && is_recipient(node));
-                let publish = ClusterMessage::Publish { channel, message: message.into(), is_sharded };
+                let publish = ClusterMessage::Publish(batch.clone());
                 ready.messages.extend(to.map(|(node_id, _)| (node_id.clone(), publish.clone())));
             }
         }
@@ -779,7 +778,8 @@ impl MultiRaft {
     }
 
     /// Returns `None` if this node must confirm no read of a follower. Only the recorded primary is sure to
-    /// know of each slot that has left its shard: it has either allowed the cutover, or was recorded after it.
+    /// know of each slot that has left its shard: it has either allowed the cutover, or was recorded after
+    /// it.
     fn view_for_reads(&self, now_us: u64) -> Option<LeaderView> {
         let (topology, group) = (self.topology(), self.groups.data());
         let is_recorded = || {

@@ -145,6 +145,7 @@ pub fn run_pass(driver: &mut impl RaftDriver, ready: &mut MultiRaftReady) {
     raft.pending_batches += ready.wal_batches.len();
     submit_wal_jobs(driver, ready);
     driver.dispatch(now_us, ready);
+    ready.release_spare();
 }
 
 /// A member's files are kept before they change, and are deleted only after their replacement is written.

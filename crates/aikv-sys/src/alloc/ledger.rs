@@ -32,12 +32,15 @@ pub type BacklogMemory = Uncounted<BACKLOG>;
 pub type InputMemory = Uncounted<7>;
 /// Long TLS handshake messages that have arrived only in part.
 pub type HandshakeMemory = Uncounted<8>;
+/// Published messages from other nodes that wait for the main thread.
+pub type MessageMemory = Uncounted<MESSAGES>;
 
 const BUFFERS: usize = 2;
 const RETAINED: usize = 3;
 const DELETED: usize = 4;
 const BACKLOG: usize = 6;
-const ACCOUNTS: usize = 9;
+const MESSAGES: usize = 9;
+const ACCOUNTS: usize = 10;
 
 /// The allocation in which [`Bytes`] keeps the owner of a [`Buffer`], with a reference count.
 const OWNER_BYTES: usize = size_of::<Buffer>() + size_of::<usize>();
@@ -126,6 +129,7 @@ pub fn total_bytes() -> usize {
         + TemporaryMemory::total_bytes()
         + InputMemory::total_bytes()
         + HandshakeMemory::total_bytes()
+        + MessageMemory::total_bytes()
 }
 
 /// Returns the memory that counts toward `maxmemory`.

@@ -467,7 +467,10 @@ pub(crate) fn add_info_fields(server: &Server, info: &mut Info) {
     info.add("cluster_current_epoch", epoch);
     info.add("cluster_my_epoch", my_epoch);
     info.add("cluster_stray_keys", cluster.stray_key_count(&server.keyspace));
-    info.add("total_cluster_links_buffer_limit_exceeded", 0);
+    info.add(
+        "total_cluster_links_buffer_limit_exceeded",
+        cluster.raft_status.dropped_messages.load(Ordering::Relaxed),
+    );
     let endpoints = topology.active_migrations().flat_map(|migration| [&migration.source, &migration.target]);
     let migrations = endpoints.filter(|endpoint| Some(endpoint.shard_id) == cluster.shard_id()).count();
     info.add("cluster_slot_migration_active_tasks", migrations);

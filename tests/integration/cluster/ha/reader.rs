@@ -27,7 +27,6 @@ fn check_refusals(reader: &mut Client) {
         ("MULTI", "OK"),
         ("DEL key", "READONLY"),
         ("EXEC", "EXECABORT"),
-        ("SUBSCRIBE __redis__:invalidate news", "Connect to the service port"),
         ("PUBLISH news 1", "Connect to the service port"),
         ("CONFIG SET timeout 1", "Connect to the service port"),
         ("SHUTDOWN", "Connect to the node port"),
@@ -36,6 +35,11 @@ fn check_refusals(reader: &mut Client) {
     ] {
         assert_contains(reader, request, part);
     }
+    // Once the first script has used up the time, even a trivial one fails.
+    for request in ["MULTI", "EVAL while(1)do(type)(1)end 0", "EVAL return(1) 0"] {
+        reader.line(request);
+    }
+    assert_eq!(reader.line("EXEC").text().matches("busy-reply-threshold").count(), 2);
 }
 
 fn check_reads(reader: &mut Client, listener: &mut Client, writer: &mut Client) {
@@ -51,6 +55,9 @@ fn check_reads(reader: &mut Client, listener: &mut Client, writer: &mut Client) 
     reader.line("GET key");
     writer.line("INCR key");
     assert!(listener.read().expect("an invalidation").text().contains("key"));
+    listener.line("SUBSCRIBE news");
+    writer.line("PUBLISH news hello");
+    assert!(listener.read().expect("a message").text().contains("hello"));
 }
 
 #[test]
@@ -86,4 +93,26 @@ fn every_node_acts_as_a_replica_with_current_data_and_drains_when_it_stops() {
     assert!(ServerProcess::try_connect(ports[follower]).is_none());
     assert_contains(&mut busy, "HGET doc:1 title", "QUEUED");
     assert_contains(&mut busy, "EXEC", "hello");
+}
+
+#[test]
+fn burst_of_messages_evicts_no_key_and_a_busy_follower_drops_the_excess() {
+    let options = "--maxmemory 16mb --maxmemory-policy allkeys-lru --enable-debug-command yes --cluster-stuck-timeout 0";
+    let service = ServiceCluster::start_with(|_| options.split(' ').map(str::to_owned).collect());
+    let leader = service.leader(&[0, 1, 2]);
+    let [mut writer, mut follower] =
+        [leader, (leader + 1) % 3].map(|index| service.cluster.nodes[index].connect());
+    let eval = |client: &mut Client, script: &str| client.call(&[b"EVAL", script.as_bytes(), b"0"]);
+    eval(&mut writer, "for i = 1, 2000 do redis.call('set', i, string.rep('x', 4000)) end");
+    eval(&mut writer, "for i = 1, 50000 do redis.call('publish', 'user:' .. i, 'changed') end");
+    assert_eq!(writer.line("SET key value"), ok());
+
+    wait_until("a dropped message", || {
+        follower.send_raw(b"DEBUG SLEEP 1\r\n");
+        eval(&mut writer, "for i = 1, 50 do redis.call('publish', 'c', string.rep('x', 1000000)) end");
+        follower.read();
+        !follower.line("CLUSTER INFO").text().contains("buffer_limit_exceeded:0")
+    });
+    assert!(service.cluster.nodes[(leader + 1) % 3].log().contains("Dropping published messages"));
+    assert_eq!([writer.line("DBSIZE"), follower.line("DBSIZE")], [Reply::Int(2001), Reply::Int(2001)]);
 }

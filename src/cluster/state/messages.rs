@@ -1,0 +1,189 @@
+//! Published messages between the nodes. They travel outside the Raft log, and can be lost. The leader of an
+//! HA cluster numbers its messages, so that a follower notices when its subscribers may have missed one. See
+//! "The reader port" in `docs/design/high-availability.md`.
+
+use super::ClusterState;
+use aikv_clients::pubsub::SubscriptionKind;
+use aikv_cluster::ids::Term;
+use aikv_cluster::message::{MessageBatch, PublishedMessage, StreamPosition};
+use aikv_cluster::multi_raft::ClusterRequest;
+use aikv_config::Config;
+use aikv_db::budget::scale_buffer;
+use aikv_sys::alloc::ledger::{Buffer, BufferMemory};
+use bytes::Bytes;
+use std::sync::atomic::Ordering;
+
+/// A batch exceeds this size only if it has a single message.
+const BATCH_BYTES: usize = 64 << 10;
+/// After this many bytes, publishers wait until the Raft thread has taken them.
+const MAX_UNCONFIRMED_BYTES: usize = 4 << 20;
+/// The limit for received messages that wait for the main thread, on a node with plenty of memory.
+const MAX_RECEIVED_BYTES: usize = 256 << 20;
+
+/// The messages that this node is sending, and its position in those of the leader.
+#[derive(Default)]
+pub(super) struct MessageState {
+    /// The messages that are not in the outbox yet.
+    open_batch: Buffer,
+    open_count: u64,
+    is_sharded: bool,
+    /// The bytes in the batches since the last [`ClusterEvent::MessagesForwarded`].
+    ///
+    /// [`ClusterEvent::MessagesForwarded`]: aikv_cluster::multi_raft::ClusterEvent::MessagesForwarded
+    unconfirmed_bytes: usize,
+    /// The end of the last batch that a leader has sent, be it this node or another one.
+    position: Option<StreamPosition>,
+}
+
+/// Whether a node has received all messages of the leaders before a batch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[must_use]
+pub(crate) enum Continuity {
+    Complete,
+    Gap,
+}
+
+impl MessageState {
+    /// Moves to the end of a batch with `count` messages.
+    fn advance(&mut self, end: StreamPosition, count: u64) -> Continuity {
+        self.position.take_if(|last| last.shard_id != end.shard_id);
+        let expected = match self.position {
+            None => Some(0),
+            Some(last) if last.term == end.term => Some(last.count),
+            Some(last) if last.is_final && end.follows_handover && last.term.0 + 1 == end.term.0 => Some(0),
+            Some(_) => None,
+        };
+        // A deposed leader or a closed connection can deliver a batch late.
+        if self.position.is_none_or(|last| (last.term, last.count) <= (end.term, end.count)) {
+            self.position = Some(end);
+        }
+        let is_next = expected.is_some_and(|expected| expected.saturating_add(count) == end.count);
+        if is_next { Continuity::Complete } else { Continuity::Gap }
+    }
+}
+
+impl ClusterState {
+    // ---- sending ----
+
+    /// Forwards a published message to all other nodes or, for a shard channel, to the nodes of this shard.
+    pub(crate) fn publish_to_nodes(&mut self, kind: SubscriptionKind, message: PublishedMessage<'_>) {
+        let is_sharded = kind == SubscriptionKind::Shard;
+        let state = &self.messages;
+        if state.is_sharded != is_sharded || state.open_batch.len() + message.encoded_len() > BATCH_BYTES {
+            self.flush_messages();
+        }
+        let state = &mut self.messages;
+        state.open_batch.edit(|bytes| message.encode(bytes));
+        (state.is_sharded, state.open_count) = (is_sharded, state.open_count + 1);
+        if state.open_batch.len() >= BATCH_BYTES {
+            self.flush_messages();
+        }
+    }
+
+    /// Moves the open batch to the outbox.
+    pub(super) fn flush_messages(&mut self) {
+        if self.messages.open_count == 0 {
+            return;
+        }
+        let (count, was_full) = (std::mem::take(&mut self.messages.open_count), self.must_publishers_wait());
+        let position = self.own_position().map(|position| {
+            position.count += count;
+            *position
+        });
+        let bytes = Bytes::from(std::mem::take(&mut self.messages.open_batch));
+        self.messages.unconfirmed_bytes += bytes.len() + MessageBatch::OVERHEAD_BYTES;
+        let bytes = BufferMemory::share(bytes, MessageBatch::OVERHEAD_BYTES);
+        let is_sharded = self.messages.is_sharded;
+        self.send(ClusterRequest::Publish(MessageBatch { is_sharded, position, count, bytes }));
+        if self.must_publishers_wait() && !was_full {
+            self.send(ClusterRequest::ConfirmMessages);
+        }
+    }
+
+    /// Returns true if a request that can publish must not start. A slow node does not cause that, because
+    /// the Raft thread drops what its connection cannot take.
+    #[inline]
+    pub(crate) fn must_publishers_wait(&self) -> bool {
+        self.messages.unconfirmed_bytes > MAX_UNCONFIRMED_BYTES
+    }
+
+    pub(crate) fn on_messages_forwarded(&mut self) {
+        self.messages.unconfirmed_bytes = 0;
+    }
+
+    // ---- numbering ----
+
+    /// Returns the position of this node's own messages, if it numbers them.
+    fn own_position(&mut self) -> Option<&mut StreamPosition> {
+        self.messages.position.as_mut().filter(|position| Some(position.term) == self.shard.term())
+    }
+
+    /// Starts to number the messages of this HA leader's new term.
+    pub(crate) fn begin_message_stream(&mut self, term: Term) -> Continuity {
+        let follows_handover = self.messages.position.is_some_and(|last| last.is_final);
+        let Some(shard_id) = self.shard_id() else { return Continuity::Gap };
+        self.messages
+            .advance(StreamPosition { shard_id, term, count: 0, follows_handover, is_final: false }, 0)
+    }
+
+    /// Tells the followers of an HA leader how many messages it has published, and whether more may follow.
+    pub(crate) fn send_message_position(&mut self) {
+        self.flush_messages();
+        let is_final = !self.is_primary();
+        let Some(position) = self.own_position() else { return };
+        position.is_final = is_final;
+        let batch = MessageBatch { position: Some(*position), ..MessageBatch::default() };
+        self.send(ClusterRequest::Publish(batch));
+    }
+
+    // ---- receiving ----
+
+    pub(crate) fn on_message_batch(&mut self, batch: &MessageBatch) -> Continuity {
+        match batch.position {
+            Some(end) if Some(end.shard_id) == self.shard_id() => self.messages.advance(end, batch.count),
+            // After a takeover, this node may not know the new shard yet.
+            Some(_) if batch.count > 0 => Continuity::Gap,
+            _ => Continuity::Complete,
+        }
+    }
+
+    pub(in crate::cluster) fn limit_received_messages(&self, config: &Config) {
+        let max_bytes = scale_buffer(config, MAX_RECEIVED_BYTES);
+        self.raft_status.max_received_message_bytes.store(max_bytes, Ordering::Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use aikv_cluster::ids::ShardId;
+
+    #[test]
+    fn only_the_next_batch_or_a_complete_handover_leaves_no_gap() {
+        let at = |term, count| StreamPosition {
+            shard_id: ShardId::new(1),
+            term: Term(term),
+            count,
+            follows_handover: true,
+            is_final: false,
+        };
+        let last = |term, count| StreamPosition { is_final: true, ..at(term, count) };
+        for (old, end, count, expected) in [
+            (at(1, 5), at(1, 7), 2, Continuity::Complete),
+            (at(1, 5), at(1, 5), 0, Continuity::Complete),
+            (last(1, 5), at(1, 6), 1, Continuity::Complete),
+            (last(1, 5), at(2, 1), 1, Continuity::Complete),
+            (StreamPosition { shard_id: ShardId::new(2), ..at(9, 0) }, at(1, 0), 0, Continuity::Complete),
+            (at(1, 5), at(1, 6), 0, Continuity::Gap),
+            (at(1, 5), at(1, 4), 1, Continuity::Gap),
+            (at(1, 5), at(2, 0), 0, Continuity::Gap),
+            (at(2, 0), at(1, 6), 1, Continuity::Gap),
+            (last(1, 5), at(2, 2), 1, Continuity::Gap),
+            (last(1, 5), at(3, 0), 0, Continuity::Gap),
+            (last(1, 5), StreamPosition { follows_handover: false, ..at(2, 0) }, 0, Continuity::Gap),
+        ] {
+            let mut state = MessageState { position: Some(old), ..MessageState::default() };
+            assert_eq!(state.advance(end, count), expected, "{old:?} {end:?}");
+        }
+    }
+}

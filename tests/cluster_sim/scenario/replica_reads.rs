@@ -1,0 +1,201 @@
+//! Scenarios of READONLY reads in a sharded cluster.
+
+use super::failures::main_scenario;
+use super::liveness::{expect_within, sleep_ms};
+use super::operator::{Conn, Operator, SlotMove, call, make_cluster, node_id_of, owner_of};
+use super::{ScenarioConfig, run_in_world};
+use crate::node::host;
+use crate::world::faults::Direction;
+use crate::world::{SimStats, World, world};
+use crate::{prepare_hashes, run_seeds};
+use aikv_clients::client::PortKind;
+use aikv_cluster::raft_group::safety_rules::SafetyRule;
+use aikv_sys::util::hash_slot::key_slot;
+use std::cell::RefCell;
+
+const CONSISTENT: (&str, &str) = ("cluster-consistent-reads", "yes");
+/// In the directed scenarios, these nodes hold `key`. Their shard does not have slot 0.
+const PRIMARY: usize = 1;
+const REPLICA: usize = 3;
+
+fn ask(idx: usize, line: &str) -> String {
+    Conn::open(idx, PortKind::Node).ask(line)
+}
+
+fn reader(idx: usize) -> Conn {
+    let conn = Conn::open(idx, PortKind::Node);
+    assert_eq!(conn.ask("READONLY"), "OK");
+    conn
+}
+
+/// Runs a scenario on two shards of two nodes, after `key` has been set to `old`.
+fn run_with(seed: u64, prepare: impl Fn(&mut World), scenario: impl Fn()) -> Result<SimStats, String> {
+    let config = ScenarioConfig { merges: false, shards: 2, members: 2, ..ScenarioConfig::from_seed(seed) };
+    run_in_world(seed, &config, &|config, size| {
+        world(&prepare);
+        make_cluster(config, size)?;
+        assert_eq!(ask(PRIMARY, "SET key old"), "OK");
+        sleep_ms(2_000);
+        scenario();
+        Ok(())
+    })
+}
+
+fn run(options: &[(&'static str, &'static str)], scenario: fn()) {
+    run_seeds(2, 50, |seed| run_with(seed, |world| world.options = options.to_vec(), scenario));
+}
+
+fn is_redirect(reply: &str, kind: &str, to: usize) -> bool {
+    reply.contains(&format!("{kind} {} {}:", key_slot(b"key"), host(to)))
+}
+
+fn move_key(atomic: bool, from: usize, to: usize) {
+    let mut operator = Operator { moving: Some(SlotMove { slot: key_slot(b"key"), atomic, from, to }) };
+    while operator.moving.is_some() {
+        operator.advance_migration();
+    }
+    assert_eq!(owner_of(key_slot(b"key")), Some(to));
+}
+
+#[test]
+fn consistent_reads_are_linearizable_under_faults_and_migrations() {
+    let total = RefCell::new(SimStats::default());
+    run_seeds(12, 10_000, |seed| {
+        let scenario = |config: &ScenarioConfig, size| {
+            world(|world| world.options.push(CONSISTENT));
+            main_scenario(config, size)
+        };
+        let config = ScenarioConfig::from_seed(seed);
+        let config = ScenarioConfig { members: config.members.max(2), ..config };
+        run_in_world(seed, &config, &scenario).inspect(|stats| total.borrow_mut().add(stats))
+    });
+    println!("{:?}", total.borrow());
+    assert!(total.borrow().reader_replies > 0);
+}
+
+#[test]
+fn replica_with_an_old_topology_must_not_serve_a_slot_that_has_left() {
+    prepare_hashes();
+    for (atomic, disabled) in [true, false]
+        .into_iter()
+        .flat_map(|atomic| [None, Some(SafetyRule::ReadIndexTopology)].map(|rule| (atomic, rule)))
+    {
+        let prepare =
+            |world: &mut World| (world.options, world.rules.disabled) = (vec![CONSISTENT], disabled);
+        let scenario = || {
+            // The replica still reaches its primary, but not the leader of the metadata.
+            world(|world| world.network.cut_links.extend([(0, REPLICA), (2, REPLICA)]));
+            move_key(atomic, PRIMARY, 0);
+            assert_eq!(ask(0, "SET key new"), "OK");
+            let reply = reader(REPLICA).ask("GET key");
+            assert_eq!(is_redirect(&reply, "MOVED", PRIMARY), disabled.is_none(), "{atomic}: {reply}");
+        };
+        run_with(1, prepare, scenario).unwrap();
+    }
+}
+
+#[test]
+fn slot_that_is_moving_away_is_read_on_the_primary() {
+    run(&[CONSISTENT], || {
+        let (slot, conn) = (key_slot(b"key"), reader(REPLICA));
+        assert_eq!(ask(PRIMARY, &format!("CLUSTER SETSLOT {slot} MIGRATING {}", node_id_of(0))), "OK");
+        assert!(is_redirect(&conn.ask("GET key"), "ASK", PRIMARY));
+        assert_eq!(ask(PRIMARY, &format!("CLUSTER SETSLOT {slot} STABLE")), "OK");
+        sleep_ms(100);
+        assert_eq!(conn.ask("GET key"), "old");
+        world(|world| world.nodes[0].paused_until = world.now + 3_000_000);
+        assert_eq!(
+            ask(PRIMARY, &format!("CLUSTER MIGRATESLOTS SLOTSRANGE {slot} {slot} NODE {}", node_id_of(0))),
+            "OK"
+        );
+        assert!(is_redirect(&conn.ask("GET key"), "ASK", PRIMARY));
+    });
+}
+
+#[test]
+fn unconfirmed_read_is_redirected_and_closes_nothing() {
+    run(&[CONSISTENT, ("cluster-allow-reads-when-down", "yes")], || {
+        let conn = reader(REPLICA);
+        world(|world| world.isolate(REPLICA, Direction::Both));
+        assert_eq!(ask(PRIMARY, "SET key new"), "OK");
+        for _ in 0..3 {
+            assert!(is_redirect(&conn.ask("GET key"), "MOVED", PRIMARY));
+            sleep_ms(3_000);
+        }
+        world(World::heal);
+        expect_within(5_000, "a read on the replica", || conn.ask("GET key") == "new").unwrap();
+
+        world(|world| world.isolate(REPLICA, Direction::Both));
+        conn.send("GET key");
+        assert_eq!(ask(REPLICA, "CONFIG SET cluster-consistent-reads no"), "OK");
+        assert_eq!(conn.reply(), "new");
+        assert_eq!(ask(REPLICA, "CONFIG SET cluster-consistent-reads yes cluster-write-acks local"), "OK");
+        let sent_us = world(|world| world.now);
+        assert!(
+            is_redirect(&conn.ask("GET key"), "MOVED", PRIMARY)
+                && world(|world| world.now) < sent_us + 100_000
+        );
+    });
+}
+
+#[test]
+fn consistent_reads_cover_expiry_transactions_and_scripts() {
+    run(&[CONSISTENT], || {
+        let conn = reader(REPLICA);
+        world(|world| world.nodes[REPLICA].jump_clock(30_000));
+        assert_eq!([ask(PRIMARY, "SET key live EX 20"), conn.ask("GET key")], ["OK", "live"]);
+        assert_eq!(
+            [conn.ask("MULTI"), conn.ask("GET key"), ask(PRIMARY, "SET key new")],
+            ["OK", "QUEUED", "OK"]
+        );
+        assert!(conn.ask("EXEC").contains("new"));
+        assert_eq!(conn.ask("EVAL_RO \"return redis.call('get', 'key')\" 1 key"), "new");
+        assert!(conn.ask("EVAL_RO \"return redis.call('get', 'key')\" 0").contains("non local key"));
+    });
+}
+
+#[test]
+fn replica_with_readers_learns_of_each_commit_at_once() {
+    run(&[], || {
+        let (conn, writer) = (reader(REPLICA), Conn::open(PRIMARY, PortKind::Node));
+        sleep_ms(1_000);
+        for number in 0..50 {
+            // A burst makes the leader busy, and no later append announces its last commit.
+            assert!((0..30).all(|_| writer.ask(&format!("SET key {number}")) == "OK"));
+            sleep_ms(2);
+            assert_eq!(conn.ask("GET key"), number.to_string());
+        }
+    });
+}
+
+#[test]
+fn former_primary_serves_reads_at_once() {
+    run(&[], || {
+        let conn = reader(PRIMARY);
+        Conn::open(REPLICA, PortKind::Node).send("CLUSTER FAILOVER");
+        assert!((0..1_000).all(|_| conn.ask("GET key") == "old"));
+        assert_eq!(owner_of(key_slot(b"key")), Some(REPLICA));
+    });
+}
+
+#[test]
+fn cluster_slots_lists_only_replicas_that_can_serve() {
+    run(&[], || {
+        assert!((0..4).all(|idx| ask(idx, "CONFIG SET cluster-node-timeout 15000") == "OK"));
+        let id = node_id_of(REPLICA);
+        let is_listed_by = |idx| ask(idx, "CLUSTER SLOTS").contains(&id);
+        assert!((0..4).all(is_listed_by));
+        world(|world| world.isolate(REPLICA, Direction::Both));
+        sleep_ms(3_000);
+        assert!(!(0..3).any(is_listed_by) && ask(0, "CLUSTER SHARDS").contains("fail"));
+        assert!(!ask(0, "CLUSTER NODES").contains("fail"));
+        assert!((0..4).all(|idx| ask(REPLICA, "CLUSTER SLOTS").contains(&node_id_of(idx))));
+        world(World::heal);
+        expect_within(3_000, "the listing", || is_listed_by(0)).unwrap();
+
+        call(REPLICA, &["CLUSTER", "REPLICATE", &node_id_of(0)]).unwrap();
+        assert!(!is_listed_by(PRIMARY) && ask(PRIMARY, "CLUSTER SHARDS").contains("loading"));
+        expect_within(5_000, "the listing", || is_listed_by(PRIMARY)).unwrap();
+        assert!(!reader(REPLICA).ask("GET b").contains("MOVED"));
+    });
+}
