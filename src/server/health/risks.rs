@@ -1,11 +1,11 @@
 //! The warnings about a cluster. CLUSTER RAFT prints the risks among them.
 
 use crate::cluster::state::ClusterState;
-use aikv_cluster::health::{GroupHealth, MemberState, group_name, node_name};
+use aikv_cluster::health::{Link, MemberState, group_name, node_name};
 use aikv_cluster::ids::GroupId;
 use aikv_cluster::topology::{FailureRisk, Topology};
 use aikv_metrics::health::{Warning, WarningKind};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 /// A warning names this many Raft groups, and counts the others.
 const MAX_NAMED_GROUPS: usize = 3;
@@ -42,8 +42,7 @@ fn describe_stopped_groups(risk: &FailureRisk, shard_count: usize) -> String {
 pub(crate) fn node_risks(node: &ClusterState) -> Vec<Warning> {
     let mut risks = Vec::new();
     let health = node.raft_status.health();
-    let links: BTreeSet<_> = health.groups.values().flat_map(GroupHealth::broken_links).collect();
-    for (receiver, sender) in links {
+    for Link { receiver, sender } in &health.broken_links {
         let [receiver, sender] = [receiver, sender].map(|node_id| node_name(node.topology(), node_id));
         risks.push(WarningKind::BrokenLink.warn(format!(
             "node {receiver} gets no messages from node {sender}; check the path to its cluster-port"

@@ -64,7 +64,9 @@ fn shard_tolerates_no_failure_while_its_followers_could_not_elect_a_leader() {
             for links in [&[(1, 2), (2, 1)][..], &[(1, 2)]] {
                 world(|world| world.network.cut_links.extend(links));
                 expect_tolerance(0)?;
-                expect_within(1_000, "risk", || has_risk(0, "3:7000 gets no messages from node 10.0.0.2"))?;
+                let is_reported = || has_risk(0, "3:7000 gets no messages from node 10.0.0.2");
+                assert!(!is_reported(), "a short silence can be a restart");
+                expect_within(4_000, "risk", is_reported)?;
                 world(|world| world.network.cut_links.clear());
                 expect_tolerance(1)?;
                 expect_warnings(&[])?;
@@ -75,6 +77,29 @@ fn shard_tolerates_no_failure_while_its_followers_could_not_elect_a_leader() {
                 expect_tolerance(failures)?;
             }
             Ok(())
+        })
+    });
+}
+
+#[test]
+fn restarted_node_has_no_broken_link() {
+    run_seeds(2, 100, |seed| {
+        run_in_trio(seed, || {
+            // The other follower reconnects a second later than the leader.
+            world(|world| world.kill(2));
+            sleep_ms(5_000);
+            world(|world| {
+                world.network.cut_links.extend([(1, 2), (2, 1)]);
+                world.boot(2);
+            });
+            for step in 0..50 {
+                if step == 10 {
+                    world(|world| world.network.cut_links.clear());
+                }
+                sleep_ms(100);
+                assert!((0..3).all(|idx| !has_risk(idx, "gets no messages")));
+            }
+            expect_tolerance(1)
         })
     });
 }

@@ -266,12 +266,12 @@ impl GroupHealth {
             && !followers().any(MemberHealth::is_applying)
     }
 
-    /// Iterates over the pairs of available voters in which the first gets no messages from the second.
-    pub fn broken_links(&self) -> impl Iterator<Item = (&NodeId, &NodeId)> {
+    /// Iterates over the links between available voters on which no messages arrive.
+    fn silent_links(&self) -> impl Iterator<Item = Link> {
         self.available_voters().flat_map(|receiver| {
             let silent =
                 self.available_voters().filter(|sender| receiver.silent_nodes.contains(&sender.node_id));
-            silent.map(|sender| (&receiver.node_id, &sender.node_id))
+            silent.map(|sender| Link { receiver: receiver.node_id.clone(), sender: sender.node_id.clone() })
         })
     }
 
@@ -313,6 +313,15 @@ pub enum ReplicaHealth {
     Fail,
 }
 
+/// One direction of the connection between two nodes.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Link {
+    /// The node at which the messages should arrive.
+    pub receiver: NodeId,
+    /// The node that sends them.
+    pub sender: NodeId,
+}
+
 /// Everything that the Raft thread knows about the health of the cluster.
 #[derive(Clone, Debug, Default)]
 pub struct ClusterHealth {
@@ -322,6 +331,8 @@ pub struct ClusterHealth {
     pub nodes: BTreeMap<NodeId, Arc<NodeReport>>,
     /// The running nodes that have been unfit for a moment.
     pub unfit_nodes: BTreeMap<NodeId, Unfitness>,
+    /// The links between voters that have been silent for some seconds while both nodes were running.
+    pub broken_links: Vec<Link>,
     /// Number of leaders that this node's shard has had since this node started. The next field is the same
     /// count for the metadata group.
     pub shard_leader_changes: u64,

@@ -1,7 +1,7 @@
 //! Keeps the latest report of each node, and logs the changes in the health and in the topology.
 
 use super::assess::{GroupView, REPORT_TIMEOUT_US, ReceivedReport, members_by_group};
-use super::{ClusterHealth, GroupHealth, NodeReport, group_name, node_name};
+use super::{ClusterHealth, GroupHealth, Link, NodeReport, group_name, node_name};
 use crate::ids::{GroupId, NodeId, Term};
 use crate::timing::Timing;
 use crate::topology::Topology;
@@ -10,6 +10,9 @@ use std::sync::Arc;
 
 /// Interval at which the warning about a group that is down is repeated.
 const REPEAT_WARNING_US: u64 = 30_000_000;
+/// A link counts as broken after this much silence. The links of a node that has just started are silent too,
+/// until the other nodes have reconnected.
+const BROKEN_LINK_US: u64 = 3_000_000;
 
 /// Lines for the server log.
 #[derive(Debug, Default)]
@@ -41,6 +44,7 @@ pub(crate) struct HealthMonitor {
     timing: Timing,
     reports: BTreeMap<NodeId, ReceivedReport>,
     groups: BTreeMap<GroupId, GroupHistory>,
+    silent_since_us: BTreeMap<Link, u64>,
     /// The topology at the last call to `log_topology`, which logs the changes since then.
     logged_topology: Option<Arc<Topology>>,
     shard_leader_changes: u64,
@@ -75,6 +79,9 @@ impl HealthMonitor {
         }
         for served_us in self.groups.values_mut().filter_map(|history| history.last_served_us.as_mut()) {
             shift(served_us);
+        }
+        for since_us in self.silent_since_us.values_mut() {
+            shift(since_us);
         }
     }
 
@@ -124,6 +131,7 @@ impl HealthMonitor {
         self.reports
             .retain(|id, received| topology.nodes.contains_key(id) || is_recent(received.received_us));
         ClusterHealth {
+            broken_links: self.track_silent_links(&groups, now_us),
             groups,
             nodes: self
                 .reports
@@ -134,6 +142,18 @@ impl HealthMonitor {
             shard_leader_changes: self.shard_leader_changes,
             meta_leader_changes: self.meta_leader_changes,
         }
+    }
+
+    /// Returns the links that count as broken.
+    fn track_silent_links(&mut self, groups: &BTreeMap<GroupId, GroupHealth>, now_us: u64) -> Vec<Link> {
+        let before = std::mem::take(&mut self.silent_since_us);
+        for link in groups.values().flat_map(GroupHealth::silent_links) {
+            let since_us = before.get(&link).copied().unwrap_or(now_us);
+            self.silent_since_us.insert(link, since_us);
+        }
+        let limit_us = self.timing.scale(BROKEN_LINK_US);
+        let broken = self.silent_since_us.iter().filter(|(_, since_us)| now_us >= *since_us + limit_us);
+        broken.map(|(link, _)| link.clone()).collect()
     }
 
     /// Logs the changes since the last call: new primaries, and nodes that joined, left, failed or returned.
