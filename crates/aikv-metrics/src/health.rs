@@ -85,10 +85,14 @@ pub enum WarningKind {
     UnfitNode,
     /// Two nodes differ in a setting.
     SettingDiffers,
+    /// A slot has been `MIGRATING` or `IMPORTING` for a minute.
+    OpenSlot,
+    /// An atomic slot migration from this node has made no progress for a minute.
+    MigrationStalled,
 }
 
 impl WarningKind {
-    pub(crate) const ALL: [WarningKind; 17] = [
+    pub(crate) const ALL: [WarningKind; 19] = [
         Self::WritesRefused,
         Self::ClientsPaused,
         Self::ImportMode,
@@ -106,6 +110,8 @@ impl WarningKind {
         Self::BrokenLink,
         Self::UnfitNode,
         Self::SettingDiffers,
+        Self::OpenSlot,
+        Self::MigrationStalled,
     ];
 
     /// Returns the name that operators see. Scripts match it, so it must not change.
@@ -128,6 +134,8 @@ impl WarningKind {
             WarningKind::BrokenLink => "broken_link",
             WarningKind::UnfitNode => "unfit_node",
             WarningKind::SettingDiffers => "setting_differs",
+            WarningKind::OpenSlot => "open_slot",
+            WarningKind::MigrationStalled => "migration_stalled",
         }
     }
 

@@ -96,6 +96,10 @@ impl SendWindow {
         self.unacked.len() + self.queued_bytes as usize
     }
 
+    pub(super) fn acked_offset(&self) -> u64 {
+        self.acked_offset
+    }
+
     /// Returns true once per ping interval.
     pub(super) fn take_ping_due(&mut self, now: MonoMs) -> bool {
         let is_due = now >= self.next_ping;

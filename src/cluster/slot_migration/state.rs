@@ -44,6 +44,13 @@ pub(super) enum WriteDelay {
     Key(u64),
 }
 
+/// Changes whenever an export makes progress.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) struct ExportPosition {
+    pub id: MigrationId,
+    acked_offset: u64,
+}
+
 /// The source side of an atomic slot migration.
 pub(crate) struct SlotExport {
     pub id: MigrationId,
@@ -212,6 +219,12 @@ impl SlotMigrationState {
     #[cfg(test)]
     pub(crate) fn import_mut(&mut self) -> Option<&mut SlotImport> {
         self.import.as_deref_mut()
+    }
+
+    /// Returns how far the target has acknowledged the current export.
+    pub(crate) fn export_position(&self) -> Option<ExportPosition> {
+        let export = self.export.as_ref()?;
+        Some(ExportPosition { id: export.id, acked_offset: export.window.acked_offset() })
     }
 
     /// Returns the migration ID of the current export and the number of unacknowledged bytes.

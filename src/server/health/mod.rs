@@ -1,6 +1,7 @@
 //! Decides whether the server is healthy. `INFO health`, the health checks and the dashboard report the
 //! result. See `docs/design/monitoring.md`.
 
+mod migrations;
 pub(super) mod risks;
 pub(super) mod warnings;
 

@@ -1,6 +1,7 @@
 //! The list of warnings. A periodic job derives it from statistics that the server keeps anyway, so a request
 //! pays nothing for it. Several alerts in `packaging/prometheus/alerts.yaml` fire on these warnings.
 
+use super::migrations::MigrationWatch;
 use super::risks::{impaired_nodes, node_risks, placement_risks};
 use crate::lifecycle::PauseReason;
 use crate::memory::cache_limit::can_evict;
@@ -82,6 +83,7 @@ pub(in crate::server) struct Warnings {
     /// One entry for each update within [`RECENT_MS`], oldest first.
     fsyncs: VecDeque<FsyncTotals>,
     placement: Option<Placement>,
+    migrations: MigrationWatch,
     /// The start of the period in which every estimate has found `maxmemory` nearly full.
     full_since: Option<MonoMs>,
     /// The latest CLIENT PAUSE, or one that it overlaps, has requested over [`MAX_SHORT_PAUSE_MS`].
@@ -120,6 +122,7 @@ impl Server {
             found.extend(impaired_nodes(node));
             found.extend_from_slice(self.warnings.check_placement(node.topology()));
             found.extend(node_risks(node));
+            found.extend(self.warnings.migrations.check(node, now.mono()));
         }
         if let Some(reason) = service.reader.closure().filter(|_| self.config.has_reader_port()) {
             found.push(

@@ -1,9 +1,10 @@
-//! Nodes that should not lead, and settings that differ between nodes.
+//! Nodes that should not lead, settings that differ between nodes, and the other warnings about a cluster.
 
-use super::disasters::random;
-use super::liveness::{begin_outage, expect_within, run_in_trio, sleep_ms};
-use super::operator::{call, send_command, shard_primary_of};
+use super::disasters::{layout, random};
+use super::liveness::{begin_outage, expect_within, run_in_trio, sleep_ms, start_cluster};
+use super::operator::{call, node_id_of, send_command, shard_primary_of};
 use super::promises::expect_error;
+use super::run_in_world;
 use crate::run_seeds;
 use crate::world::faults::Direction;
 use crate::world::outages::Outage;
@@ -42,6 +43,29 @@ fn warnings_about_other_nodes_begin_and_end() {
                 expect_warnings(expected)?;
             }
             Ok(())
+        })
+    });
+}
+
+#[test]
+fn open_slot_and_stalled_migration_are_reported_after_a_minute() {
+    let has_warning = |text: &str| call(0, &["INFO", "health"]).unwrap().text().contains(text);
+    let warnings = || ["open_slot slot 7 and 1 more have", "migration_stalled"].map(has_warning);
+    run_seeds(1, 10, |seed| {
+        run_in_world(seed, &layout(3, 1, true), &|config, size| {
+            start_cluster(seed, config, size)?;
+            call(0, &["CLUSTER", "SETSLOT", "7", "MIGRATING", &node_id_of(2)])?;
+            call(2, &["CLUSTER", "SETSLOT", "8", "IMPORTING", &node_id_of(0)])?;
+            begin_outage(1, Outage::StuckMainThread);
+            call(0, &["CLUSTER", "MIGRATESLOTS", "SLOTSRANGE", "100", "200", "NODE", &node_id_of(1)])?;
+            sleep_ms(55_000);
+            assert_eq!(warnings(), [false, false]);
+            sleep_ms(10_000);
+            assert_eq!(warnings(), [true, true]);
+            call(0, &["CLUSTER", "CANCELSLOTMIGRATIONS"])?;
+            call(0, &["CLUSTER", "SETSLOT", "7", "STABLE"])?;
+            call(2, &["CLUSTER", "SETSLOT", "8", "STABLE"])?;
+            expect_within(3_000, "repair", || !has_warning("open_slot") && !has_warning("migration_stalled"))
         })
     });
 }

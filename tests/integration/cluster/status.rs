@@ -87,6 +87,7 @@ fn shards_are_summed_and_a_node_out_of_reach_is_labeled() {
     cluster.run_ok(0, "SET b 1");
     cluster.run_ok(1, "SET a 1");
     assert_status(port, "--wait 100", 0, "Data: 2 keys.");
+    assert_status(port, "", 0, &format!("  8192   1     127.0.0.1:{port}  "));
     cluster.run_ok(3, &format!("CONFIG SET cluster-announce-client-port {port}"));
     wait_until("the address", || text(cluster.run(0, "CLUSTER RAFT")).contains("client_address"));
     assert_status(port, "--wait 100", 0, "SHARD");

@@ -45,6 +45,8 @@ pub(super) struct Node {
     pub address: String,
     pub id: Option<String>,
     pub shard: Option<String>,
+    /// The number of slots that the shard owns.
+    pub slots: Option<u64>,
     pub role: Option<String>,
     pub state: String,
     pub lag_entries: Option<u64>,
@@ -63,6 +65,7 @@ pub(super) struct NodeStats {
     pub process_id: u64,
     pub is_ready: bool,
     pub uptime_seconds: u64,
+    pub keys: u64,
     pub used_memory_bytes: u64,
     /// 0 means no limit.
     pub maxmemory_bytes: u64,
@@ -76,6 +79,7 @@ impl NodeStats {
             process_id: info.number("process_id"),
             is_ready: info.number("health_ready") == 1,
             uptime_seconds: info.number("uptime_in_seconds"),
+            keys: info.key_counts().keys,
             used_memory_bytes: info.number("used_memory"),
             maxmemory_bytes: info.number("maxmemory"),
             disk_free_bytes: info.field("data_dir_free_bytes").parse().ok(),
@@ -181,6 +185,7 @@ impl Status {
             address: member.address.clone(),
             id: Some(member.node_id.clone()),
             shard: Some(group.name.clone()),
+            slots: Some(group.slots),
             role: member.role.clone(),
             state: member.state.clone(),
             lag_entries: member.lag_entries,

@@ -5,8 +5,8 @@ use crate::{count, describe_duration};
 use aikv_sys::util::memsize::human_bytes;
 use jiff::Timestamp;
 
-const HEADINGS: [&str; 9] =
-    ["SHARD", "NODE", "ID", "ROLE", "PRIORITY", "STATE", "LAG", "MEMORY", "DISK FREE"];
+const HEADINGS: [&str; 11] =
+    ["SHARD", "SLOTS", "KEYS", "NODE", "ID", "ROLE", "PRIORITY", "STATE", "LAG", "MEMORY", "DISK FREE"];
 
 pub(super) fn render(status: &Status) -> String {
     let mut paragraphs = vec![headline(status), table(&status.nodes)];
@@ -65,6 +65,7 @@ fn table(nodes: &[Node]) -> String {
 
 fn row(node: &Node, shard: Option<&str>, priority: Option<u64>) -> [String; HEADINGS.len()] {
     let shorten = |id: Option<&str>| format!("{:.8}", id.unwrap_or_default());
+    let number = |number: Option<u64>| number.map(|number| number.to_string()).unwrap_or_default();
     let stats = node.stats.as_ref();
     let state = match stats {
         None => format!("{} (cluster's view)", node.state),
@@ -74,12 +75,14 @@ fn row(node: &Node, shard: Option<&str>, priority: Option<u64>) -> [String; HEAD
     };
     [
         shorten(shard),
+        number(shard.and(node.slots)),
+        number(shard.and(stats).map(|stats| stats.keys)),
         node.address.clone(),
         shorten(node.id.as_deref()),
         node.role.clone().unwrap_or_default(),
-        priority.map(|priority| priority.to_string()).unwrap_or_default(),
+        number(priority),
         state,
-        node.lag_entries.map(|entries| entries.to_string()).unwrap_or_default(),
+        number(node.lag_entries),
         stats.map(memory).unwrap_or_default(),
         stats.and_then(|stats| stats.disk_free_bytes).map(human_bytes).unwrap_or_default(),
     ]
