@@ -2114,7 +2114,7 @@ _aikv() {
             return 0
             ;;
         aikv__subcmd__import)
-            opts="-a -h --to --follow --cutover --yes --replace --skip-existing --db --match --exclude --accept-loss --allow-live-source --parts --passwords --user --pass --cacert --cert --key --client-addresses --tls --insecure --from-user --from-password --from-cacert --from-cert --from-key --from-client-addresses --to-user --to-password --to-cacert --to-cert --to-key --to-client-addresses --help"
+            opts="-a -h --to --follow --cutover --yes --allow-cross-slot --replace --skip-existing --db --match --exclude --accept-loss --allow-live-source --parts --passwords --user --pass --cacert --cert --key --client-addresses --tls --insecure --from-user --from-password --from-cacert --from-cert --from-key --from-client-addresses --to-user --to-password --to-cacert --to-cert --to-key --to-client-addresses --help"
             if [[ ${cur} == -* || ${COMP_CWORD} -eq 2 ]] ; then
                 COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
                 return 0

@@ -7,7 +7,7 @@ use crate::consent::Consent;
 use crate::transfer::options::{ImportMode, ImportOptions, Part, Purpose, SourceName};
 use crate::transfer::selection::Selection;
 use crate::transfer::target::Target;
-use crate::transfer::{Import, LiveSource};
+use crate::transfer::{CrossSlotWrites, Import, LiveSource};
 use crate::{CommandResult, ToolResult};
 use clap::{Arg, ArgAction, ArgMatches, Command};
 use std::ffi::OsString;
@@ -64,6 +64,11 @@ pub(crate) fn command() -> Command {
                 .help("Once caught up, ask, pause the source's writes, and verify"),
         )
         .arg(Consent::yes_arg().requires("cutover"))
+        .arg(
+            flag("allow-cross-slot")
+                .requires("cutover")
+                .help("With --yes, cut over even if a sharded target will refuse some writes"),
+        )
         .arg(filter(flag("replace")).help("Overwrite existing keys, functions and indexes"))
         .arg(
             flag("skip-existing")
@@ -137,6 +142,11 @@ fn parse_options(matches: &ArgMatches) -> CommandResult<ImportOptions> {
             LiveSource::Refuse
         },
         cutover: matches.get_flag("cutover").then(|| Consent::parse(matches)),
+        cross_slot_writes: if matches.get_flag("allow-cross-slot") {
+            CrossSlotWrites::Allow
+        } else {
+            CrossSlotWrites::Refuse
+        },
         parts: matches.get_many("parts").into_iter().flatten().copied().collect(),
     })
 }

@@ -129,6 +129,8 @@ impl Primary {
 #[derive(Clone, Debug)]
 pub(super) struct Layout {
     pub is_cluster: bool,
+    /// The cluster refuses requests that span slots. A node port in HA mode accepts them.
+    pub is_sharded: bool,
     pub is_valkey: bool,
     /// Sorted by node ID.
     pub primaries: Vec<Primary>,
@@ -167,7 +169,8 @@ impl Layout {
         let is_valkey = info.field("server_name") == "valkey";
         if info.field("cluster_enabled") != "1" {
             let server = Primary { id: String::new(), address, epoch: 0, slots: vec![0..=SLOTS - 1] };
-            return Ok(Layout { is_cluster: false, is_valkey, primaries: vec![server], nodes: Vec::new() });
+            let (primaries, nodes) = (vec![server], Vec::new());
+            return Ok(Layout { is_cluster: false, is_sharded: false, is_valkey, primaries, nodes });
         }
         let nodes = fetch_nodes(connection, &info)?;
         if let Some(open) = nodes.split_whitespace().find_map(|word| word.strip_prefix('[')) {
@@ -185,7 +188,8 @@ impl Layout {
         let own_address = if has_shards && info.is_aikv() { None } else { Some(&address) };
         let mut primaries: Vec<_> = lines.filter_map(|line| parse_primary(line, kind, own_address)).collect();
         primaries.sort_by(|a, b| a.id.cmp(&b.id));
-        Ok(Layout { is_cluster: true, is_valkey, primaries, nodes })
+        let is_sharded = !is_ha_mode(connection, &info)?;
+        Ok(Layout { is_cluster: true, is_sharded, is_valkey, primaries, nodes })
     }
 
     /// Returns the primary of the shard to which a node belongs.
@@ -203,6 +207,15 @@ impl Layout {
         let owners = self.primaries.iter().filter(|primary| primary.has_slots());
         owners.map(|primary| (primary.id.as_str(), primary.slots.as_slice()))
     }
+}
+
+/// Returns true for any port of a node in HA mode. `info` is the server's default INFO, in which a service
+/// port looks like a standalone server.
+pub(super) fn is_ha_mode(connection: &mut Connection, info: &Info) -> ToolResult<bool> {
+    if !info.is_aikv() || info.field("cluster_enabled") == "1" {
+        return Ok(!info.field("service_state").is_empty());
+    }
+    Ok(!Info(connection.call(&[b"INFO", b"raft"])?.into_text()).field("raft_node_id").is_empty())
 }
 
 /// Returns the reply of CLUSTER NODES. Only AiKv knows the argument INTERNAL.

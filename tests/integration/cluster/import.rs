@@ -299,6 +299,66 @@ fn cutover_pauses_every_primary_and_loses_no_write() {
     }
 }
 
+/// Starts a cutover whose replication stream begins with `lines`. The import is suspended meanwhile, so that
+/// its pause comes after them.
+fn cut_over_after(source: &ServerProcess, target: &Cluster, options: &[&str], lines: &[&str]) -> Import {
+    let (mut client, options) = (source.connect(), [CUTOVER, options].concat());
+    for node in 0..target.nodes.len() {
+        target.run_ok(node, "FLUSHALL");
+    }
+    wait_until("the end of the last import", || client.info("connected_slaves") == "0");
+    client.line("CONFIG SET repl-diskless-sync-delay 99999");
+    let import = Import::start(&address(source), &target.nodes[0], &options);
+    wait_until("the request for a snapshot", || client.info("connected_slaves") == "1");
+    import.process.signal(libc::SIGSTOP);
+    client.line("CONFIG SET repl-diskless-sync-delay 0");
+    wait_until("the snapshot", || !client.info("slave0").contains("wait_bgsave"));
+    for line in lines {
+        assert!(!matches!(client.line(line), Reply::Error(_)), "{line}");
+    }
+    import.process.signal(libc::SIGCONT);
+    import
+}
+
+#[test]
+fn cutover_with_yes_fails_only_for_cross_slot_writes_that_clients_cannot_split() {
+    let (source, target) = (start(""), start_cluster(2));
+    let queue = ["RPUSH jobs 1 2", "LMOVE jobs working LEFT LEFT", "LMOVE jobs working LEFT LEFT"];
+    cut_over_after(&source, &target, &[], &queue).expect(false, "x LMOVE, such as 'jobs' and 'working'");
+    let transaction = ["MULTI", "INCR a", "DEL working", "EXEC"];
+    cut_over_after(&source, &target, &[], &transaction)
+        .expect(false, "1 x MULTI or a script with INCR and DEL");
+    cut_over_after(&source, &target, &["--allow-cross-slot"], &queue).expect(true, "2 x LMOVE");
+    source.connect().line("CLIENT UNPAUSE");
+    let harmless = ["MSET a 1 b 2 {a}c 3", "RENAME {a}c {a}d", "MULTI", "DEL a", "DEL b", "EXEC"];
+    cut_over_after(&source, &target, &[], &harmless).expect(true, "1 x MSET");
+}
+
+#[test]
+fn cross_slot_writes_are_reported_at_once_and_before_the_question() {
+    let (source, target) = ([start("")], start_cluster(2));
+    let mut import = cut_over_at_terminal(&source[0], &target.nodes[0]);
+    import.wait_for("such as BRPOP a b");
+    import.wait_for("[yes/no]");
+    run(&source, &["SET a 1", "RENAME a b"]);
+    import.wait_for("RENAME spans slots, with 'a' and 'b'");
+    import.enter("no");
+    import.wait_for("1 x RENAME");
+    import.wait_for("[yes/no]");
+    import.enter("yes");
+    import.expect(true, "1 x RENAME");
+}
+
+#[test]
+fn rule_between_slots_is_reported_by_a_copy_and_fails_a_cutover() {
+    let (source, target) = ([start("")], start_cluster(2));
+    run(&source, &["TS.CREATE a", "TS.CREATE b", "TS.CREATE {a}sum"]);
+    run(&source, &["TS.CREATERULE a {a}sum AGGREGATION sum 10", "TS.CREATERULE a b AGGREGATION sum 10"]);
+    let finding = "1 x TS.CREATERULE, such as 'a' and 'b'";
+    Import::start(&address(&source[0]), &target.nodes[0], &[]).expect(true, finding);
+    cut_over_after(&source[0], &target, &[], &[]).expect(false, finding);
+}
+
 #[test]
 fn cutover_refuses_an_unsafe_source_before_it_copies() {
     let (source, replica, target) = ([start("")], [start("")], [start("")]);

@@ -3,7 +3,7 @@
 use super::catalog::StoredFile;
 use crate::command_line::Endpoint;
 use crate::connection::{Access, Connection};
-use crate::layout::{Info, Layout};
+use crate::layout::{Info, Layout, is_ha_mode};
 use crate::{ToolResult, report, warn};
 use aikv_config::lookup;
 use std::collections::{BTreeMap, BTreeSet};
@@ -189,7 +189,7 @@ impl Owners {
         if info.number("cluster_wide_settings") == 1 {
             return Ok(Owners { nodes: vec![seed], sharing: Sharing::Topology });
         }
-        let is_ha_mode = !info.field("service_state").is_empty();
+        let is_ha_mode = is_ha_mode(&mut seed, &info)?;
         let replicas = layout.nodes.iter().filter(|node| node.id != node.primary_id && !is_ha_mode);
         let addresses =
             layout.primaries.iter().map(|primary| &primary.address).chain(replicas.map(|node| &node.address));

@@ -66,6 +66,16 @@ pub(super) fn parse(reply: &str, kind: AddressKind) -> Vec<Group> {
     groups
 }
 
+/// Returns the address and the role of each node, with the leaders of the shards last.
+pub(crate) fn list_leaders_last(reply: &str, kind: AddressKind) -> Vec<String> {
+    let groups = parse(reply, kind);
+    let mut members: Vec<_> = groups.iter().flat_map(Group::data_members).collect();
+    members.sort_by_key(|member| member.role.as_deref() == Some("leader"));
+    let describe =
+        |member: &Member| format!("{} ({})", member.address, member.role.as_ref().unwrap_or(&member.state));
+    members.into_iter().map(describe).collect()
+}
+
 fn parse_member(line: &str, address_kind: AddressKind) -> Option<Member> {
     let [node_id, name, kind, state, ..] = line.split_whitespace().collect::<Vec<_>>()[..] else {
         return None;

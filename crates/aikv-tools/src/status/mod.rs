@@ -5,7 +5,7 @@
 //! - `assess`: derives the verdict. `render`: the report for a person.
 
 mod assess;
-mod groups;
+pub(crate) mod groups;
 mod render;
 mod survey;
 

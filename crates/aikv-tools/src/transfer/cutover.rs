@@ -1,12 +1,15 @@
 //! `--cutover`: ends an import with `--follow` by pausing the writes of the source.
 
+use super::cross_slot::{CrossSlotLog, CrossSlotWrites};
+use super::options::ImportOptions;
 use super::room::{Eviction, Room};
 use super::source::{ServerSource, Source};
 use super::target::Target;
 use crate::command_line::Endpoint;
-use crate::connection::{Address, Connection, Value};
+use crate::connection::{Connection, Value};
 use crate::consent::Consent;
-use crate::layout::Info;
+use crate::layout::{Info, is_ha_mode};
+use crate::status::groups;
 use crate::{ToolResult, report, warn};
 use aikv_sys::signals::Signals;
 use std::sync::Arc;
@@ -25,8 +28,28 @@ struct Paused {
     info: Option<Info>,
 }
 
+impl Paused {
+    /// Returns the lines that say in which order to stop a cluster, or `None` for a standalone server.
+    fn stop_order(&mut self) -> Option<String> {
+        const RULE: &str = "\n     Stop the followers first, and a leader last. Otherwise a follower takes \
+                            over, which is not paused,\n     and acknowledges writes that the target never \
+                            gets.";
+        let info = self.info.as_ref()?;
+        if info.field("cluster_enabled") != "1" && is_ha_mode(&mut self.connection, info) == Ok(false) {
+            return None;
+        }
+        // Redis lacks the command, and an ACL may deny it. The rule holds without the names.
+        let view = self.connection.call(&[b"CLUSTER", b"RAFT"]).map(Value::into_text).unwrap_or_default();
+        let nodes = groups::list_leaders_last(&view, self.connection.address_kind());
+        Some([vec![RULE.to_owned()], nodes].concat().join("\n       "))
+    }
+}
+
 pub(super) struct Cutover {
     consent: Consent,
+    cross_slot_writes: CrossSlotWrites,
+    /// `None` unless the target is a sharded cluster.
+    cross_slot: Option<CrossSlotLog>,
     target: Endpoint,
     primaries: Vec<Arc<ServerSource>>,
     paused: Vec<Paused>,
@@ -34,7 +57,12 @@ pub(super) struct Cutover {
 
 impl Cutover {
     /// Checks the sources, and prints the plan.
-    pub(super) fn prepare(sources: &[Source], target: &Endpoint, consent: Consent) -> ToolResult<Cutover> {
+    pub(super) fn prepare(
+        sources: &[Source],
+        options: &ImportOptions,
+        target: &Target,
+        consent: Consent,
+    ) -> ToolResult<Cutover> {
         let primaries: Vec<_> = sources.iter().filter_map(Source::as_server).cloned().collect();
         for server in &primaries {
             let mut connection = server.connect()?;
@@ -53,10 +81,28 @@ impl Cutover {
             "Plan: copy {} to {}, and follow the writes. Once the copy has caught up, pause\nthe \
              writes of the source for a day, apply the rest, and verify. You then switch the clients.",
             names.join(", "),
-            target.address
+            options.target.address
         ));
         consent.check_terminal()?;
-        Ok(Cutover { consent, target: target.clone(), primaries, paused: Vec::new() })
+        Ok(Cutover {
+            consent,
+            cross_slot_writes: options.cross_slot_writes,
+            cross_slot: target.cross_slot_log().cloned(),
+            target: options.target.clone(),
+            primaries,
+            paused: Vec::new(),
+        })
+    }
+
+    /// Fails if the target will refuse writes that the source has taken, and no operator has accepted that.
+    pub(super) fn check_cross_slot_writes(&self) -> ToolResult<()> {
+        let is_accepted = self.consent == Consent::Ask || self.cross_slot_writes == CrossSlotWrites::Allow;
+        if is_accepted || !self.cross_slot.as_ref().is_some_and(CrossSlotLog::has_refusals) {
+            return Ok(());
+        }
+        Err("The target would refuse the writes or rules that are listed above. Give their keys a hash tag, \
+             or add --allow-cross-slot. Then empty the target, and repeat this command"
+            .to_owned())
     }
 
     /// Returns a message if the copy exceeds the `maxmemory` of a primary of the target.
@@ -71,8 +117,12 @@ impl Cutover {
     pub(super) fn ask(&self) -> ToolResult<Receiver<ToolResult<bool>>> {
         const QUESTION: &str =
             "The copy has caught up, and keeps following. Pause the writes of the source now?";
+        self.check_cross_slot_writes()?;
         if self.consent == Consent::Ask {
             self.check_sentinels()?;
+            if let Some(log) = &self.cross_slot {
+                log.report();
+            }
         }
         let ((sender, answer), consent) = (channel(), self.consent);
         crate::spawn(move || drop(sender.send(consent.ask(QUESTION))))?;
@@ -122,6 +172,17 @@ impl Cutover {
         Ok(())
     }
 
+    /// Returns the instructions that follow a successful cutover.
+    pub(super) fn next_steps(&mut self) -> String {
+        let steps = format!(
+            "Next steps:\n  1. Switch the clients to {}.\n  2. Stop and disable the source, with its \
+             replicas and Sentinels. Its restart lifts the pause, and so\n     does the end of the 24 hours. \
+             Later writes there are not copied.",
+            self.target.address
+        );
+        steps + &self.paused.first_mut().and_then(Paused::stop_order).unwrap_or_default()
+    }
+
     /// Resumes what is paused, and returns `error` with the outcome.
     pub(super) fn resume(&mut self, mut error: String) -> String {
         const UNPAUSE: &[&[u8]] = &[b"CLIENT", b"UNPAUSE"];
@@ -137,14 +198,6 @@ impl Cutover {
         }
         error
     }
-}
-
-pub(super) fn next_steps(target: &Address) -> String {
-    format!(
-        "Next steps:\n  1. Switch the clients to {target}.\n  2. Stop and disable the source, with its \
-         replicas and Sentinels. Its restart lifts the pause, and so\n     does the end of the 24 hours. \
-         Later writes there are not copied."
-    )
 }
 
 fn pause_writes(connection: &mut Connection, duration_ms: &[u8]) -> ToolResult<()> {

@@ -12,8 +12,10 @@
 //! - `keys`: writes each key and judges its reply. `pieces`: sends a large key. `outcomes`: the totals.
 //! - `target`: the pipelined writer. `monitor`: reports progress and lag, and decides when an import with
 //!   `--follow` may end. `cutover`: ends it by pausing the source.
-//! - `room`: checks that the data fits into the target.
+//! - `room`: checks that the data fits into the target. `cross_slot`: counts what a sharded target will
+//!   refuse.
 
+mod cross_slot;
 mod cutover;
 pub(crate) mod keys;
 mod monitor;
@@ -37,6 +39,7 @@ use crate::{ToolResult, count, report, warn};
 use aikv_sys::clock::Clock;
 use aikv_sys::signals::Signals;
 use aikv_sys::util::text::io_error_text;
+pub(crate) use cross_slot::CrossSlotWrites;
 use cutover::Cutover;
 use monitor::Monitor;
 use options::{ImportMode, ImportOptions, Purpose, SourceName};
@@ -153,6 +156,7 @@ impl Import {
         definitions.check_existing_indexes(target, options.mode)?;
         let before = target.key_counts()?;
         let reports = Monitor::start(&self.sources, target, options, None)?.run(None).map_err(incomplete)?;
+        target.report_cross_slot();
         let outcomes = add_outcomes(&reports)?;
         // The target may have closed the idle connections.
         *target = target.duplicate()?;
@@ -189,17 +193,17 @@ impl Import {
                 count(keys, "key")
             ));
         }
-        let address = &self.options.target.address;
-        let prepare = |consent| Cutover::prepare(&self.sources, &self.options.target, consent);
+        let prepare = |consent| Cutover::prepare(&self.sources, &self.options, target, consent);
         let mut cutover = self.options.cutover.map(prepare).transpose()?;
         let signals = Signals::install().map_err(|error| format!("signals: {error}"))?;
         let mut error = match self.follow_and_verify(target, &signals, &mut cutover) {
             Ok(keys) => {
                 let mut state = "";
-                if cutover.is_some() {
-                    report(&cutover::next_steps(address));
+                if let Some(cutover) = &mut cutover {
+                    report(&cutover.next_steps());
                     state = ", and the source is paused";
                 }
+                target.report_cross_slot();
                 let keys = count(keys, "key");
                 report(&format!("Verified: both sides have {keys}{state}. Point the clients at the target."));
                 return Ok(());
@@ -210,6 +214,7 @@ impl Import {
         if let Some(cutover) = &mut cutover {
             error = cutover.resume(error);
         }
+        target.report_cross_slot();
         if let Err(second) = target.leave_import_mode() {
             error = format!("{error}\n{second}");
         }
@@ -226,6 +231,10 @@ impl Import {
         target.enter_import_mode()?;
         let monitor = Monitor::start(&self.sources, target, &self.options, Some(signals))?;
         let reports = monitor.run(cutover.as_mut()).map_err(incomplete)?;
+        if let Some(cutover) = cutover {
+            // The last writes before the pause have only now been seen.
+            cutover.check_cross_slot_writes()?;
+        }
         let mut reconnected = target.duplicate()?;
         // Count the keys while the target still has `import-mode yes`, which stops keys from expiring.
         let (expected, found) =

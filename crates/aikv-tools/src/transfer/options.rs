@@ -1,5 +1,6 @@
 //! The sources, the target and the mode of an import.
 
+use super::cross_slot::CrossSlotWrites;
 use super::scan::LiveSource;
 use super::selection::Selection;
 use crate::backup::settings::Passwords;
@@ -57,6 +58,7 @@ pub(crate) struct ImportOptions {
     pub live_source: LiveSource,
     /// `Some` with `--cutover`.
     pub cutover: Option<Consent>,
+    pub cross_slot_writes: CrossSlotWrites,
 }
 
 impl ImportOptions {
@@ -77,6 +79,7 @@ impl ImportOptions {
             selection,
             live_source: LiveSource::Refuse,
             cutover: None,
+            cross_slot_writes: CrossSlotWrites::Refuse,
         }
     }
 }

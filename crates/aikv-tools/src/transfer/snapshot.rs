@@ -139,6 +139,9 @@ impl<'a> SnapshotWriter<'a> {
             self.report.expired += 1;
             return Ok(());
         }
+        if let Some(log) = self.target.cross_slot_log() {
+            log.check_rules(entry);
+        }
         self.keys.write(db, entry, self.target)?;
         self.report.count_key(entry.expiry().into_iter().chain(value::next_field_expiry(entry)).min());
         self.progress.set_keys(self.report.keys);

@@ -534,6 +534,7 @@ impl ServerSource {
             target.broadcast(&[b"CLIENT", b"IMPORT-SOURCE", b"ON"])?;
         }
         let mut link = self.connect()?;
+        let watched = target.cross_slot_log().filter(|_| mode == ImportMode::Follow).cloned();
         let mut writer = SnapshotWriter::new(&mut target, progress, keys);
         let stream = if mode == ImportMode::Follow { Stream::Wanted } else { Stream::Unwanted };
         let FullResync { offset, mut rdb } = match full_resync::request(&mut link, stream) {
@@ -546,6 +547,9 @@ impl ServerSource {
             }
             result => result.map_err(|error| error.explain("--follow"))?,
         };
+        if let Some(log) = watched {
+            log.start_watching();
+        }
         snapshot::read_rdb(&mut rdb, &mut |item| match item {
             Item::Key { entry, .. } if !self.slots[usize::from(key_slot(entry.key()))] => Err(format!(
                 "The node has the key '{}' but does not own its slot. If the cluster is not resharding, run \

@@ -5,6 +5,7 @@
 //! copies of its keys.
 
 use super::ToolResult;
+use super::cross_slot::{Effect, Subject};
 use super::source::START_AGAIN;
 use super::target::{Target, show};
 use crate::connection::Value;
@@ -78,12 +79,24 @@ impl StreamCommand {
         self.args.iter().map(Vec::as_slice).collect()
     }
 
+    fn key_names(&self) -> impl Iterator<Item = &[u8]> {
+        self.keys.iter().map(|(index, _)| self.args[*index].as_slice())
+    }
+
     fn distinct_keys(&self) -> BTreeSet<&[u8]> {
-        self.keys.iter().map(|(index, _)| self.args[*index].as_slice()).collect()
+        self.key_names().collect()
     }
 
     fn slots(&self) -> impl Iterator<Item = u16> {
-        self.keys.iter().map(|(index, _)| key_slot(&self.args[*index]))
+        self.key_names().map(key_slot)
+    }
+
+    fn name(&self) -> String {
+        show(&self.args[0]).to_ascii_uppercase()
+    }
+
+    fn is_splittable(&self) -> bool {
+        self.spec.is_some_and(|spec| spec.tips.contains(&SPLITTABLE_TIP))
     }
 }
 
@@ -127,12 +140,37 @@ impl<'a> StreamApplier<'a> {
             (Kind::Multi, _) => self.transaction = Some(Vec::new()),
             (Kind::Exec, transaction) => {
                 let commands = transaction.take().unwrap_or_default();
+                self.record_cross_slot(&commands);
                 self.apply_transaction(&commands)?;
             }
             (_, Some(queue)) => queue.push(command),
-            (_, None) => self.apply_command(&command)?,
+            (_, None) => {
+                self.record_cross_slot(std::slice::from_ref(&command));
+                self.apply_command(&command)?;
+            }
         }
         Ok(())
+    }
+
+    /// Records a command or a transaction if its keys are in several slots of a sharded target.
+    fn record_cross_slot(&self, commands: &[StreamCommand]) {
+        let Some(log) = self.target.cross_slot_log() else { return };
+        let writes = || commands.iter().filter(|command| !command.keys.is_empty());
+        let mut keys = writes().flat_map(|command| command.key_names().map(move |key| (command, key)));
+        let Some((first, first_key)) = keys.next() else { return };
+        let slot = key_slot(first_key);
+        let Some((other, other_key)) = keys.find(|(_, key)| key_slot(key) != slot) else { return };
+        let subject = if writes().count() == 1 {
+            let effect = if first.is_splittable() { Effect::SplitByClients } else { Effect::Refused };
+            Subject { effect, name: first.name() }
+        } else {
+            let has_only_deletions = writes().all(|command| command.kind == Kind::Deletion);
+            let effect = if has_only_deletions { Effect::OnlyDeletions } else { Effect::Refused };
+            let mut names = vec![first.name(), other.name()];
+            names.dedup();
+            Subject { effect, name: format!("MULTI or a script with {}", names.join(" and ")) }
+        };
+        log.record(subject, [first_key, other_key]);
     }
 
     fn classify(&mut self, mut args: Vec<Vec<u8>>) -> ToolResult<StreamCommand> {
@@ -229,7 +267,7 @@ impl<'a> StreamApplier<'a> {
             _ if command.keys.is_empty() => self.target.broadcast(&args),
             (_, Some(spec)) => match spec.keys {
                 [only]
-                    if spec.tips.contains(&SPLITTABLE_TIP)
+                    if command.is_splittable()
                         && command.distinct_keys().len() == command.keys.len()
                         && let FindKeys::Range { step, .. } = only.find =>
                 {

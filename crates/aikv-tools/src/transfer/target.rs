@@ -5,6 +5,7 @@
 //! outcome of that batch is unknown.
 
 use super::ToolResult;
+use super::cross_slot::CrossSlotLog;
 use super::keys::Key;
 use crate::command_line::Endpoint;
 use crate::connection::{Access, Address, Connection, Value};
@@ -148,6 +149,8 @@ pub(crate) struct Target {
     replies: Replies,
     /// Shared among all duplicates.
     outdated_indexes: Arc<Mutex<IndexNames>>,
+    /// Shared likewise. `None` unless the target is a sharded cluster.
+    cross_slot: Option<CrossSlotLog>,
 }
 
 /// The databases and names of search indexes.
@@ -173,8 +176,22 @@ impl Target {
 
     /// Opens another set of connections, for the thread of a source.
     pub(crate) fn duplicate(&self) -> ToolResult<Target> {
-        let outdated_indexes = Arc::clone(&self.outdated_indexes);
-        Ok(Target { outdated_indexes, ..Target::connect(self.layout.clone(), self.access.clone())? })
+        let (outdated_indexes, cross_slot) = (Arc::clone(&self.outdated_indexes), self.cross_slot.clone());
+        Ok(Target {
+            outdated_indexes,
+            cross_slot,
+            ..Target::connect(self.layout.clone(), self.access.clone())?
+        })
+    }
+
+    pub(super) fn cross_slot_log(&self) -> Option<&CrossSlotLog> {
+        self.cross_slot.as_ref()
+    }
+
+    pub(super) fn report_cross_slot(&self) {
+        if let Some(log) = &self.cross_slot {
+            log.report();
+        }
     }
 
     /// Returns the indexes that `--replace` has yet to drop. They stay until their keys are copied, so that a
@@ -205,6 +222,7 @@ impl Target {
             nodes.push(TargetNode { connection, queued, in_flight, must_leave_import_mode: false });
         }
         Ok(Target {
+            cross_slot: layout.is_sharded.then(CrossSlotLog::default),
             layout,
             access,
             nodes,
