@@ -1,5 +1,5 @@
 //! Simulates the machines of the guides. Machine N has the address 127.0.0.N and a directory as its file
-//! system, and `machine.sh` replaces systemd. `db-N` is machine N, and `redis-N` is machine 10 + N.
+//! system, and `machine.sh` replaces systemd. `db-N` is machine N, and `redis-N` or `ha-N` is machine 10 + N.
 
 use super::sandbox::Sandbox;
 use aikv_testkit::{Client, Reply, TEST_TIMEOUT};
@@ -44,9 +44,9 @@ impl Machines {
 
     /// Replaces the ports, hosts and paths of a script or file, and drops the user `aikv`.
     fn localize(&self, machine: u8, text: &str) -> String {
-        static REDIS_HOST: LazyLock<Regex> = LazyLock::new(|| Regex::new(" redis-([1-3])").unwrap());
+        static OTHER_HOST: LazyLock<Regex> = LazyLock::new(|| Regex::new(" (?:redis|ha)-([1-3])").unwrap());
         let (ip, root) = (format!("127.0.0.{machine}"), self.root(machine));
-        REDIS_HOST
+        OTHER_HOST
             .replace_all(&self.sandbox.move_ports(text), " 127.0.0.1$1")
             .replace("10.0.0.", "127.0.0.")
             .replace("db-", "127.0.0.")

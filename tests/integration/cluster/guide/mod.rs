@@ -4,6 +4,7 @@
 
 mod ha;
 mod machines;
+mod moving;
 mod operator;
 mod pages;
 mod sandbox;

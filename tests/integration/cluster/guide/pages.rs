@@ -61,6 +61,7 @@ pub fn assert_output(heading: &str, actual: &str) {
 fn every_section_with_commands_has_a_test() {
     let tests = concat!(
         include_str!("ha.rs"),
+        include_str!("moving.rs"),
         include_str!("operator.rs"),
         include_str!("sharded.rs"),
         include_str!("standalone.rs")

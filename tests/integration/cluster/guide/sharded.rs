@@ -8,7 +8,7 @@ use aikv_sys::util::rng::test_size;
 use aikv_testkit::{Reply, wait_until};
 
 /// `redis-cli --cluster create` makes the first three the primaries.
-const NODES: [Node; 6] =
+pub const NODES: [Node; 6] =
     [node(1, 7000), node(2, 7000), node(3, 7000), node(1, 7001), node(2, 7001), node(3, 7001)];
 const START: &str = "systemctl start aikv";
 
@@ -25,17 +25,22 @@ fn prepare(machines: &Machines, machine: u8, seeds: &str) {
     }
 }
 
+/// Returns the output of the status.
+pub fn start_from_seeds(machines: &Machines) -> String {
+    let [create_secret, start, status] = steps("Start from seeds");
+    machines.run(1, create_secret);
+    for machine in 1..=3 {
+        prepare(machines, machine, config("toml", "Start from seeds"));
+        machines.run(machine, start);
+    }
+    machines.run(1, status)
+}
+
 #[test]
 #[ignore = "needs redis-cli, curl, openssl"]
 fn cluster_grows_shrinks_and_rotates_as_written() {
     let (machines, seeds) = (&Machines::new(), config("toml", "Start from seeds"));
-    let [create_secret, start, status] = steps("Start from seeds");
-    machines.run(1, create_secret);
-    for machine in 1..=3 {
-        prepare(machines, machine, seeds);
-        machines.run(machine, start);
-    }
-    assert_output("Start from seeds", &machines.run(1, status));
+    assert_output("Start from seeds", &start_from_seeds(machines));
 
     machines.run(1, step("Change users and options"));
 
