@@ -8,9 +8,9 @@ use aikv_db::propagation::ReplOffset;
 use aikv_sys::clock::MonoMs;
 use aikv_sys::signals::Signal;
 
-/// A client that has sent more, apart from its current request, does not wait for the load at startup. The
-/// server reads on during that wait, so this bounds its memory. A socket's receive buffer is larger, so the
-/// close of a waiting client always arrives.
+/// A client that has sent more does not wait for the load at startup. The total only grows, so no request
+/// waits behind a refused one. The server reads on during that wait, so this bounds its memory. A socket's
+/// receive buffer is larger, so the close of a waiting client always arrives.
 pub(crate) const STARTUP_WAIT_INPUT_BYTES: u64 = 32 << 10;
 
 /// The party for which [`Lifecycle::expire_policy`] decides.

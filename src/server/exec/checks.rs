@@ -429,12 +429,11 @@ fn check_loading(
     server: &mut Server,
     client: &Client,
     command: &Command,
-    args: &Args<'_>,
+    _: &Args<'_>,
 ) -> Result<(), Rejection> {
     let needs_data = |command: &Command| !command.has_flag(Flags::LOADING);
     if needs_data(command) || any_queued(client, command, needs_data) {
-        let other_bytes = client.bytes_in.saturating_sub(args.bytes() as u64);
-        if server.lifecycle.is_in_startup_wait() && other_bytes <= STARTUP_WAIT_INPUT_BYTES {
+        if server.lifecycle.is_in_startup_wait() && client.bytes_in <= STARTUP_WAIT_INPUT_BYTES {
             return Err(Rejection::Wait(WaitCause::Loading));
         }
         return Err(Rejection::Error(LOADING));

@@ -53,7 +53,7 @@ fn requests_wait_only_for_the_first_three_seconds_of_a_primarys_first_load() {
 }
 
 #[test]
-fn long_pipeline_ends_the_wait_for_the_first_load_but_a_large_value_does_not() {
+fn long_pipeline_ends_the_wait_for_the_first_load_for_all_of_its_requests() {
     let mut env = TestEnv::new(&[]);
     let client = env.client();
     env.send(client, &[&*format!("SET key {}", "v".repeat(1000)); 10]);
@@ -63,9 +63,10 @@ fn long_pipeline_ends_the_wait_for_the_first_load_but_a_large_value_does_not() {
     assert_eq!(server.request(pipeline, "DEL key"), "");
     assert!(server.clients.get(pipeline).is_some_and(|client| client.wants_input()));
     let set = aikv_testkit::encode_request(&["SET", "large", &"v".repeat(200_000)]);
-    for client in [pipeline, upload] {
-        server.clients.get_mut(client).unwrap().record_read(set.len());
-        server.send_raw(client, &set);
+    for (client, input) in [(pipeline, set.clone()), (upload, [&b"INCR count\r\n"[..], &set].concat())] {
+        server.clients.get_mut(client).unwrap().record_read(input.len());
+        server.send_raw(client, &input);
+        server.process_input(client);
     }
     let run_iteration = |server: &mut TestServer| {
         server.begin_iteration();
@@ -82,7 +83,8 @@ fn long_pipeline_ends_the_wait_for_the_first_load_but_a_large_value_does_not() {
     while server.is_loading() {
         run_iteration(server);
     }
-    assert_eq!([server.output(upload), query(server, "EXISTS key")], ["+OK\r\n", ":1\r\n"]);
+    assert_eq!(server.output(upload).matches("-LOADING").count(), 2);
+    assert_eq!([query(server, "EXISTS count large"), query(server, "EXISTS key")], [":0\r\n", ":1\r\n"]);
 }
 
 #[test]
