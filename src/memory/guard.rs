@@ -444,6 +444,66 @@ fn should_purge(usage: Usage) -> bool {
 mod tests {
     use super::*;
 
+    const MIB: usize = 1 << 20;
+
+    /// The role; the limit, the free memory, the own memory and the headroom in MiB; and the [`answers`].
+    const DECISIONS: &[(GuardRole, [usize; 4], &str)] = &[
+        (GuardRole::Off, [256, 2, 250, 0], "Off, off, 8/0/0 MiB, RRR, RRR"),
+        (GuardRole::Off, [256, 2, 250, 20], "Off, off, 20/20/20 MiB, RRR, RRR"),
+        (GuardRole::Primary, [256, 32, 220, 16], "Ample, on, 16/16/16 MiB, RRR, RRR"),
+        (GuardRole::Primary, [256, 31, 220, 4], "Short, short, 4/4/4 MiB, RRR, RRR"),
+        (GuardRole::Primary, [256, 16, 240, 0], "Short, short, 1/0/0 MiB, RRR, RRR"),
+        (GuardRole::Primary, [256, 15, 240, 0], "Out, short, 1/0/0 MiB, RRR, R-R"),
+        (GuardRole::Primary, [256, 8, 240, 0], "Out, short, 1/0/0 MiB, RRR, R-R"),
+        (GuardRole::Primary, [256, 7, 240, 0], "Critical, short, 1/0/0 MiB, RRR, --R"),
+        (GuardRole::Primary, [256, 3, 240, 0], "Exhausted, short, 1/0/0 MiB, ---, ---"),
+        (GuardRole::Primary, [256, 3, 128, 4], "Short, short, 8/4/4 MiB, RRR, RRR"),
+        (GuardRole::Primary, [64, 8, 50, 4], "Ample, on, 4/4/4 MiB, RRR, RRR"),
+        (GuardRole::Primary, [64, 3, 50, 0], "Out, short, 1/0/0 MiB, RRR, R-R"),
+        (GuardRole::Primary, [2048, 63, 1900, 0], "Out, short, 1/0/0 MiB, RRR, R-R"),
+        (GuardRole::Primary, [65536, 256, 65000, 0], "Short, short, 1/0/0 MiB, RRR, RRR"),
+        (GuardRole::RaftLeader, [256, 48, 200, 16], "Ample, on, 16/16/16 MiB, RRR, RRR"),
+        (GuardRole::RaftLeader, [256, 31, 220, 4], "Out, short, 4/4/4 MiB, RRR, R-R"),
+        (GuardRole::RaftLeader, [256, 19, 220, 4], "Exhausted, short, 4/4/4 MiB, ---, ---"),
+        (GuardRole::Applier, [256, 3, 240, 0], "Exhausted, short, 1/0/0 MiB, RRR, RRR"),
+    ];
+
+    /// Returns the pressure, what other threads see of it, the memory for a request, a large request and a
+    /// buffer, and which writes of 100 bytes, 4 KiB and 100 MiB run (`R`), before and after the data grows.
+    fn answers(role: GuardRole, [limit, free, own, headroom]: [usize; 4]) -> String {
+        let (mut guard, now) = (MemoryGuard::default(), MonoMs::default());
+        alloc::limit::simulate(limit * MIB, free * MIB, own * MIB);
+        let mut writes = || {
+            guard.measure(role, now);
+            guard.update_growth(false, now);
+            String::from_iter([100, 4096, 100 * MIB].map(|bytes| {
+                guard.begin_request(bytes, false);
+                if guard.blocks_request() { '-' } else { 'R' }
+            }))
+        };
+        let steady = writes();
+        let _data = std::hint::black_box(Vec::<u8>::with_capacity(40 * MIB));
+        let grown = writes();
+        let published = match (ledger::Container::Guarded.is_set(), ledger::Container::Short.is_set()) {
+            (false, _) => "off",
+            (true, false) => "on",
+            (true, true) => "short",
+        };
+        headroom::simulate(headroom * MIB);
+        let large = headroom::request_bytes();
+        let bytes = [large.max(headroom::guaranteed_bytes()), large, headroom::available_bytes()];
+        let [request, large, buffer] = bytes.map(|bytes| (bytes + MIB / 2) / MIB);
+        format!("{:?}, {published}, {request}/{large}/{buffer} MiB, {steady}, {grown}", guard.pressure())
+    }
+
+    #[test]
+    fn decisions_match_the_table() {
+        ledger::isolate_thread();
+        for (role, mib, expected) in DECISIONS {
+            assert_eq!(answers(*role, *mib), *expected, "{mib:?}");
+        }
+    }
+
     #[test]
     fn raft_leader_leaves_a_reserve_that_only_its_buffers_may_use() {
         ledger::isolate_thread();
