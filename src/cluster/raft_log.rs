@@ -3,7 +3,6 @@
 use super::Cluster;
 use super::ClusterCtx;
 use super::state::ClusterState;
-use crate::memory::guard::purge_now;
 use aikv_clients::client::{Client, HeldReply};
 use aikv_cluster::ids::LogIndex;
 use aikv_cluster::multi_raft::ClusterRequest;
@@ -29,9 +28,7 @@ const OBSERVED_MS: u64 = 300_000;
 /// small for the next entry to reuse, and the memory guard cannot return their pages before this loop ends.
 fn free_copied_writes(repl_stream: &mut ReplStream) {
     repl_stream.trim();
-    if headroom::available_bytes() < repl_stream.memory_bytes() + headroom::margin().bytes() {
-        purge_now();
-    }
+    headroom::purge_for_buffer(repl_stream.memory_bytes());
 }
 
 impl ClusterState {

@@ -1,23 +1,14 @@
 //! The two ways in which the memory guard changes how much a cache evicts.
 
-use super::guard::{MemoryGuard, Pressure};
 use aikv_clients::client::{Client, Clients};
 use aikv_config::{Config, MaxmemoryPolicy};
 use aikv_db::keyspace::Keyspace;
+use aikv_sys::alloc::headroom::{MemoryGuard, Pressure};
 use aikv_sys::alloc::ledger::{DeletedMemory, InputMemory, RetainedMemory};
 use aikv_sys::alloc::limit::Usage;
+use aikv_sys::alloc::thresholds::*;
 use aikv_sys::alloc::used_memory;
 use aikv_sys::clock::MonoMs;
-
-/// Defragmentation needs time to turn evicted keys into free pages.
-const LOWERING_INTERVAL_MS: u64 = 10_000;
-/// An attempt to set a cap samples keys, so each measurement cannot make one.
-const RETRY_INTERVAL_MS: u64 = 100;
-const CAP_LIFETIME_MS: u64 = 60_000;
-/// Input counts toward `maxmemory` up to this fraction of it.
-const COUNTED_INPUT_DIVISOR: usize = 4;
-/// The input of all clients is added up once the counted memory has grown by this fraction of `maxmemory`.
-const RECOUNT_DIVISOR: usize = 64;
 
 #[derive(Clone, Copy)]
 struct Cap {
@@ -56,18 +47,18 @@ impl CacheLimit {
             self.restore(keyspace, config);
             return;
         };
-        if let Some(low_water_bytes) = guard.low_water_bytes().filter(|_| guard.pressure() >= Pressure::Out) {
+        if let Some(least_bytes) = guard.least_counted_bytes().filter(|_| guard.pressure() >= Pressure::Out) {
             self.expires_at = now.plus_ms(CAP_LIFETIME_MS);
             if !self.is_capped() && now >= self.next_attempt {
-                self.next_attempt = now.plus_ms(RETRY_INTERVAL_MS);
-                self.try_cap(usage, low_water_bytes, keyspace, config);
+                self.next_attempt = now.plus_ms(CAP_RETRY_MS);
+                self.try_cap(usage, least_bytes, keyspace, config);
             }
         } else if guard.pressure() <= Pressure::Ample || now >= self.expires_at {
             self.restore(keyspace, config);
         }
     }
 
-    fn try_cap(&mut self, usage: Usage, low_water_bytes: usize, keyspace: &mut Keyspace, config: &Config) {
+    fn try_cap(&mut self, usage: Usage, least_bytes: usize, keyspace: &mut Keyspace, config: &Config) {
         let evictable_bytes = if can_evict(config) { keyspace.estimate_evictable_bytes() } else { 0 };
         if evictable_bytes == 0 {
             return;
@@ -78,7 +69,7 @@ impl CacheLimit {
             counted_bytes + DeletedMemory::total_bytes() + RetainedMemory::total_bytes()
         } else {
             // This cap ends whenever the few keys are gone, and must not come back higher each time.
-            low_water_bytes + usage.margin().step()
+            least_bytes + usage.margin().step()
         };
         let is_reachable = counted_bytes < bytes + evictable_bytes;
         self.set(Cap { bytes, min_bytes: bytes / 2, is_reachable }, keyspace, config);
@@ -95,7 +86,7 @@ impl CacheLimit {
         let Some(cap) = self.cap.filter(|cap| cap.bytes > cap.min_bytes && now >= self.next_lowering) else {
             return false;
         };
-        self.next_lowering = now.plus_ms(LOWERING_INTERVAL_MS);
+        self.next_lowering = now.plus_ms(CAP_LOWERING_MS);
         let bytes = cap.bytes.min(keyspace.counted_bytes()).saturating_sub(usage.margin().bytes());
         self.set(Cap { bytes, ..cap }, keyspace, config);
         true
@@ -133,7 +124,7 @@ pub(crate) fn can_evict(config: &Config) -> bool {
 /// Keeps a burst of uploads from emptying a cache. A running total of all input would cost each request, so
 /// the input is added up only before it could cause many evictions.
 #[derive(Default)]
-pub(crate) struct InputAllowance {
+pub(crate) struct UncountedInput {
     uncounted: InputMemory,
     /// The counted memory after the last round of eviction.
     counted_bytes: usize,
@@ -141,7 +132,7 @@ pub(crate) struct InputAllowance {
     changed_bytes: usize,
 }
 
-impl InputAllowance {
+impl UncountedInput {
     /// Called before a round of eviction, if there is a container.
     pub(crate) fn before_eviction(&mut self, usage: Usage, clients: &Clients, keyspace: &Keyspace) {
         self.changed_bytes += keyspace.counted_bytes().abs_diff(self.counted_bytes);
@@ -154,7 +145,7 @@ impl InputAllowance {
         self.counted_bytes = keyspace.counted_bytes();
     }
 
-    /// Ends the allowance of requests that have run or were dropped.
+    /// Ends the share of requests that have run or were dropped.
     pub(crate) fn follow_guard(&mut self, guard: &MemoryGuard, clients: &Clients, keyspace: &Keyspace) {
         if self.uncounted.bytes() > 0 {
             self.recount(guard.usage(), clients, keyspace);

@@ -9,7 +9,6 @@
 //! During a snapshot on a thread, they run only for a [`ForcedDefrag`].
 
 use super::forced_defrag::ForcedDefrag;
-use super::guard::MemoryGuard;
 use crate::scripting::cache::ScriptCache;
 use aikv_clients::client::registry::Clients;
 use aikv_clients::pubsub::{ChannelName, Pubsub, SubscriptionKind};
@@ -18,6 +17,7 @@ use aikv_db::client_id::ClientIndex;
 use aikv_db::keyspace::Keyspace;
 use aikv_db::keyspace::defrag::KeyspaceDefrag;
 use aikv_sys::alloc;
+use aikv_sys::alloc::headroom::MemoryGuard;
 use aikv_sys::alloc::limit::fragmented_bytes;
 use aikv_sys::clock::Clock;
 use aikv_sys::defrag::Defragger;
@@ -227,8 +227,8 @@ impl DefragState {
     /// Starts or adjusts a forced pass after the guard has measured.
     pub(crate) fn follow_guard(&mut self, guard: &MemoryGuard, config: &Config, now_ns: u64) {
         let was_running = self.is_forced();
-        match guard.usage() {
-            Some(usage) => self.forced.update(guard.background_pressure(), usage, now_ns, fragmented_bytes),
+        match guard.usage().map(|usage| usage.margin()) {
+            Some(margin) => self.forced.update(guard.background_pressure(), margin, now_ns, fragmented_bytes),
             None => self.forced = ForcedDefrag::Idle,
         }
         let Some(cpu_percent) = self.forced.cpu_percent() else { return };

@@ -1,7 +1,7 @@
 //! Decides when the memory guard defragments, whatever `activedefrag` says. Such a pass is a *forced pass*.
 
-use super::guard::Pressure;
-use aikv_sys::alloc::limit::Usage;
+use aikv_sys::alloc::headroom::Pressure;
+use aikv_sys::alloc::thresholds::Margin;
 
 const SHORT_CPU_PERCENT: u32 = 25;
 const OUT_CPU_PERCENT: u32 = 75;
@@ -30,16 +30,16 @@ impl ForcedDefrag {
     pub(super) fn update(
         &mut self,
         pressure: Pressure,
-        usage: Usage,
+        margin: Margin,
         now_ns: u64,
         fragmented: impl Fn() -> usize,
     ) {
         // Writes are blocked, or soon will be. A refused write makes no further holes, so the fragmentation
         // would never reach a high threshold.
         let (share, threshold_bytes) = if pressure >= Pressure::Out {
-            (OUT_CPU_PERCENT, usage.margin().step())
+            (OUT_CPU_PERCENT, margin.step())
         } else {
-            (SHORT_CPU_PERCENT, usage.margin().critical())
+            (SHORT_CPU_PERCENT, margin.critical())
         };
         let start_bytes = match self {
             ForcedDefrag::Running { cpu_percent, .. } => {
@@ -86,8 +86,7 @@ mod tests {
         now_ns: u64,
         fragmented_mib: usize,
     ) -> Option<u32> {
-        let usage = Usage { limit_bytes: 256 << 20, ..Usage::default() };
-        forced.update(pressure, usage, now_ns, || fragmented_mib << 20);
+        forced.update(pressure, Margin::USUAL, now_ns, || fragmented_mib << 20);
         forced.cpu_percent()
     }
 

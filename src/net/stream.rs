@@ -4,7 +4,7 @@ use super::poller::{ClientSocket, read_zeroed};
 use crate::relay::Link;
 use aikv_clients::client::{ConnInfo, PortKind};
 use aikv_config::TlsAuthClientsUser;
-use aikv_sys::alloc::{ledger, thresholds};
+use aikv_sys::alloc::{headroom, thresholds};
 use aikv_sys::{blocking_socket, log};
 use aikv_tls::{TlsContext, TlsStream, describe_error};
 use mio::event::Source;
@@ -144,7 +144,7 @@ impl ClientSocket for Stream {
             // These fail if the client has already disconnected. The first read will detect that.
             let _gone = tcp.set_nodelay(true);
             let _gone = set_keepalive(tcp, keepalive_s);
-            if ledger::Container::ChargesSockets.is_set() {
+            if headroom::is_charged_for_sockets() {
                 blocking_socket::limit_unsent_bytes(self.socket(), thresholds::SOCKET_BACKLOG_BYTES);
             }
         }

@@ -92,7 +92,7 @@ impl LoadBudget {
             Origin::Client => (NEW_INSTRUCTIONS_MAX, usize::MAX),
             // A table or string can double between two checks.
             Origin::Accepted => {
-                (ACCEPTED_INSTRUCTIONS_MAX, GUARANTEED_BYTES.max(headroom::request_bytes() / 2))
+                (ACCEPTED_INSTRUCTIONS_MAX, GUARANTEED_BYTES.max(headroom::for_request(0) / 2))
             }
         };
         LoadBudget {

@@ -25,7 +25,6 @@ const JOBS: &[CronJob] = &[
     (1000, |server| server.stats.memory.sample(server.time.now.unix())),
     (1000, Server::measure_resources),
     (1000, |server| server.stats.memory.exempt = server.keyspace.estimate_exempt_bytes()),
-    (1000, |_| aikv_sys::alloc::headroom::expire()),
     (100, |server| server.resources.collect_disk_space()),
     (100, Server::clients_cron),
     (100, Server::warn_if_exposed),

@@ -5,7 +5,6 @@
 use super::Server;
 use super::memory_guard::guard_role;
 use crate::lifecycle::Accessor;
-use crate::memory::guard::{GuardRole, Pressure};
 use crate::server::exec::call_stats::slow_threshold_ns;
 use aikv_clients::client::AdmissionFlags;
 use aikv_clients::client::backpressure::BackpressureLimits;
@@ -13,6 +12,7 @@ use aikv_clients::client::limits::{ClientLimits, client_memory_max};
 use aikv_config::Appendfsync;
 use aikv_db::budget::request_limits;
 use aikv_db::keyspace::change_log::{EventClass, Subscribers};
+use aikv_sys::alloc::headroom::{GuardRole, Pressure};
 use std::sync::atomic::Ordering;
 
 impl Server {

@@ -50,7 +50,7 @@ impl Server {
 
     pub(super) fn run_eviction_round(&mut self) -> MemoryStatus {
         let Some(usage) = self.memory.guard.usage() else { return self.evict_keys() };
-        self.memory.input_allowance.before_eviction(usage, &self.clients, &self.keyspace);
+        self.memory.uncounted_input.before_eviction(usage, &self.clients, &self.keyspace);
         let mut status = self.evict_keys();
         // Only the configured `maxmemory` may cause an error.
         if status == MemoryStatus::Exhausted
@@ -59,7 +59,7 @@ impl Server {
             self.memory.guard.request_measurement();
             status = self.evict_keys();
         }
-        self.memory.input_allowance.after_eviction(&self.keyspace);
+        self.memory.uncounted_input.after_eviction(&self.keyspace);
         status
     }
 

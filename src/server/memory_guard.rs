@@ -1,4 +1,4 @@
-//! The actions of the memory guard, whose state is in `memory::guard`. See `docs/design/memory-guard.md`.
+//! The actions of the memory guard, whose state is in `headroom`. See `docs/design/memory-guard.md`.
 
 use super::Server;
 use super::effects::Effects;
@@ -6,7 +6,6 @@ use super::exec::checks::any_queued;
 use super::resources::largest_uncovered_part;
 use super::scripting::state::ScriptState;
 use crate::memory::MemoryState;
-use crate::memory::guard::{Growth, GuardRole, MemoryGuard, Pressure};
 use crate::rejection::{Rejection, queued_commands};
 use aikv_clients::client::waiting::WaitCause;
 use aikv_clients::client::{AdmissionFlags, Client, Clients, CloseMode};
@@ -20,11 +19,14 @@ use aikv_db::propagation::ReplStream;
 use aikv_db::resp::Args;
 use aikv_db::stats::Stats;
 use aikv_persistence::replication::Replication;
+use aikv_sys::alloc::headroom::{Growth, GuardRole, MemoryGuard, Pressure};
 use aikv_sys::alloc::thresholds::{ORDINARY_INPUT_BYTES, SMALL_REQUEST_BYTES};
 use aikv_sys::clock::Now;
 use aikv_sys::log;
 use aikv_sys::util::memsize::human_bytes;
 
+/// Episodes that follow each other within this time share their lines in the log.
+const LOG_INTERVAL_MS: u64 = 60_000;
 /// Libraries recognize the first sentence, which is the error of Redis.
 const CONTAINER_FULL: CmdError =
     CmdError::new("OOM command not allowed when used memory > 'maxmemory'. The container is full.");
@@ -156,8 +158,8 @@ impl Guard<'_> {
         let (old_pressures, was_waiting) =
             ([guard.pressure(), guard.background_pressure()], guard.is_waiting());
         self.measure_and_reclaim();
-        let MemoryState { guard, cache_limit, input_allowance, defrag, eviction, .. } = self.memory;
-        input_allowance.follow_guard(guard, self.clients, self.keyspace);
+        let MemoryState { guard, cache_limit, uncounted_input, defrag, eviction, .. } = self.memory;
+        uncounted_input.follow_guard(guard, self.clients, self.keyspace);
         if self.lagging_replica.is_some() {
             // Its memory is not free yet, and must not cause a cap or a refusal.
             guard.request_measurement();
@@ -186,8 +188,8 @@ impl Guard<'_> {
     }
 
     fn measure(&mut self) {
-        self.memory.guard.set_input_bytes(self.clients.with_large_input().map(Client::input_bytes).sum());
-        self.memory.guard.measure(self.role, self.now.mono());
+        let input_bytes = self.clients.with_large_input().map(Client::input_bytes).sum();
+        self.memory.guard.measure(self.role, input_bytes, self.now.mono());
     }
 
     fn measure_and_reclaim(&mut self) {
@@ -200,9 +202,9 @@ impl Guard<'_> {
             self.measure();
         }
         let guard = &mut self.memory.guard;
-        guard.restore_purge_thread(self.config);
+        guard.restore_purge_thread(self.config.jemalloc_bg_thread);
         if let Some(usage) = guard.usage().filter(|_| guard.pressure() >= Pressure::Out) {
-            self.close_largest_buffers(usage.margin().allowance());
+            self.close_largest_buffers(usage.margin().tolerated_buffers());
         }
     }
 
@@ -217,7 +219,7 @@ impl Guard<'_> {
             && self.lagging_replica.is_none()
             && let Some(buffer) = buffers.pop()
         {
-            self.memory.guard.stats.disconnections += 1;
+            self.memory.guard_stats.disconnections += 1;
             match buffer.owner {
                 Owner::Client(index) => self.close_sender(index, buffer.bytes),
                 Owner::Replica(_) => self.lagging_replica = Some(buffer),
@@ -256,14 +258,17 @@ impl Guard<'_> {
 
     /// Counts and logs a refusal, and returns its error.
     fn refuse(&mut self) -> CmdError {
-        self.memory.guard.stats.refusals += 1;
+        self.memory.guard_stats.refusals += 1;
         self.log_episode("Refusing commands that need memory");
         CONTAINER_FULL
     }
 
     fn log_episode(&mut self, action: &'static str) {
         let Some(usage) = self.memory.guard.usage() else { return };
-        if !self.memory.guard.record_action(action, self.now.mono()) {
+        let (logged, now) = (&mut self.memory.logged_actions, self.now.mono());
+        let last_at = logged.iter().position(|it| it.0 == action).map(|index| logged.swap_remove(index).1);
+        logged.push((action, now));
+        if last_at.is_some_and(|at| now.ms_since(at) < LOG_INTERVAL_MS) {
             return;
         }
         self.stats.memory.sample(self.now.unix());
@@ -341,7 +346,7 @@ pub(super) fn check_container(
 }
 
 /// Returns the size that a command counts with. It must be small for a queue's workers, and not for its
-/// producers, which would otherwise use up the room of the workers.
+/// producers, which would otherwise use up the memory of the workers.
 fn added_bytes(keyspace: &Keyspace, db: usize, command: &Command, args: &Args<'_>) -> usize {
     let has_key = || args.try_get(1).is_some_and(|key| keyspace.peek(db, HashedKey::new(key)).is_some());
     // A worker may save its whole job again, only to change the status.

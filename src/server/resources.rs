@@ -2,16 +2,16 @@
 //! directory. `maxmemory` covers only a part of the resident memory, so the kernel can kill a server that
 //! stays within it. This module only reports that, and `memory_guard` acts on it.
 
-use crate::memory::guard::measurement_interval_ms;
 use aikv_cluster::multi_raft::disk_reserve_bytes;
 use aikv_config::Config;
 use aikv_db::propagation::ReplOffset;
 use aikv_db::stats::Stats;
 use aikv_persistence::history::{DiskLimits, History, HistoryStatus};
+use aikv_sys::alloc::headroom::measurement_interval_ms;
 use aikv_sys::alloc::ledger::{
     self, BacklogMemory, BufferMemory, InputMemory, OutputMemory, RetainedMemory, TemporaryMemory,
 };
-use aikv_sys::alloc::limit::{Limit, Source};
+use aikv_sys::alloc::limit::{MemoryLimit, Source};
 use aikv_sys::alloc::thresholds::WARNING_PERCENT;
 use aikv_sys::background::{PoolHost, WorkerPool};
 use aikv_sys::clock::{MonoMs, Now};
@@ -52,7 +52,7 @@ pub(crate) struct UncoveredMemory {
 impl Resources {
     pub(super) fn new(host: PoolHost) -> Resources {
         Resources {
-            memory_limit_bytes: Limit::lowest().bytes() as u64,
+            memory_limit_bytes: MemoryLimit::lowest().bytes() as u64,
             memory_check_due: MonoMs::default(),
             disk: DiskReport::default(),
             disk_check_offset: ReplOffset::default(),
@@ -108,7 +108,13 @@ impl Resources {
         self.disk_worker.is_idle()
     }
 
-    pub(super) fn measure(&mut self, config: &Config, history: History, limit: &Limit, offset: ReplOffset) {
+    pub(super) fn measure(
+        &mut self,
+        config: &Config,
+        history: History,
+        limit: &MemoryLimit,
+        offset: ReplOffset,
+    ) {
         self.memory_limit_bytes = limit.bytes() as u64;
         if !self.disk_worker.is_idle() {
             return;

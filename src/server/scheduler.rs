@@ -7,7 +7,7 @@
 //! can starve. Work outside the table gets its share from [`Server::proportional_deadline_ns`].
 
 use super::Server;
-use crate::memory::guard;
+use aikv_sys::alloc::thresholds::MIN_INTERVAL_MS;
 use aikv_sys::clock::MonoMs;
 
 /// Default length of a time slice. Another client's request can be delayed by up to two slices: if it arrives
@@ -262,7 +262,7 @@ fn memory_guard_due(s: &Server) -> Due {
     if s.memory.guard.is_due(s.time.now.mono_ns) {
         Due::now_if(s.memory.guard.is_waiting(), Due::POLLED)
     } else if s.memory.guard.is_waiting() {
-        Due::AfterMs(guard::MIN_INTERVAL_MS)
+        Due::AfterMs(MIN_INTERVAL_MS)
     } else {
         Due::Never
     }

@@ -3,7 +3,6 @@
 //! are in `aikv_db::search`.
 
 use super::Server;
-use crate::memory::guard::Pressure;
 use aikv_clients::acl::{AclRequest, Denial, DenialReason, User};
 use aikv_commands::drop_commands;
 use aikv_db::budget::TemporaryMemory;
@@ -11,6 +10,7 @@ use aikv_db::command::spec::Flags;
 use aikv_db::command::table::{Command, CommandTable};
 use aikv_db::resp::{Args, OwnedArgs};
 use aikv_db::search::{Catalog, IndexId, definition};
+use aikv_sys::alloc::headroom::Pressure;
 use aikv_sys::alloc::ledger;
 
 impl Server {

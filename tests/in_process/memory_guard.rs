@@ -26,7 +26,7 @@ impl Fixture {
     }
 
     fn set_free(&mut self, free_bytes: usize) {
-        let limit_bytes = limit::Limit::lowest().measure_container().unwrap().limit_bytes;
+        let limit_bytes = limit::MemoryLimit::lowest().measure_container().unwrap().limit_bytes;
         limit::simulate(limit_bytes, free_bytes, limit_bytes - free_bytes);
         self.advance(1000);
     }

@@ -9,7 +9,7 @@ use super::error::{ConfigError, ConfigWarning, Location, redact_value};
 use super::setting::{Occurrence, ValueError};
 use super::spec::OptionSpec;
 use super::{Config, Engine, OPTIONS, Secret, ShutdownFlags, redis_conf, toml_file};
-use aikv_sys::alloc::limit::Limit;
+use aikv_sys::alloc::limit::MemoryLimit;
 use aikv_sys::util::digest::sha256_hex;
 use aikv_sys::util::memsize::human_bytes;
 use aikv_sys::util::quote::split_args;
@@ -389,7 +389,7 @@ impl Config {
 
     /// Returns a warning if `maxmemory` is too small or too large to be intended.
     pub fn maxmemory_warning(&self) -> Option<String> {
-        let (bytes, host_bytes) = (self.maxmemory.bytes(), Limit::lowest().bytes() as u64);
+        let (bytes, host_bytes) = (self.maxmemory.bytes(), MemoryLimit::lowest().bytes() as u64);
         if bytes > host_bytes {
             return Some(format!(
                 "a limit of {} exceeds the {} of this machine or container, so the kernel may kill the \

@@ -3,7 +3,7 @@
 //! the `compound` module.
 
 use super::text;
-use aikv_sys::alloc::limit::Limit;
+use aikv_sys::alloc::limit::MemoryLimit;
 use aikv_sys::util::memsize::parse_memory;
 use aikv_sys::util::num::{parse_f64, parse_i64};
 use std::fmt::{self, Display};
@@ -481,7 +481,7 @@ impl Setting<MemoryOrPercent> for SizeOrPercent {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Maxmemory {
     bytes: u64,
-    /// The percentage of [`Limit::lowest`] from which `bytes` was computed, if any.
+    /// The percentage of [`MemoryLimit::lowest`] from which `bytes` was computed, if any.
     percent: Option<u8>,
 }
 
@@ -523,7 +523,7 @@ impl Setting<Maxmemory> for SizeOrHostPercent {
         Ok(match SizeOrPercent.parse(args, &MemoryOrPercent::Bytes(0), occurrence)? {
             MemoryOrPercent::Bytes(bytes) => Maxmemory::from_bytes(bytes),
             MemoryOrPercent::Percent(percent) => Maxmemory {
-                bytes: Limit::lowest().bytes() as u64 * u64::from(percent) / 100,
+                bytes: MemoryLimit::lowest().bytes() as u64 * u64::from(percent) / 100,
                 percent: Some(percent),
             },
         })

@@ -17,7 +17,7 @@
 //! simply stop when the budget is exceeded.
 
 use aikv_config::Config;
-use aikv_sys::alloc::limit::Limit;
+use aikv_sys::alloc::limit::MemoryLimit;
 use std::sync::LazyLock;
 
 pub use aikv_sys::alloc::ledger::TemporaryMemory;
@@ -28,7 +28,7 @@ pub const BYTES_PER_STEP: usize = 16;
 
 /// Returns the memory limit of the process as of the first call.
 fn host_memory_bytes() -> u64 {
-    static BYTES: LazyLock<u64> = LazyLock::new(|| Limit::lowest().bytes() as u64);
+    static BYTES: LazyLock<u64> = LazyLock::new(|| MemoryLimit::lowest().bytes() as u64);
     *BYTES
 }
 

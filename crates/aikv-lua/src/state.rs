@@ -135,7 +135,7 @@ impl VmContext {
     /// Sets the limit, and renews the memory that is guaranteed to a request.
     pub(super) unsafe fn set_limit(ctx: *mut VmContext, bytes: usize) {
         ((*ctx).limit, (*ctx).has_reached_limit) = (bytes, false);
-        (*ctx).granted = bytes.min((*ctx).used + headroom::guaranteed_bytes());
+        (*ctx).granted = bytes.min((*ctx).used + headroom::unchecked_part(bytes));
     }
 
     /// Returns true if the heap may grow to `used` bytes.
@@ -144,7 +144,7 @@ impl VmContext {
         let limit = (*ctx).limit;
         if limit == 0 {
             (*ctx).granted = usize::MAX;
-        } else if used <= limit && headroom::has_room_for(used - (*ctx).used) {
+        } else if used <= limit && headroom::Request::running().can_allocate(used - (*ctx).used) {
             (*ctx).granted = limit.min(used + GRANT_BYTES);
         }
         used <= (*ctx).granted
@@ -205,9 +205,9 @@ pub(super) unsafe fn check_buffer(l: LuaState, more: usize) {
     let fits = needed <= max
         && (needed <= buffer.capacity() || {
             let mut capacity = (2 * buffer.capacity()).clamp(needed, max);
-            if (*ctx).limit > 0 && capacity > headroom::guaranteed_bytes() {
-                capacity =
-                    capacity.min((headroom::grant(capacity.saturating_mul(2)) + buffer.capacity()) / 2);
+            if (*ctx).limit > 0 {
+                let granted = headroom::grant(capacity.saturating_mul(2), capacity);
+                capacity = capacity.min((granted + buffer.capacity()) / 2);
             }
             needed <= capacity && buffer.try_reserve_exact(capacity - buffer.len()).is_ok()
         });

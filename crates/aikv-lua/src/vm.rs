@@ -497,7 +497,8 @@ impl Vm {
             (*self.context).weight = (*self.context).weight.min(kept_max);
             // Collect now, so that one script's garbage does not push the next one over the limit.
             let (used, limit) = ((*self.context).used, (*self.context).limit);
-            let is_tight = used > headroom::margin().allowance() && used > headroom::request_bytes() / 4;
+            let is_tight =
+                used > headroom::margin().tolerated_buffers() && used > headroom::for_large_request() / 4;
             if limit > 0 && (used > limit / 2 || is_tight) {
                 if self.role == VmRole::Scripts {
                     ffi::lua_pushvalue(l, base_slot::KEYS);

@@ -9,9 +9,9 @@
 //! The memory of a command is read from the allocator. That is impossible for work that spans time slices,
 //! because other requests allocate in between. Such work counts its own bytes against a quota.
 
-use crate::alloc::headroom;
 use crate::alloc::ledger::RetainedMemory;
-use crate::alloc::{thread_net_allocated, used_memory};
+use crate::alloc::thresholds::GROWTH_DIVISOR;
+use crate::alloc::{headroom, thread_net_allocated, used_memory};
 use crate::util::glob::{self, Case};
 use std::cell::Cell;
 
@@ -30,9 +30,6 @@ const OUTPUT_BYTES_PER_STEP: usize = 8;
 const FREE_OUTPUT_MULTIPLE: usize = 2;
 /// [`Budget::check_block`] accepts this size without a system call. It is the default limit of a string.
 const UNCHECKED_BLOCK_BYTES: usize = 512 << 20;
-
-/// A result that grows must leave this fraction of its size free, because a table may double between checks.
-const GROWTH_DIVISOR: usize = 4;
 
 /// The limit that a request has reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -70,7 +67,7 @@ pub struct BudgetLimits {
 
 /// The memory that one command may allocate without another look at the headroom.
 #[derive(Clone, Copy, Debug)]
-struct Allowance {
+struct Grant {
     /// The used memory before the command.
     baseline_bytes: usize,
     bytes: usize,
@@ -95,7 +92,7 @@ pub struct Budget {
     /// The configured memory limit, or the last one that was derived from the headroom.
     memory_limit: Cell<usize>,
     /// Set at the command's first memory check. Stays `None` for an ordinary command, which makes none.
-    allowance: Cell<Option<Allowance>>,
+    grant: Cell<Option<Grant>>,
     /// The net allocations of all calls to [`Budget::without_counting_memory`]. Wraps around.
     exempt_bytes: Cell<usize>,
     /// The value of the thread's allocation counter at which [`Budget::command_bytes`] is zero.
@@ -133,14 +130,15 @@ impl Budget {
     /// # Errors
     /// Fails if these bytes and the command's allocations so far exceed the limit.
     pub fn reserve(&self, bytes: usize) -> Result<(), Exceeded> {
-        let fits = self.allocated_bytes().saturating_add(bytes) <= self.allowance().bytes;
+        let fits = self.allocated_bytes().saturating_add(bytes) <= self.grant().bytes;
         if fits || self.has_headroom_for(bytes) { Ok(()) } else { self.exceed(Exceeded::Memory) }
     }
 
     #[cold]
     fn has_headroom_for(&self, bytes: usize) -> bool {
         self.limits.memory_bytes.is_none()
-            && headroom::has_room_for(bytes.saturating_add(self.allocated_bytes() / GROWTH_DIVISOR))
+            && headroom::Request::running()
+                .can_allocate(bytes.saturating_add(self.allocated_bytes() / GROWTH_DIVISOR))
     }
 
     /// Checks the size of a value that is given by a number in the arguments. This is the only check that
@@ -165,11 +163,7 @@ impl Budget {
     /// Returns how many more bytes the command may allocate for a result that it then copies to the reply.
     #[inline]
     pub fn bytes_left(&self) -> usize {
-        if self.is_exempt {
-            usize::MAX
-        } else {
-            self.allowance().bytes.saturating_sub(self.allocated_bytes())
-        }
+        if self.is_exempt { usize::MAX } else { self.grant().bytes.saturating_sub(self.allocated_bytes()) }
     }
 
     /// Returns the size of the largest output that the work limit allows. Only a command that repeats or
@@ -266,8 +260,10 @@ impl Budget {
             spent_steps: Cell::new(0),
             quota_bytes: Cell::new(usize::MAX),
             free_steps: Cell::new(0),
-            memory_limit: Cell::new(limits.memory_bytes.unwrap_or_else(headroom::guaranteed_bytes)),
-            allowance: Cell::new(None),
+            memory_limit: Cell::new(
+                limits.memory_bytes.unwrap_or_else(|| headroom::unchecked_part(usize::MAX)),
+            ),
+            grant: Cell::new(None),
             exempt_bytes: Cell::new(0),
             command_origin: Cell::new(0),
             other_threads_bytes: None,
@@ -299,15 +295,14 @@ impl Budget {
     /// Adapts [`Budget::memory_limit`] to the current headroom.
     #[inline]
     pub fn refresh_memory_limit(&self) {
-        let automatic = || headroom::request_bytes().max(headroom::guaranteed_bytes());
-        self.memory_limit.set(self.limits.memory_bytes.unwrap_or_else(automatic));
+        self.memory_limit.set(self.limits.memory_bytes.unwrap_or_else(|| headroom::for_request(0)));
     }
 
     /// Restores the full limits at the start of an execution unit.
     #[inline]
     pub fn begin_request(&mut self) {
         self.renew_work();
-        self.allowance.set(None);
+        self.grant.set(None);
     }
 
     /// Starts a command of a transaction or script, which may allocate `bytes`. Its work limit is the one
@@ -315,7 +310,7 @@ impl Budget {
     #[inline]
     pub fn begin_nested_command(&mut self, bytes: usize) {
         self.renew_work();
-        self.begin_allowance(bytes);
+        self.begin_grant(bytes);
     }
 
     /// Restores the full work limit, for a command or for a step of a task.
@@ -377,7 +372,7 @@ impl Budget {
     /// Returns by how much the command has increased the used memory since its first memory check.
     #[inline]
     pub fn allocated_bytes(&self) -> usize {
-        self.growth_since(self.allowance().baseline_bytes).max(0) as usize
+        self.growth_since(self.grant().baseline_bytes).max(0) as usize
     }
 
     /// Returns a reading of the used memory for [`Budget::growth_since`].
@@ -402,21 +397,21 @@ impl Budget {
     }
 
     #[inline]
-    fn allowance(&self) -> Allowance {
-        self.allowance.get().unwrap_or_else(|| {
+    fn grant(&self) -> Grant {
+        self.grant.get().unwrap_or_else(|| {
             self.refresh_memory_limit();
-            self.begin_allowance(self.memory_limit.get())
+            self.begin_grant(self.memory_limit.get())
         })
     }
 
     #[inline]
-    fn begin_allowance(&self, mut bytes: usize) -> Allowance {
+    fn begin_grant(&self, mut bytes: usize) -> Grant {
         if self.limits.memory_bytes.is_none() {
-            bytes = bytes.min(headroom::guaranteed_bytes()).max(bytes / 2);
+            bytes = headroom::unchecked_part(bytes).max(bytes / 2);
         }
-        let allowance = Allowance { baseline_bytes: self.counted_bytes(), bytes };
-        self.allowance.set(Some(allowance));
-        allowance
+        let grant = Grant { baseline_bytes: self.counted_bytes(), bytes };
+        self.grant.set(Some(grant));
+        grant
     }
 
     /// Returns the limit that the last command reached, and clears it for the next command.

@@ -9,7 +9,6 @@ use super::mailbox::Batch;
 use super::message::{
     Adoption, FromWorker, INPUT_WINDOW_BYTES, InputWindow, Output, Payload, Report, ToWorker,
 };
-use crate::memory::guard::MemoryGuard;
 use crate::net::connection::Connection;
 use crate::net::{ClientSocket, Host, Reactor};
 use crate::relay::{DetachedSession, ServiceConn};
@@ -18,6 +17,7 @@ use crate::server::exec::prefetch::PREFETCH_CLIENTS;
 use aikv_clients::client::{Client, ClientRole, CloseMode, DebugMode};
 use aikv_db::client_id::ClientIndex;
 use aikv_db::resp::reply::OutputPart;
+use aikv_sys::alloc::headroom::MemoryGuard;
 
 /// Minimum size of the output window. The window limits how many bytes of a client's output the worker may
 /// hold.

@@ -150,8 +150,7 @@ impl Server {
             memory_bytes: self.budget.bytes_left(),
             steps: self.budget.work_limit(),
             used_bytes: used_memory(),
-            total_output_bytes: OutputMemory::total_bytes()
-                + headroom::request_bytes().max(headroom::guaranteed_bytes()),
+            total_output_bytes: OutputMemory::total_bytes() + headroom::for_request(0),
         }
     }
 

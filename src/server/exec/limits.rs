@@ -35,11 +35,6 @@ const STORED_ARG_OVERHEAD_BYTES: usize = 16;
 const MAX_ROUNDING_BYTES: usize = 16 << 10;
 /// A command of a transaction or script is checked in advance if its arguments are larger than this.
 const UNCHECKED_ARG_BYTES: usize = 16 << 10;
-/// A script that has allocated this much may be in an endless loop, which would use up all free memory.
-const LARGE_SCRIPT_BYTES: usize = 16 << 20;
-/// The extra memory that a script above [`LARGE_SCRIPT_BYTES`] must leave free. Docker starts each health
-/// check inside the container, which takes about 3 MiB, and the kernel would kill the server for it.
-const HEALTH_CHECK_BYTES: usize = 4 << 20;
 
 /// The error that a script gets if the reply to one of its writes is too large. In the same situation, a
 /// normal client is disconnected.
@@ -71,7 +66,7 @@ impl UnitUsage {
 }
 
 /// The parts of the server that the request budget can access.
-pub(in crate::server) struct Limits<'a> {
+pub(in crate::server) struct RequestLimiter<'a> {
     budget: &'a mut Budget,
     unit: &'a mut ExecutionUnit,
     keyspace: &'a mut Keyspace,
@@ -86,8 +81,8 @@ pub(in crate::server) struct Limits<'a> {
 
 impl Server {
     #[inline(always)]
-    pub(in crate::server) fn limits(&mut self) -> Limits<'_> {
-        Limits {
+    pub(in crate::server) fn limits(&mut self) -> RequestLimiter<'_> {
+        RequestLimiter {
             budget: &mut self.budget,
             unit: &mut self.unit,
             keyspace: &mut self.keyspace,
@@ -101,8 +96,8 @@ impl Server {
         }
     }
 
-    /// Removes the limit that [`Limits::limit_reply`] set, and replaces `result` with an error if the command
-    /// exceeded the budget. `max_bytes` is the value that `limit_reply` returned.
+    /// Removes the limit that [`RequestLimiter::limit_reply`] set, and replaces `result` with an error if
+    /// the command exceeded the budget. `max_bytes` is the value that `limit_reply` returned.
     #[inline]
     pub(super) fn enforce_budget(
         &mut self,
@@ -136,12 +131,12 @@ pub(super) fn check_large_request(
         None => limits.copy_bytes(command, args),
     };
     limits.update_exemption(client);
-    if bytes <= headroom::guaranteed_bytes() || limits.budget.is_exempt() {
+    if headroom::is_small(bytes) || limits.budget.is_exempt() {
         return Ok(());
     }
     let spare_bytes = client.spare_input_bytes() + queue.map_or(0, MultiQueue::spare_bytes);
     let request = headroom::Request { has_written: false, spare_bytes, owed_bytes: 0 };
-    if limits.make_room(request, bytes) { Ok(()) } else { Err(Rejection::Error(Exceeded::Memory.into())) }
+    if limits.try_make_fit(request, bytes) { Ok(()) } else { Err(Rejection::Error(Exceeded::Memory.into())) }
 }
 
 /// Returns the memory that queuing a command takes. The queue shares the buffers of big arguments.
@@ -170,7 +165,7 @@ fn is_propagated(command: &Command) -> bool {
     command.spec.flags.any(Flags::WRITE | Flags::MAY_REPLICATE) && !command.has_flag(Flags::SCRIPT_RUNNER)
 }
 
-impl Limits<'_> {
+impl RequestLimiter<'_> {
     /// Estimates the memory that a command allocates to store and propagate its arguments.
     fn copy_bytes(&self, command: &Command, args: &Args<'_>) -> usize {
         let propagation_bytes = if is_propagated(command) { self.propagation_bytes(args) } else { 0 };
@@ -182,19 +177,19 @@ impl Limits<'_> {
         PropagatedCopies::of(self.keyspace, self.has_written()).verbatim() * request_len(args.iter())
     }
 
-    /// Returns true if `request` has room for `bytes`. If necessary, waits for other threads to free memory.
+    /// Returns true if `request` can allocate `bytes`. If necessary, waits for other threads to free memory.
     #[cold]
-    fn make_room(&mut self, request: headroom::Request, bytes: usize) -> bool {
-        if request.has_room_for(bytes) {
+    fn try_make_fit(&mut self, request: headroom::Request, bytes: usize) -> bool {
+        if request.can_allocate(bytes) {
             return true;
         }
         if self.background.pending_objects() > 0 && !aikv_sys::fork::in_child() {
             self.background.wait_freed();
         }
-        if bytes <= request.room_bytes() + RetainedMemory::total_bytes() {
+        if bytes <= request.headroom_bytes() + RetainedMemory::total_bytes() {
             self.keyspace.wait_for_headroom(request, bytes);
         }
-        request.has_room_for(bytes)
+        request.can_allocate(bytes)
     }
 
     /// Exempts the client's commands from the limits if they come from the AOF, a primary or an import
@@ -210,7 +205,7 @@ impl Limits<'_> {
     }
 
     /// Prepares the budget for a command that is not part of a transaction or script. Returns the result of
-    /// [`Limits::limit_reply`].
+    /// [`RequestLimiter::limit_reply`].
     #[inline(always)]
     pub(super) fn begin_top_level_command(&mut self, client: &mut Client, command: &Command) -> usize {
         self.update_exemption(client);
@@ -277,7 +272,7 @@ impl Limits<'_> {
         }
         let mut left = self.memory_left_for(client);
         if left / 2 < bytes + GUARANTEED_BYTES && self.budget.configured_memory_limit().is_none() {
-            self.make_room(headroom::Request::running(), bytes + GUARANTEED_BYTES);
+            self.try_make_fit(headroom::Request::running(), bytes + GUARANTEED_BYTES);
             left = self.memory_left_for(client);
         }
         if left > bytes { Ok(left) } else { Err(self.stop_unit(client, Exceeded::Memory)) }
@@ -291,7 +286,7 @@ impl Limits<'_> {
     }
 
     /// Prepares the budget for a command of a transaction or script. Returns the result of
-    /// [`Limits::limit_reply`].
+    /// [`RequestLimiter::limit_reply`].
     ///
     /// # Errors
     /// Fails if the transaction or script has reached a limit, or lacks the memory for this command.
@@ -305,7 +300,7 @@ impl Limits<'_> {
         self.update_exemption(client);
         self.keyspace.release_thawed_values();
         self.keyspace.track_usage_between_commands();
-        if self.keyspace.uses_cold_values() && self.unit_growth() > headroom::guaranteed_bytes() as isize {
+        if self.keyspace.uses_cold_values() && !headroom::is_small(self.unit_growth().max(0) as usize) {
             self.keyspace.freeze_growth();
         }
         // Under `request-memory-limit`, a queued command needs no check, because it has raised that limit by
@@ -361,11 +356,10 @@ impl Limits<'_> {
         let used_bytes =
             |growth| request.owed_bytes.saturating_add_signed(growth).saturating_sub(request.spare_bytes);
         let Some(limit) = self.budget.configured_memory_limit() else {
-            let (used_bytes, room_bytes) = (used_bytes(growth), headroom::request_bytes());
-            if client.role == ClientRole::Script && used_bytes > LARGE_SCRIPT_BYTES {
-                return room_bytes.saturating_sub(HEALTH_CHECK_BYTES);
-            }
-            return room_bytes.max(headroom::guaranteed_bytes().saturating_sub(used_bytes));
+            return match client.role {
+                ClientRole::Script => headroom::for_script(used_bytes(growth)),
+                _ => headroom::for_request(used_bytes(growth)),
+            };
         };
         let UnitUsage { cold_savings_bytes, transaction_bytes, .. } = *self.usage();
         // Ignore the memory that compressing or expanding values has changed, so that a request has the same
@@ -422,7 +416,7 @@ impl Limits<'_> {
         max_bytes
     }
 
-    /// Like [`Limits::limit_reply`], for the next chunk of the return value of a script.
+    /// Like [`RequestLimiter::limit_reply`], for the next chunk of the return value of a script.
     pub(crate) fn limit_script_reply(&mut self, client: &mut Client) -> usize {
         self.update_exemption(client);
         let max_bytes = self.memory_left_for(client);
@@ -473,7 +467,7 @@ impl Limits<'_> {
         self.drop_deferred_reply(client, max_bytes)
     }
 
-    /// Like [`Limits::drop_reply`], for a reply that is not part of the current execution unit.
+    /// Like [`RequestLimiter::drop_reply`], for a reply that is not part of the current execution unit.
     pub(super) fn drop_deferred_reply(&mut self, client: &mut Client, max_bytes: usize) -> CmdError {
         if client.output_max(&self.clients.limits.output) < max_bytes {
             close_for_output(self.clients, client);

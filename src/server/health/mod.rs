@@ -8,10 +8,10 @@ pub(super) mod warnings;
 use super::Server;
 use crate::cluster::Cluster;
 use crate::lifecycle::Lifecycle;
-use crate::memory::guard::Growth;
 use aikv_clients::client::AdmissionFlags;
 use aikv_db::propagation::ReplStream;
 use aikv_metrics::health::Health;
+use aikv_sys::alloc::headroom::Growth;
 
 impl Server {
     /// Returns the current failures, and the warnings of the last second.

@@ -1,7 +1,6 @@
 //! Client-side caching: records the keys that tracking clients read, and sends invalidations.
 
 use super::Notifier;
-use crate::memory::guard::Pressure;
 use crate::server::Server;
 use crate::server::effects::Effects;
 use aikv_clients::client::Client;
@@ -13,6 +12,7 @@ use aikv_db::command::spec::{Flags, access};
 use aikv_db::command::table::Command;
 use aikv_db::keyspace::change_log::{ChangeKind, KeyspaceChange, event};
 use aikv_db::resp::Args;
+use aikv_sys::alloc::headroom::Pressure;
 
 /// The receiver of an invalidation.
 #[derive(Clone, Copy, PartialEq, Eq)]

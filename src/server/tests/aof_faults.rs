@@ -675,7 +675,8 @@ fn write_is_not_postponed_while_the_container_is_short_of_memory() {
     env.send(client, &["SET a 1"]);
     env.send(client, &["SET a 2"]);
     assert!(env.server.persistence.aof.buffered_bytes() > 0);
-    aikv_sys::alloc::ledger::Container::Short.set(true);
+    aikv_sys::alloc::limit::simulate(256 << 20, 20 << 20, 0);
+    env.server.with_guard(|guard| guard.update());
     env.send(client, &["SET a 3"]);
     assert_eq!(env.server.persistence.aof.buffered_bytes(), 0);
 }

@@ -126,8 +126,9 @@ fn startup_removes_files_of_interrupted_rewrites() {
 
 #[test]
 fn maxmemory_as_a_percentage_is_shown_in_bytes_and_rewritten_as_given() {
-    let share =
-        |percent: u64| (aikv_sys::alloc::limit::Limit::lowest().bytes() as u64 * percent / 100).to_string();
+    let share = |percent: u64| {
+        (aikv_sys::alloc::limit::MemoryLimit::lowest().bytes() as u64 * percent / 100).to_string()
+    };
     for (name, text) in [("a.conf", "maxmemory 50%\n"), ("a.toml", "[memory]\nmaxmemory = \"50%\"\n")] {
         let dir = dir_with(&[(name, text)]);
         let server = start_command(dir.path(), aikv(&[name], &[]));

@@ -9,8 +9,8 @@ use aikv_config::{BufferLimit, Config};
 use aikv_db::client_id::ClientIndex;
 use aikv_db::propagation::ReplOffset;
 use aikv_db::resp::QueryBuffer;
-use aikv_sys::alloc::headroom;
 use aikv_sys::alloc::ledger::OutputMemory;
+use aikv_sys::alloc::{headroom, thresholds};
 use aikv_sys::clock::MonoMs;
 use aikv_sys::log;
 
@@ -19,8 +19,6 @@ pub const BACKLOG_BYTES: usize = 1 << 20;
 /// Clients are paused once all unsent output reaches this fraction of `maxmemory`, or else `UNLIMITED_BYTES`.
 const MAXMEMORY_DIVISOR: u64 = 20;
 const UNLIMITED_BYTES: usize = 64 << 20;
-/// Unsent output may be this many times larger than the headroom, which the next requests need.
-const MAX_HEADROOM_MULTIPLE: usize = 3;
 /// A reply is dropped for memory only after its client has read nothing for this long.
 const STALL_MS: u64 = 10_000;
 /// The timeout while memory is out, unless the reply may be the only copy of what a write has deleted. The
@@ -117,9 +115,9 @@ impl Client {
             STALL_MS
         } else if self.role == ClientRole::Normal
             && self.subscriptions.is_none()
-            && headroom::request_bytes() > 0
+            && headroom::for_large_request() > 0
         {
-            if headroom::available_bytes() > 0 { STALL_MS } else { URGENT_STALL_MS }
+            if headroom::for_buffers() > 0 { STALL_MS } else { URGENT_STALL_MS }
         } else {
             // Pushes and guaranteed replies continue to grow without any headroom.
             0
@@ -252,6 +250,6 @@ impl Clients {
 
 #[inline]
 fn is_excessive(output_bytes: usize) -> bool {
-    output_bytes > headroom::margin().allowance()
-        && output_bytes / MAX_HEADROOM_MULTIPLE > headroom::available_bytes()
+    output_bytes > headroom::margin().tolerated_buffers()
+        && output_bytes / thresholds::MAX_HEADROOM_MULTIPLE > headroom::for_buffers()
 }

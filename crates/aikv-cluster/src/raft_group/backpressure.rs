@@ -14,7 +14,7 @@ use super::compaction::LogSize;
 use super::leader::{Rank, Successor};
 use super::{Follower, GroupReady, MemberKind, RaftGroup};
 use crate::ids::{LogIndex, MemberId, Term};
-use aikv_sys::alloc::ledger::Container;
+use aikv_sys::alloc::headroom::{self, Pressure};
 use raft::eraftpb::{Message, MessageType};
 use raft::{ReadState, StateRole};
 use std::mem::take;
@@ -255,8 +255,8 @@ impl RaftGroup {
     /// appends. A halted member bounds its log with snapshots instead, because the primary may need it for
     /// every commit.
     pub(super) fn must_drop_appends(&self) -> bool {
-        let max_bytes =
-            if Container::Short.is_set() { SHORT_PENDING_BYTES } else { self.config.max_pending_bytes };
+        let is_short = headroom::pressure() >= Pressure::Short;
+        let max_bytes = if is_short { SHORT_PENDING_BYTES } else { self.config.max_pending_bytes };
         (!self.is_leader() && self.unpersisted_bytes() > max_bytes)
             || (self.is_apply_backlog_full() && self.halted_index().is_none())
     }

@@ -297,8 +297,13 @@ fn heartbeat_responses_continue_on_slow_disk_and_report_a_stall() {
 
 #[test]
 fn follower_that_is_short_of_memory_takes_an_append_only_after_the_last_is_written() {
+    use aikv_sys::alloc::headroom::{GuardRole, MemoryGuard};
     aikv_sys::alloc::ledger::isolate_thread();
-    aikv_sys::alloc::ledger::Container::Short.set(true);
+    let set_free = |mib: usize| {
+        aikv_sys::alloc::limit::simulate(256 << 20, mib << 20, 0);
+        MemoryGuard::default().measure(GuardRole::Applier, 0, Default::default());
+    };
+    set_free(20);
     let mut group = witness(RaftConfig::default());
     let is_taken = |group: &mut RaftGroup, index| {
         let mut message = append(2, index, if index == 2 { 1 } else { 2 }, 1);
@@ -310,7 +315,7 @@ fn follower_that_is_short_of_memory_takes_an_append_only_after_the_last_is_writt
     assert!(is_taken(&mut group, 2) && !is_taken(&mut group, 3));
     group.on_persisted(Some(u64::MAX), &mut GroupReady::default());
     assert!(is_taken(&mut group, 3) && !is_taken(&mut group, 4));
-    aikv_sys::alloc::ledger::Container::Short.set(false);
+    set_free(200);
     assert!(is_taken(&mut group, 4));
 }
 

@@ -17,8 +17,7 @@ use aikv_db::resp::reply::ReplyMark;
 use aikv_db::resp::{Args, OwnedArgs, Proto, Reply};
 use aikv_db::value::stream::{self, ConsumerId, DeliveryCountUpdate, Stream, StreamId};
 use aikv_db::value::{Direction, Entry, ValueType};
-use aikv_sys::alloc::headroom;
-use aikv_sys::alloc::ledger::Container;
+use aikv_sys::alloc::headroom::{self, Pressure, Request};
 
 /// Returns the key spec for the first half of the arguments after STREAMS. The second half holds the IDs.
 const fn after_streams(from: i32) -> KeySpec {
@@ -509,7 +508,8 @@ fn reserve_deliveries(ctx: &Ctx<'_>, read: &ReadArgs<'_>, read_from: &[ReadFrom]
         }
         bytes += entries * bytes_each;
         let pending = group.find_consumer(consumer).map_or(0, |id| group.consumer(id).pending_len());
-        if pending > MAX_GUARANTEED_PENDING && Container::Guarded.is_set() && !headroom::has_room_for(bytes) {
+        let is_large = pending > MAX_GUARANTEED_PENDING && headroom::pressure() != Pressure::Off;
+        if is_large && !Request::running().can_allocate(bytes) {
             ctx.budget.exceed(Exceeded::Memory)?;
         }
     }

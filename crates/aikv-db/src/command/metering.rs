@@ -42,7 +42,7 @@ fn named_value_bytes(ks: &Keyspace, db: usize, spec: &Spec, args: &Args<'_>) -> 
 
 /// Returns true if the headroom allows one command to thaw `hot_bytes` of cold values.
 pub fn can_thaw(hot_bytes: usize) -> bool {
-    hot_bytes <= headroom::guaranteed_bytes() || headroom::has_room_for(hot_bytes)
+    headroom::grant(hot_bytes, hot_bytes) == hot_bytes
 }
 
 /// Returns the bytes that one pass over a value visits. A document can share its keys, and a series

@@ -171,9 +171,7 @@ impl ReplBuffer {
             return;
         }
         let (head_bytes, tail_bytes) = ((from - block.start) as usize, (block.end() - from) as usize);
-        if head_bytes < tail_bytes.max(MIN_CUT_BYTES)
-            || tail_bytes > headroom::request_bytes().max(headroom::guaranteed_bytes())
-        {
+        if head_bytes < tail_bytes.max(MIN_CUT_BYTES) || tail_bytes > headroom::for_request(0) {
             return;
         }
         let writer = AppendBlock::from_vec(block.writer.view(head_bytes..block.writer.len()).to_vec());

@@ -582,9 +582,9 @@ impl Reply {
         }
         let (needed, limit) = (self.buf.len() + bytes, self.limit_kib as usize * 1024);
         let mut capacity = (2 * self.buf.capacity()).max(needed).min(limit);
-        let is_guaranteed = capacity <= self.buf.len() + headroom::guaranteed_bytes() + ALWAYS_ALLOWED_BYTES;
-        if !is_guaranteed && self.limit_kib != u32::MAX {
-            let granted = headroom::grant(capacity.saturating_sub(self.buf.capacity()));
+        if self.limit_kib != u32::MAX {
+            let new_bytes = capacity.saturating_sub(self.buf.len() + ALWAYS_ALLOWED_BYTES);
+            let granted = headroom::grant(capacity.saturating_sub(self.buf.capacity()), new_bytes);
             capacity = capacity.min(self.buf.capacity() + granted);
         }
         if needed > capacity {

@@ -99,7 +99,7 @@ pub(super) fn change_shared_string<R>(
         }
         // A copy needs no more memory than without a snapshot, unless that still keeps an earlier copy.
         policy.wait_unless_it_fits(blob.len(), &|| {
-            !blob.is_shared() || policy.string_views().unowned_bytes() <= headroom::guaranteed_bytes()
+            !blob.is_shared() || headroom::is_small(policy.string_views().unowned_bytes())
         });
     }
     if blob.readers() > 0 {

@@ -8,8 +8,7 @@ use crate::resp::Reply;
 use crate::resp::reply::SHARED_BYTES_MIN;
 use aikv_collections::blob::Blob;
 use aikv_collections::entry::{EntryFlag, NewPayload, Payload, PayloadMut};
-use aikv_sys::alloc::ledger::Container;
-use aikv_sys::alloc::thresholds::GUARANTEED_BYTES;
+use aikv_sys::alloc::headroom::{self, Pressure};
 use aikv_sys::util::num;
 
 /// Maximum length of a string stored inline in its entry. Inline storage saves one allocation per string and
@@ -150,7 +149,7 @@ fn reply_shared(blob: &Blob, range: std::ops::Range<usize>, reply: &mut Reply) {
 /// Blocks while a snapshot has the string, if there is no room for the pages that a change would save.
 #[inline]
 pub fn wait_for_room(entry: &Entry, extent: Extent) {
-    if extent.max_saved_bytes() > GUARANTEED_BYTES
+    if !headroom::is_small(extent.max_saved_bytes())
         && let Payload::Blob(blob) = entry.payload()
     {
         wait_unless_pages_fit(blob, extent.max_saved_bytes());
@@ -171,7 +170,7 @@ pub fn change<R>(entry: &mut Entry, len: usize, change: impl FnOnce(&mut StringM
     let old = self::len(entry);
     let len = len.max(old);
     if len > INLINE_MAX {
-        if !matches!(entry.payload(), Payload::Blob(_)) && !Container::Guarded.is_set() {
+        if !matches!(entry.payload(), Payload::Blob(_)) && headroom::pressure() == Pressure::Off {
             // The kernel provides large allocations already zeroed, so the padding need not be written. But
             // a restart writes it, so the memory guard must see it from the start.
             let mut blob = Blob::zeroed(len);

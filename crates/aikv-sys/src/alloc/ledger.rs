@@ -9,7 +9,7 @@ use super::size_class;
 use bytes::Bytes;
 use std::cell::Cell;
 use std::ops::{Deref, DerefMut};
-use std::sync::atomic::{AtomicBool, AtomicI64, AtomicIsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicIsize, AtomicU8, Ordering};
 
 /// Memory that only unsent output keeps alive. A message that many clients share counts once.
 pub type OutputMemory = Uncounted<0>;
@@ -49,7 +49,9 @@ const OWNER_BYTES: usize = size_of::<Buffer>() + size_of::<usize>();
 pub(crate) struct Ledger {
     /// The sum of the net allocations that threads have published, in bytes.
     pub(super) published: AtomicI64,
-    conditions: [AtomicBool; 3],
+    /// This field and the next belong to [`headroom`](super::headroom).
+    pub(super) pressure: AtomicU8,
+    pub(super) is_charged_for_sockets: AtomicBool,
     /// Can be negative for a moment, because an I/O thread may release a value before its addition arrives.
     accounts: [AtomicIsize; ACCOUNTS],
 }
@@ -65,7 +67,8 @@ impl Ledger {
     const fn new() -> Ledger {
         Ledger {
             published: AtomicI64::new(0),
-            conditions: [const { AtomicBool::new(false) }; 3],
+            pressure: AtomicU8::new(0),
+            is_charged_for_sockets: AtomicBool::new(false),
             accounts: [const { AtomicIsize::new(0) }; ACCOUNTS],
         }
     }
@@ -92,29 +95,6 @@ pub fn mark_background_thread() {
 pub fn isolate_thread() {
     if std::ptr::eq(Ledger::current(), &PROCESS) {
         CURRENT.set(Box::leak(Box::new(Ledger::new())));
-    }
-}
-
-/// A state that the memory guard publishes to all threads of its server.
-#[derive(Clone, Copy)]
-pub enum Container {
-    /// There is a container, and the guard is on.
-    Guarded,
-    /// That container is charged for its socket buffers.
-    ChargesSockets,
-    /// That container is short of memory, so no thread should let a buffer grow.
-    Short,
-}
-
-impl Container {
-    /// Returns true if the state applies.
-    pub fn is_set(self) -> bool {
-        Ledger::current().conditions[self as usize].load(Ordering::Relaxed)
-    }
-
-    /// Sets the result of [`Container::is_set`].
-    pub fn set(self, applies: bool) {
-        Ledger::current().conditions[self as usize].store(applies, Ordering::Relaxed);
     }
 }
 

@@ -44,22 +44,22 @@ pub struct Usage {
     /// The limit, without swap.
     pub limit_bytes: usize,
     /// The memory that is unused or reclaimable, and the swap that the kernel would use. Includes the margin.
-    pub free_bytes: usize,
+    pub(super) free_bytes: usize,
     /// The anonymous memory of this process.
-    pub own_bytes: usize,
+    pub(super) own_bytes: usize,
     /// The socket buffers that a cgroup is charged for.
     pub socket_bytes: usize,
 }
 
 impl Usage {
-    /// Returns the thresholds for [`Usage::free_bytes`].
+    /// Returns the thresholds for the free memory.
     pub fn margin(&self) -> Margin {
         Margin::of(self.limit_bytes)
     }
 }
 
 /// A memory limit. It can change while the process runs, so look it up again periodically.
-pub struct Limit {
+pub struct MemoryLimit {
     bytes: usize,
     source: Source,
     /// `None` for the machine.
@@ -67,14 +67,14 @@ pub struct Limit {
     has_swap: bool,
 }
 
-impl Limit {
+impl MemoryLimit {
     /// Looks up the lowest limit. If that belongs to a cgroup, the cgroup is the *container*.
-    pub fn lowest() -> Limit {
-        Limit::all(&read_kernel_file).swap_remove(0)
+    pub fn lowest() -> MemoryLimit {
+        MemoryLimit::all(&read_kernel_file).swap_remove(0)
     }
 
     /// Returns the limits in ascending order. That of the machine is the last one.
-    pub(super) fn all(read: Reader<'_>) -> Vec<Limit> {
+    pub(super) fn all(read: Reader<'_>) -> Vec<MemoryLimit> {
         let machine = text(read, "/proc/meminfo");
         let total_bytes = match field_bytes(&machine, "MemTotal:") {
             0 => total_system_memory() as usize,
@@ -85,7 +85,7 @@ impl Limit {
             for &source in group.sources() {
                 // Some runtimes show the container's limit as the machine's memory.
                 let bytes = group.number(read, source.name()).filter(|bytes| *bytes <= total_bytes);
-                limits.extend(bytes.map(|bytes| Limit {
+                limits.extend(bytes.map(|bytes| MemoryLimit {
                     bytes,
                     source,
                     group: Some(group.clone()),
@@ -93,8 +93,8 @@ impl Limit {
                 }));
             }
         }
-        limits.sort_by_key(Limit::bytes);
-        limits.push(Limit { bytes: total_bytes, source: Source::Machine, group: None, has_swap });
+        limits.sort_by_key(MemoryLimit::bytes);
+        limits.push(MemoryLimit { bytes: total_bytes, source: Source::Machine, group: None, has_swap });
         limits
     }
 
@@ -133,9 +133,9 @@ impl Limit {
     }
 }
 
-impl Default for Limit {
-    fn default() -> Limit {
-        Limit::lowest()
+impl Default for MemoryLimit {
+    fn default() -> MemoryLimit {
+        MemoryLimit::lowest()
     }
 }
 
@@ -149,7 +149,7 @@ pub(super) fn field_bytes(text: &str, name: &str) -> usize {
     kib_field(text, name) as usize
 }
 
-/// Makes [`Limit::measure_container`] return these values on the calling thread. Used by tests.
+/// Makes [`MemoryLimit::measure_container`] return these values on the calling thread. Used by tests.
 pub fn simulate(limit_bytes: usize, free_bytes: usize, own_bytes: usize) {
     SIMULATED.set(Some(Usage { limit_bytes, free_bytes, own_bytes, socket_bytes: 0 }));
 }
@@ -200,7 +200,9 @@ mod tests {
     fn free_mib(version: Files<'_>, changes: Files<'_>) -> Option<usize> {
         let files = [changes, version, MACHINE].concat();
         let read = |path: &Path| Some(files.iter().find(|file| Path::new(file.0) == path)?.1.to_owned());
-        Limit::all(&read)[0].measure(&read, &text(&read, STATUS_FILE)).map(|usage| usage.free_bytes >> 20)
+        MemoryLimit::all(&read)[0]
+            .measure(&read, &text(&read, STATUS_FILE))
+            .map(|usage| usage.free_bytes >> 20)
     }
 
     #[test]

@@ -208,7 +208,7 @@ fn load_copy(config: &Config, dataset: &Dataset, dir: &Path, loss: Loss) -> Resu
 
 /// Fails before the kernel ends this process, or a server in the same container.
 fn check_memory(needed_bytes: usize) -> ToolResult<()> {
-    if headroom::available_bytes() > needed_bytes {
+    if headroom::for_buffers() > needed_bytes {
         return Ok(());
     }
     Err("the data does not fit in the free memory. Use another machine or a larger container".to_owned())

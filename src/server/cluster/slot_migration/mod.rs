@@ -6,7 +6,6 @@ mod tests;
 
 use crate::cluster::slot_migration::import::{AdmittedChunk, SlotImport};
 use crate::cluster::state::ClusterState;
-use crate::memory::guard::Pressure;
 use crate::server::Server;
 use crate::server::memory::MemoryStatus;
 use aikv_cluster::ids::{NodeId, ProposalId};
@@ -15,6 +14,7 @@ use aikv_cluster::topology::slot_migration::MigrationChunk;
 use aikv_db::keyspace::room::Eviction;
 use aikv_db::resp::OwnedArgs;
 use aikv_sys::alloc;
+use aikv_sys::alloc::headroom::Pressure;
 
 /// Except in a cache, an import is rejected if it would fill more than this percentage of `maxmemory`.
 const IMPORT_MEMORY_PERCENT: usize = 95;

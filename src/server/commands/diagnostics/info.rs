@@ -529,8 +529,8 @@ fn stats(s: &Server, f: &mut Fields) {
         f.add(format!("evicted_keys_db{db}"), *count);
     }
     f.add("evicted_clients", s.clients.limit_stats.evicted);
-    f.add("memory_guard_disconnections", s.memory.guard.stats.disconnections);
-    f.add("memory_guard_refusals", s.memory.guard.stats.refusals);
+    f.add("memory_guard_disconnections", s.memory.guard_stats.disconnections);
+    f.add("memory_guard_refusals", s.memory.guard_stats.refusals);
     f.add("evicted_scripts", c.evicted_scripts);
     f.add("interrupted_transactions", c.interrupted_transactions);
     f.add("large_reads", c.large_reads);

@@ -1,7 +1,6 @@
 //! EVAL, EVALSHA, their read-only variants and the SCRIPT subcommands. Execution is in `server::scripting`,
 //! and compiled scripts are stored in `ScriptCache`.
 
-use crate::memory::guard::MemoryGuard;
 use crate::scripting::ScriptTarget;
 use crate::scripting::cache::ScriptId;
 use crate::server::memory_guard::refuse_if;
@@ -17,6 +16,7 @@ use aikv_db::command::spec::{
     Acl, BeginSearch, FindKeys, Flags, KeySpec, OnReaderPort, SPEC, Scope, Spec, access,
 };
 use aikv_db::command::table::ScriptSource;
+use aikv_sys::alloc::headroom::MemoryGuard;
 
 /// Flags shared by all commands that run scripts.
 const EVAL_FLAGS: Flags = Flags::NOSCRIPT

@@ -47,7 +47,7 @@ impl Server {
     fn stream_buffer_limit(&self) -> usize {
         let buffered_bytes = self.replication.link.as_ref().map_or(0, |link| link.buffered_bytes());
         let load_bytes = self.load.as_ref().map_or(0, |load| load.progress().expected_growth_bytes());
-        let half_bytes = (headroom::available_bytes() + buffered_bytes).saturating_sub(load_bytes) / 2;
+        let half_bytes = (headroom::for_buffers() + buffered_bytes).saturating_sub(load_bytes) / 2;
         let limits =
             [self.config.replica_full_sync_buffer_limit, self.config.client_output_buffer_limit.replica.hard];
         let configured = limits.into_iter().find(|bytes| *bytes > 0);

@@ -7,7 +7,7 @@ use crate::value::loan::{CopyPolicy, set_copy_policy};
 use crate::value::string_view::StringViews;
 use aikv_sys::alloc::headroom;
 use aikv_sys::alloc::ledger::RetainedMemory;
-use aikv_sys::alloc::thresholds::READER_ALLOWANCE_BYTES;
+use aikv_sys::alloc::thresholds::READER_GUARANTEED_BYTES;
 use aikv_sys::clock::Clock;
 use aikv_sys::fork;
 use std::sync::atomic::Ordering::Relaxed;
@@ -103,7 +103,7 @@ impl Readers {
 
 impl CopyPolicy for Readers {
     fn wait_unless_it_fits(&self, bytes: usize, is_returned: &dyn Fn() -> bool) {
-        if bytes > headroom::guaranteed_bytes() && !is_returned() && !headroom::has_room_for(bytes) {
+        if !is_returned() && headroom::grant(bytes, bytes) < bytes {
             self.record_delayed_write();
             self.wait(&mut || is_returned());
         }
@@ -125,9 +125,8 @@ impl CopyPolicy for Readers {
 /// Returns true if the retained memory is `grace_bytes` or more beyond its limit.
 #[inline]
 fn exceeds_limit(grace_bytes: usize) -> bool {
-    let margin = headroom::margin();
-    RetainedMemory::total_bytes() > READER_ALLOWANCE_BYTES + grace_bytes
-        && headroom::available_bytes() + margin.bytes() + grace_bytes <= margin.short()
+    RetainedMemory::total_bytes() > READER_GUARANTEED_BYTES + grace_bytes
+        && headroom::for_buffers() + grace_bytes <= headroom::margin().bytes()
 }
 
 impl Keyspace {
@@ -155,13 +154,13 @@ impl Keyspace {
     /// memory alive.
     #[inline(never)]
     pub fn wait_before_write(&mut self) {
-        self.wait_for_readers(&|| exceeds_limit(headroom::margin().allowance()));
+        self.wait_for_readers(&|| exceeds_limit(headroom::margin().tolerated_buffers()));
     }
 
     /// Blocks the event loop while `bytes` exceed the headroom of `request`, and readers could free memory.
     pub fn wait_for_headroom(&mut self, request: headroom::Request, bytes: usize) {
-        let has_retained = || RetainedMemory::total_bytes() > headroom::margin().allowance();
-        self.wait_for_readers(&|| has_retained() && request.room_bytes() < bytes);
+        let has_retained = || RetainedMemory::total_bytes() > headroom::margin().tolerated_buffers();
+        self.wait_for_readers(&|| has_retained() && request.headroom_bytes() < bytes);
     }
 
     fn wait_for_readers(&mut self, must_wait: &dyn Fn() -> bool) {

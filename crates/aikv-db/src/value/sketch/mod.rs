@@ -17,7 +17,7 @@ pub mod top_k;
 use super::Object;
 use super::module_type::{FieldReader, ModuleField, ModuleType, ModuleValue};
 use aikv_collections::shared::{PagedBytes, Share};
-use aikv_sys::alloc::ledger::Container;
+use aikv_sys::alloc::headroom::{self, Pressure};
 use aikv_sys::defrag::Defragger;
 
 /// The size of the largest array that a command may allocate. This limit is fixed, so it also applies to the
@@ -154,7 +154,7 @@ fn check_size(bytes: u64, limits: &dyn Limits) -> Result<(), Failure> {
 fn zeroed_array(bytes: u64, limits: &dyn Limits) -> Result<PagedBytes, Failure> {
     check_size(bytes, limits)?;
     let mut array = PagedBytes::filled(0, bytes as usize);
-    if Container::Guarded.is_set() {
+    if headroom::pressure() != Pressure::Off {
         // A restart writes every page, so the memory guard must see them from the start.
         for at in (0..array.len()).step_by(PagedBytes::PAGE_BYTES) {
             array.page_from_mut(at).fill(0);

@@ -43,7 +43,7 @@ use crate::aof::writer::AofWriter;
 use aikv_config::{Appendfsync, Config};
 use aikv_db::propagation::{Durability, ReplOffset, ReplStream, SinkAck, SinkId};
 use aikv_db::stats::histogram::Durations;
-use aikv_sys::alloc::ledger::Container;
+use aikv_sys::alloc::headroom::{self, Pressure};
 pub use files::AofFiles;
 use foreign::Conflict;
 use fsync_state::FsyncState;
@@ -332,7 +332,8 @@ impl Persistence {
         let can_postpone = policy == Appendfsync::Everysec && !ctx.repl_stream.is_holding_replies();
         let has_space = |file: &Arc<AofWriter>| file.has_space_for(aof.buffered_bytes() as u64);
         let is_blocked = can_postpone && !aof.queue.is_empty() && aof.pending_fsyncs() > 0;
-        if !is_blocked || Container::Short.is_set() || !aof.files.writer().is_some_and(has_space) {
+        let is_short = headroom::pressure() >= Pressure::Short;
+        if !is_blocked || is_short || !aof.files.writer().is_some_and(has_space) {
             aof.queue.stop_postponing();
             return true;
         }
