@@ -43,6 +43,20 @@ pub const BENCHMARKS: &[Benchmark] = &[
     Benchmark { name: "GET pipeline 1", pipeline: 1, prepare: strings, make: get, reply_len: 71 },
     Benchmark { name: "SET pipeline 1", pipeline: 1, prepare: strings, make: set, reply_len: 5 },
     Benchmark { name: "INCR pipeline 64", pipeline: 64, prepare: counters, make: incr, reply_len: 10 },
+    Benchmark {
+        name: "GET of 1 KiB, pipeline 10",
+        pipeline: 10,
+        prepare: pages,
+        make: get_page,
+        reply_len: PAGE + 9,
+    },
+    Benchmark {
+        name: "SET of 1 KiB, pipeline 10",
+        pipeline: 10,
+        prepare: pages,
+        make: set_page,
+        reply_len: 5,
+    },
     Benchmark { name: "GET of 64 KiB", pipeline: 1, prepare: big, make: get_big, reply_len: BIG + 10 },
     Benchmark { name: "SET of 64 KiB", pipeline: 1, prepare: big, make: set_big, reply_len: 5 },
     Benchmark { name: "GET of 1 MiB", pipeline: 1, prepare: huge, make: get_big, reply_len: HUGE + 12 },
@@ -277,6 +291,28 @@ fn set(out: &mut Vec<u8>, n: u64) {
     out.extend_from_slice(b"\r\n$64\r\n");
     out.extend_from_slice(VALUE);
     out.extend_from_slice(b"\r\n");
+}
+
+/// The size and number of values such as cached pages or sessions.
+const PAGE: usize = 1024;
+const PAGE_KEYS: u64 = 50_000;
+
+fn pages(_: &mut Client, port: u16) {
+    let (mut generator, mut next) = (LoadGenerator::connect(port, 10), 0);
+    while next < PAGE_KEYS {
+        generator.round(10, 5, &mut |out| {
+            set_page(out, next);
+            next += 1;
+        });
+    }
+}
+
+fn get_page(out: &mut Vec<u8>, n: u64) {
+    get(out, n % PAGE_KEYS);
+}
+
+fn set_page(out: &mut Vec<u8>, n: u64) {
+    encode(out, &[b"SET", &key(n % PAGE_KEYS), &[b'v'; PAGE]]);
 }
 
 /// Sizes of large values in bytes.

@@ -1,5 +1,5 @@
-//! CPU prefetching for pipelines. Commands are looked up in batches. The hash buckets, entries and collection
-//! members that a batch needs are prefetched together, so that their cache misses overlap.
+//! CPU prefetching for pipelines. Commands are looked up in batches. The hash buckets, entries, long strings and
+//! collection members that a batch needs are prefetched together, so that their cache misses overlap.
 
 use super::cold::may_wait_for_values;
 use super::state::ResolvedCommand;
@@ -9,9 +9,10 @@ use aikv_collections::hash::{hash_bytes, hash_key};
 use aikv_collections::keys_equal;
 use aikv_db::client_id::ClientIndex;
 use aikv_db::command::KeyHashHint;
+use aikv_db::command::table::Command;
 use aikv_db::resp::QueryBuffer;
 use aikv_db::resp::request::Request;
-use aikv_db::value::{self, Entry, MemberTable, PrefetchStage};
+use aikv_db::value::{self, Entry, MemberTable, PrefetchStage, string};
 
 /// Maximum number of non-pipelining clients whose keys are prefetched together.
 pub(crate) const PREFETCH_CLIENTS: usize = PREFETCH_BATCH_SIZE;
@@ -23,12 +24,16 @@ impl Server {
         if indexes.len() < 2 {
             return;
         }
-        let mut keys = [None; PREFETCH_CLIENTS];
-        for (key, client) in keys.iter_mut().zip(indexes.iter().filter_map(|index| self.clients.get(*index)))
-        {
-            *key = client.query_buf.peek_key().map(|key| (client.db, hash_key(key)));
+        let (mut keys, mut names) = ([None; PREFETCH_CLIENTS], [&[][..]; PREFETCH_CLIENTS]);
+        let clients = indexes.iter().filter_map(|index| self.clients.get(*index));
+        let requests = clients.filter_map(|client| Some((client.db, client.query_buf.peek_request()?)));
+        for ((key, name), (db, request)) in keys.iter_mut().zip(&mut names).zip(requests) {
+            (*key, *name) = (Some((db, hash_key(request.key))), request.name);
         }
-        self.keyspace.prefetch(keys.iter().flatten().copied());
+        let entries = self.keyspace.prefetch(keys.iter().flatten().copied());
+        if string::is_worth_prefetching(&entries) {
+            prefetch_strings(names.map(|name| self.table.get(name)).into_iter(), &entries);
+        }
     }
 
     /// Takes the next request from `input` and returns it with its resolved command, which is `batch[at]`. If
@@ -78,6 +83,10 @@ impl Server {
             if with_members {
                 prefetch_members(input, &batch[batch_start..], &entries);
             }
+            if string::is_worth_prefetching(&entries) {
+                let with_key = batch[batch_start..].iter().filter(|resolved| resolved.hash_hint.index > 0);
+                prefetch_strings(with_key.map(|resolved| resolved.command), &entries);
+            }
         }
         // Reading, parsing and prefetching are not part of the first command's duration.
         self.time.refresh();
@@ -99,6 +108,16 @@ fn rule_out_cold_values(
         let is_hot = entry.is_some_and(|entry| !entry.is_cold() && keys_equal(entry.key(), name));
         resolved.may_be_cold = !(is_hot && resolved.command.is_some_and(|command| command.has_one_key));
     }
+}
+
+/// Prefetches the long strings that the next requests will copy. `commands` has the command of each entry.
+fn prefetch_strings(
+    commands: impl Iterator<Item = Option<&'static Command>> + Clone,
+    entries: &[Option<DictRef<'_, Entry>>],
+) {
+    let copied =
+        commands.zip(entries).filter(|(command, _)| command.is_some_and(|command| command.copies_strings));
+    string::prefetch_all(copied.filter_map(|(_, entry)| *entry));
 }
 
 /// Prefetches the collection members that the next requests will access, such as the field of an HGET.

@@ -12,6 +12,7 @@ use crate::keyspace::{HashedKey, Keyspace};
 use crate::resp::{Args, OwnedArgs, Reply};
 use crate::search::Catalog;
 use crate::value::list;
+use crate::value::string;
 use aikv_collections::dict::PREFETCH_BATCH_SIZE;
 use aikv_collections::hash::hash_key;
 use aikv_config::ClusterVersion;
@@ -309,6 +310,9 @@ impl<'a> Ctx<'a> {
     /// Not inlined, so that all handlers share one copy of the code.
     #[inline(never)]
     fn prefetch(&self, hashes: &[u64]) {
-        self.ks.prefetch(hashes.iter().map(|hash| (self.db, *hash)));
+        let entries = self.ks.prefetch(hashes.iter().map(|hash| (self.db, *hash)));
+        if super::table::copies_strings(self.name) && string::is_worth_prefetching(&entries) {
+            string::prefetch_all(entries.iter().flatten().copied());
+        }
     }
 }

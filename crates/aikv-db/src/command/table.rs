@@ -55,6 +55,8 @@ pub struct Command {
     pub(super) rereads_keys: bool,
     /// True if the command has no key other than `first_key`.
     pub has_one_key: bool,
+    /// See [`copies_strings`].
+    pub copies_strings: bool,
     /// The subcommands, with their lowercase short names.
     pub subcommands: Vec<(&'static str, &'static Command)>,
     /// For a scripting command, one copy of this entry for each combination of script flags. Empty for other
@@ -279,6 +281,11 @@ fn build_commands(specs: Vec<(&'static Spec, Handler)>) -> Vec<&'static Command>
     commands
 }
 
+/// Returns true for the common commands that read or replace whole strings, which are worth prefetching.
+pub(super) fn copies_strings(name: &str) -> bool {
+    matches!(name, "get" | "getdel" | "getex" | "getset" | "mget" | "mset" | "psetex" | "set" | "setex")
+}
+
 fn leak(
     id: usize,
     spec: &'static Spec,
@@ -301,6 +308,7 @@ fn leak(
             acl,
             first_key,
             rereads_keys,
+            copies_strings: copies_strings(spec.name),
             has_one_key: first_key > 0
                 && matches!(spec.keys, [KeySpec { find: FindKeys::Range { last: 0, .. }, .. }]),
             subcommands,

@@ -48,11 +48,21 @@ pub(super) fn push_line(out: &mut Vec<u8>, kind: u8, n: i64) {
     }
 }
 
+/// Most values that are not short have a length of three or four digits.
 #[inline(never)]
 fn push_long_line(out: &mut Vec<u8>, kind: u8, n: i64) {
-    out.push(kind);
-    num::push_i64(out, n);
-    out.extend_from_slice(b"\r\n");
+    let digit = |unit: u32| b'0' + (n as u32 / unit % 10) as u8;
+    match n {
+        100..1000 => out.extend_from_slice(&[kind, digit(100), digit(10), digit(1), b'\r', b'\n']),
+        1000..10_000 => {
+            out.extend_from_slice(&[kind, digit(1000), digit(100), digit(10), digit(1), b'\r', b'\n'])
+        }
+        _ => {
+            out.push(kind);
+            num::push_i64(out, n);
+            out.extend_from_slice(b"\r\n");
+        }
+    }
 }
 
 #[cfg(test)]
@@ -68,7 +78,7 @@ mod tests {
 
     #[test]
     fn header_numbers_of_any_length_are_encoded() {
-        for n in (-11..1001).chain([i64::MIN, i64::MAX]) {
+        for n in (-11..10_001).chain([i64::MIN, i64::MAX]) {
             let mut out = Vec::new();
             push_line(&mut out, b':', n);
             assert_eq!(out, format!(":{n}\r\n").as_bytes());

@@ -7,13 +7,17 @@ use super::{Entry, ValueType};
 use crate::resp::Reply;
 use crate::resp::reply::SHARED_BYTES_MIN;
 use aikv_collections::blob::Blob;
+use aikv_collections::dict::DictRef;
 use aikv_collections::entry::{EntryFlag, NewPayload, Payload, PayloadMut};
+use aikv_collections::prefetch_bytes;
 use aikv_sys::alloc::headroom::{self, Pressure};
 use aikv_sys::util::num;
 
 /// Maximum length of a string stored inline in its entry. Inline storage saves one allocation per string and
 /// one cache miss per access.
 pub(crate) const INLINE_MAX: usize = 192;
+/// The part of a long string that is prefetched. The hardware prefetcher takes over after that.
+const PREFETCH_BYTES: usize = 1024;
 /// Maximum length reported as `embstr`.
 const EMBSTR_MAX: usize = 44;
 /// Maximum length of an `i64` in decimal.
@@ -45,6 +49,34 @@ pub fn reply(entry: &Entry, reply: &mut Reply) {
         Payload::Blob(blob) if blob.len() >= SHARED_BYTES_MIN => reply_shared(blob, 0..blob.len(), reply),
         Payload::Blob(blob) => reply.bulk(blob.as_slice()),
         Payload::Object(_) => unreachable!("a string is never stored as an object"),
+    }
+}
+
+/// Returns true if the first of `entries` holds a string outside the entry. The values of a batch are usually
+/// alike, so this one check spares small values the cost of [`prefetch_all`].
+#[inline]
+pub fn is_worth_prefetching(entries: &[Option<DictRef<'_, Entry>>]) -> bool {
+    entries.first().copied().flatten().and_then(long_string).is_some()
+}
+
+#[inline]
+fn long_string(entry: DictRef<'_, Entry>) -> Option<&Blob> {
+    if entry.is_cold() || super::entry_type(&entry) != ValueType::String {
+        return None;
+    }
+    if let Payload::Blob(blob) = entry.into_payload() { Some(blob) } else { None }
+}
+
+/// Prefetches the strings that are stored outside their entries. The headers come first, because they hold
+/// the lengths. A write gains too, because its new value usually takes the memory of the old one.
+#[inline(never)]
+pub fn prefetch_all<'a>(entries: impl Iterator<Item = DictRef<'a, Entry>> + Clone) {
+    let strings = entries.filter_map(long_string);
+    for blob in strings.clone() {
+        blob.prefetch();
+    }
+    for bytes in strings.map(Blob::as_slice).filter(|bytes| bytes.len() < SHARED_BYTES_MIN) {
+        prefetch_bytes(&bytes[..bytes.len().min(PREFETCH_BYTES)]);
     }
 }
 

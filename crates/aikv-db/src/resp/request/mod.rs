@@ -90,6 +90,14 @@ pub struct Request {
     end: u32,
 }
 
+/// The result of [`QueryBuffer::peek_request`].
+pub struct RequestStart<'a> {
+    /// The command name.
+    pub name: &'a [u8],
+    /// Argument 1, which is usually a key.
+    pub key: &'a [u8],
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ParseState {
     /// At the first byte of a request.
@@ -385,14 +393,14 @@ impl QueryBuffer {
         self.big_bytes + spare
     }
 
-    /// Peeks at argument 1 of the next unparsed request, which is usually a key. The request is not
-    /// validated, so the result is only a prefetch hint.
-    pub fn peek_key(&self) -> Option<&[u8]> {
+    /// Peeks at the next unparsed request. It is not validated, so the result is only a prefetch hint.
+    pub fn peek_request(&self) -> Option<RequestStart<'_>> {
         let bytes = &self.buf[..self.filled];
         let (_, offset) = short_header(bytes, self.parse_pos, b'*')?;
         let (name_len, offset) = short_header(bytes, offset, b'$')?;
+        let name = bytes.get(offset..offset + name_len)?;
         let (len, offset) = short_header(bytes, offset + name_len + CRLF_BYTES, b'$')?;
-        bytes.get(offset..offset + len)
+        Some(RequestStart { name, key: bytes.get(offset..offset + len)? })
     }
 
     /// Returns true if the buffer holds unparsed bytes or a partly parsed request.

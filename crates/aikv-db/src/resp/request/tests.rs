@@ -294,7 +294,10 @@ fn peek_key_returns_key_only_when_complete() {
     for len in 0..=bytes.len() {
         let mut input = QueryBuffer::new();
         input.feed(&bytes[..len]);
-        assert_eq!(input.peek_key(), (len + CRLF_BYTES >= bytes.len()).then_some(&b"a key of a user"[..]));
+        assert_eq!(
+            input.peek_request().map(|request| request.key),
+            (len + CRLF_BYTES >= bytes.len()).then_some(&b"a key of a user"[..])
+        );
     }
 }
 
