@@ -52,7 +52,6 @@
 
 PREFIX ?= /usr/local
 CARGO ?= cargo
-DEV_CARGO = CARGO='$(CARGO)' scripts/dev-cargo
 TARGET := $(or $(CARGO_TARGET_DIR),target)
 
 .PHONY: all help toolchain ha cluster check check-packaging test test-compat test-full lint rustdoc docs bench bench-stalls bench-search install deb dist fuzz fuzz-guided sanitize sim clean
@@ -78,7 +77,7 @@ toolchain:
 # `cargo run` would compile the crates again, without the features of the tests. Any test target builds the server.
 .PHONY: dev
 dev: toolchain
-	$(DEV_CARGO) test --no-run --test fuzz_frames
+	$(CARGO) test --no-run --test fuzz_frames
 	$(TARGET)/debug/aikv $(ARGS)
 
 HA_PORT ?= 7011
@@ -93,7 +92,7 @@ CLUSTER_PORT ?= $(if $(filter Darwin,$(shell uname)),7100,7000)
 cluster: all
 	scripts/local-cluster ./aikv data/local-cluster $(CLUSTER_PORT)
 
-COMPARE = $(DEV_CARGO) bench --target-dir $(TARGET)/bench -p aikv-testkit --bench compare --
+COMPARE = $(CARGO) bench --target-dir $(TARGET)/bench -p aikv-testkit --bench compare --
 
 check: lint
 	@$(RUN_TESTS) --unit
@@ -141,14 +140,14 @@ test-kubernetes:
 
 lint:
 	$(CARGO) fmt --all --check
-	$(DEV_CARGO) clippy --all-targets --features aikv-testkit/stress -- -D warnings
+	$(CARGO) clippy --all-targets --features aikv-testkit/stress -- -D warnings
 
 # Fails on a broken link in a doc comment. The pages include private items, so links to those are valid.
 rustdoc:
-	RUSTDOCFLAGS="-D warnings -A rustdoc::private_intra_doc_links" $(DEV_CARGO) doc --no-deps --document-private-items
+	RUSTDOCFLAGS="-D warnings -A rustdoc::private_intra_doc_links" $(CARGO) doc --no-deps --document-private-items
 
 docs:
-	AIKV_UPDATE_DOCS=1 $(DEV_CARGO) test --test in_process -- docs:: conformance::
+	AIKV_UPDATE_DOCS=1 $(CARGO) test --test in_process -- docs:: conformance::
 
 MEASURED = AIKV_PROGRAM="$${AIKV_PROGRAM:-$(abspath $(or $(BINARY),$(TARGET)/release/aikv))}"
 bench: $(or $(BINARY),all)
@@ -166,8 +165,8 @@ bench-search: $(or $(BINARY),all)
 
 bench-stalls: $(or $(BINARY),all)
 	$(MEASURED) \
-		$(DEV_CARGO) test --test integration -- --ignored --nocapture longest_stalls
-	$(DEV_CARGO) test --test integration -- --ignored --nocapture handshake_storm
+		$(CARGO) test --test integration -- --ignored --nocapture longest_stalls
+	$(CARGO) test --test integration -- --ignored --nocapture handshake_storm
 
 install: all
 	install -d $(DESTDIR)$(PREFIX)/bin
@@ -197,10 +196,10 @@ OR_SHOW_COMMAND = || { echo "To repeat this run: make $@ SEED=$(or $(SEED),1)$(i
 # The other variables reach the program through the environment.
 .PHONY: stress test-partitions
 stress: all
-	SEED=$(SEED) $(DEV_CARGO) run -p aikv-testkit --features stress --bin stress -- $(TARGET)/release/aikv $(TARGET)/stress
+	SEED=$(SEED) $(CARGO) run -p aikv-testkit --features stress --bin stress -- $(TARGET)/release/aikv $(TARGET)/stress
 
 test-partitions:
-	$(DEV_CARGO) test --test partitions -- --ignored --nocapture
+	$(CARGO) test --test partitions -- --ignored --nocapture
 
 .PHONY: test-power test-vm
 TESTED := AIKV=$(abspath $(or $(BINARY),aikv))
@@ -218,15 +217,15 @@ test-vm: $(TARGET)/vm/root.img $(or $(BINARY),all)
 	$(TESTED) tests/system/run-in-vm $(TARGET)/vm python3 -B -m unittest -v $(TESTS) test_cpu test_memory test_volumes
 
 fuzz:
-	$(SEEDED) $(DEV_CARGO) test --test fuzz_frames --test fuzz_rdb -- --ignored --nocapture $(OR_SHOW_COMMAND)
-	$(SEEDED) $(DEV_CARGO) test --test integration -- --ignored --nocapture fuzz_persistence fuzz_scripts crash:: replicas_converge $(OR_SHOW_COMMAND)
+	$(SEEDED) $(CARGO) test --test fuzz_frames --test fuzz_rdb -- --ignored --nocapture $(OR_SHOW_COMMAND)
+	$(SEEDED) $(CARGO) test --test integration -- --ignored --nocapture fuzz_persistence fuzz_scripts crash:: replicas_converge $(OR_SHOW_COMMAND)
 
 # Sanitizers are unstable options of rustc. RUSTC_BOOTSTRAP enables them on the stable toolchain.
 FUZZ_SECONDS ?= 300
 FUZZ_TARGETS ?= $(basename $(notdir $(wildcard tests/fuzz/guided/targets/*.rs)))
 FUZZ_DIR := $(abspath $(TARGET))/fuzz
 fuzz-guided:
-	AIKV_CORPUS=$(FUZZ_DIR)/corpus $(DEV_CARGO) test --test fuzz_rdb guided
+	AIKV_CORPUS=$(FUZZ_DIR)/corpus $(CARGO) test --test fuzz_rdb guided
 	cp Cargo.lock tests/fuzz/guided
 	for target in $(FUZZ_TARGETS); do \
 		RUSTC_BOOTSTRAP=1 $(CARGO) fuzz run --fuzz-dir tests/fuzz/guided --target-dir $(FUZZ_DIR) $$target \

@@ -17,7 +17,9 @@ const FROZEN_VERSION: ClusterVersion = ClusterVersion(5);
 const GATED_IN_CODE: &[(&str, ClusterVersion)] = &[];
 
 const INSTRUCTIONS: &str = "\
-In a rolling upgrade, a node would halt at these. Do not add to the frozen list.
+Until the first release, delete the list in tests/fixtures, and write it again:
+    AIKV_UPDATE_FIXTURES=1 cargo test --test in_process cluster_version::
+After it, a node would halt at these in a rolling upgrade. Do not add to the frozen list then.
 - Once per release, raise PROTOCOL_VERSION and ClusterVersion::NEXT.
 - For a new command or replicated option, set min_cluster_version to the new version.
 - For a new argument, record or RDB type, check that version before you write it, as with
@@ -124,7 +126,8 @@ fn additions_to_the_frozen_version_need_a_newer_one() {
         let released = features.iter().filter(|feature| feature.min_version <= FROZEN_VERSION);
         fs::write(&path, String::from_iter(released.flat_map(|feature| [&feature.line, "\n"]))).unwrap();
     }
-    let frozen = fs::read_to_string(&path).expect("AIKV_UPDATE_FIXTURES=1 writes a missing list");
+    let frozen = fs::read_to_string(&path)
+        .expect("AIKV_UPDATE_FIXTURES=1 cargo test --test in_process cluster_version:: writes a missing list");
     let violations = find_violations(&frozen, &features);
     assert!(violations.is_empty(), "{}\n\n{INSTRUCTIONS}", violations.join("\n"));
     for Feature { line, min_version, .. } in &features {

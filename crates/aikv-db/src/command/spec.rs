@@ -206,6 +206,11 @@ macro_rules! bits {
             }
         }
 
+        const _: () = {
+            let used_bits = (0u64 $(| 1 << $bit)*).count_ones();
+            assert!(used_bits as usize == $table.len(), "two flags share a bit");
+        };
+
         #[doc = $doc]
         pub const $table: &[($type, &str)] = &[$(($type::$name, $text)),*];
     };
