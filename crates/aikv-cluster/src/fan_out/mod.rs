@@ -4,7 +4,7 @@
 //!
 //! Every request names its slots, and a primary returns a part only if it serves all of those slots. Each key
 //! therefore appears in exactly one part, even if the nodes have different topologies. The requests and the
-//! parts are opaque here. See "Requests to all shards" in `docs/design/cluster.md`.
+//! parts are opaque here. See "Requests to all shards" in `docs/design/sharding.md`.
 //!
 //! This file defines the messages, and the checks that a primary makes on a request. `gather` is the
 //! coordinator's state machine.
