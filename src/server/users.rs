@@ -98,6 +98,16 @@ impl UserAdmin<'_> {
         self.effects.refresh_derived_state();
     }
 
+    /// Applies the changes of its user that a client has missed during a busy script. Other nodes can make
+    /// those with `cluster-wide-settings`.
+    pub(super) fn refresh_after_script(&mut self, client: &mut Client) {
+        let Some(old) = client.user() else { return };
+        let new = self.acl.user(&old.name).cloned();
+        if new.as_ref() != Some(old) && self.refresh_user(client, &|_| Some(new.clone())) == KeepClient::No {
+            client.close_after_reply();
+        }
+    }
+
     fn refresh_user(&mut self, client: &mut Client, change_of: &UserChanges<'_>) -> KeepClient {
         let Some(user) = client.user() else { return KeepClient::Yes };
         match change_of(&user.name) {

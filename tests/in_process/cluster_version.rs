@@ -126,8 +126,9 @@ fn additions_to_the_frozen_version_need_a_newer_one() {
         let released = features.iter().filter(|feature| feature.min_version <= FROZEN_VERSION);
         fs::write(&path, String::from_iter(released.flat_map(|feature| [&feature.line, "\n"]))).unwrap();
     }
-    let frozen = fs::read_to_string(&path)
-        .expect("AIKV_UPDATE_FIXTURES=1 cargo test --test in_process cluster_version:: writes a missing list");
+    let frozen = fs::read_to_string(&path).expect(
+        "AIKV_UPDATE_FIXTURES=1 cargo test --test in_process cluster_version:: writes a missing list",
+    );
     let violations = find_violations(&frozen, &features);
     assert!(violations.is_empty(), "{}\n\n{INSTRUCTIONS}", violations.join("\n"));
     for Feature { line, min_version, .. } in &features {

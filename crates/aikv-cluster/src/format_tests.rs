@@ -314,6 +314,24 @@ fn raft_message_encodings_are_stable() {
 }
 
 #[test]
+fn published_message_encoding_is_stable() {
+    let mut bytes = Vec::new();
+    PublishedMessage { channel: b"c", text: b"text" }.encode(&mut bytes);
+    let position = Some(StreamPosition {
+        shard_id: ShardId::new(3),
+        term: Term(5),
+        count: 9,
+        previous_count: Some(7),
+        is_final: false,
+    });
+    let batch = MessageBatch { is_sharded: true, position, count: 1, bytes: bytes.into() };
+    assert_message(
+        ClusterMessage::Publish(batch),
+        &[b"p\x01\x01\x01\x00", &u64s(&[3, 5, 9, 7, 1, 1]), b"c", &u64s(&[4]), b"text"],
+    );
+}
+
+#[test]
 fn cluster_message_encodings_are_stable() {
     assert_message(ClusterMessage::Propose("a 1 take 7".to_owned()), &[b"aa 1 take 7"]);
     let probe = ClusterMessage::LeaderProbe { node_id: node("a"), proposal: "bc".to_owned() };
@@ -347,20 +365,6 @@ fn cluster_message_encodings_are_stable() {
     assert_message(
         ClusterMessage::MergeRequest(Box::default()),
         &[b"J", Topology::default().encode().as_bytes()],
-    );
-    let mut bytes = Vec::new();
-    PublishedMessage { channel: b"c", text: b"text" }.encode(&mut bytes);
-    let position = Some(StreamPosition {
-        shard_id: ShardId::new(3),
-        term: Term(5),
-        count: 9,
-        follows_handover: true,
-        is_final: false,
-    });
-    let batch = MessageBatch { is_sharded: true, position, count: 1, bytes: bytes.into() };
-    assert_message(
-        ClusterMessage::Publish(batch),
-        &[b"p\x01\x01\x01\x00", &u64s(&[3, 5, 9, 1, 1]), b"c", &u64s(&[4]), b"text"],
     );
     let chunk = |cutover| {
         let bytes = b"DEL".to_vec();

@@ -50,7 +50,13 @@ impl MessageState {
         let expected = match self.position {
             None => Some(0),
             Some(last) if last.term == end.term => Some(last.count),
-            Some(last) if last.is_final && end.follows_handover && last.term.0 + 1 == end.term.0 => Some(0),
+            Some(last)
+                if last.is_final
+                    && end.previous_count == Some(last.count)
+                    && last.term.0 + 1 == end.term.0 =>
+            {
+                Some(0)
+            }
             Some(_) => None,
         };
         // A deposed leader or a closed connection can deliver a batch late.
@@ -120,10 +126,9 @@ impl ClusterState {
 
     /// Starts to number the messages of this HA leader's new term.
     pub(crate) fn begin_message_stream(&mut self, term: Term) -> Continuity {
-        let follows_handover = self.messages.position.is_some_and(|last| last.is_final);
+        let previous_count = self.messages.position.filter(|last| last.is_final).map(|last| last.count);
         let Some(shard_id) = self.shard_id() else { return Continuity::Gap };
-        self.messages
-            .advance(StreamPosition { shard_id, term, count: 0, follows_handover, is_final: false }, 0)
+        self.messages.advance(StreamPosition { shard_id, term, count: 0, previous_count, is_final: false }, 0)
     }
 
     /// Tells the followers of an HA leader how many messages it has published, and whether more may follow.
@@ -137,6 +142,11 @@ impl ClusterState {
     }
 
     // ---- receiving ----
+
+    /// Returns false until this node knows where the leader's messages stand. The first batch can be a gap.
+    pub(crate) fn has_message_position(&self) -> bool {
+        self.messages.position.is_some_and(|position| Some(position.shard_id) == self.shard_id())
+    }
 
     pub(crate) fn on_message_batch(&mut self, batch: &MessageBatch) -> Continuity {
         match batch.position {
@@ -164,7 +174,7 @@ mod tests {
             shard_id: ShardId::new(1),
             term: Term(term),
             count,
-            follows_handover: true,
+            previous_count: Some(5),
             is_final: false,
         };
         let last = |term, count| StreamPosition { is_final: true, ..at(term, count) };
@@ -179,8 +189,9 @@ mod tests {
             (at(1, 5), at(2, 0), 0, Continuity::Gap),
             (at(2, 0), at(1, 6), 1, Continuity::Gap),
             (last(1, 5), at(2, 2), 1, Continuity::Gap),
+            (last(1, 4), at(2, 0), 0, Continuity::Gap),
             (last(1, 5), at(3, 0), 0, Continuity::Gap),
-            (last(1, 5), StreamPosition { follows_handover: false, ..at(2, 0) }, 0, Continuity::Gap),
+            (last(1, 5), StreamPosition { previous_count: None, ..at(2, 0) }, 0, Continuity::Gap),
         ] {
             let mut state = MessageState { position: Some(old), ..MessageState::default() };
             assert_eq!(state.advance(end, count), expected, "{old:?} {end:?}");

@@ -78,7 +78,8 @@ impl UserAdmin<'_> {
     /// apply until the node has caught up.
     pub(super) fn recover_stored_users(&mut self, dir: &Path) {
         if !self.config.is_ha_mode() {
-            // After CLUSTER RESET, the users of the former cluster stay in effect, like local changes.
+            // After CLUSTER RESET, the users of the former cluster stay in effect until a restart.
+            self.acl.keep_current_users();
             self.acl.stored = StoredUsers::Current;
         }
         let path = dir.join(USERS_FILE);

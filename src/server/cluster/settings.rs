@@ -65,13 +65,19 @@ pub(crate) fn adopt_options(server: &mut Server, values: OptionValues) {
     }
 }
 
-/// Sets the options one by one, so that a value that this node rejects does not affect the others.
+/// Sets the options together, because one can depend on another. If that fails, sets them one by one, so that
+/// a value that this node rejects does not affect the others.
 pub(super) fn put_into_effect(server: &mut Server, values: &OptionValues) {
-    for (name, value) in values.iter() {
-        if lookup(name).is_some_and(|option| option.value(&server.config).text().as_bytes() != value)
-            && let Err(error) =
-                set_options(server, &[(name, value)], ConfigCaller { local: true, loading: false })
-        {
+    let caller = ConfigCaller { local: true, loading: false };
+    let differs = |(name, value): &(&[u8], &[u8])| {
+        lookup(name).is_some_and(|option| option.value(&server.config).text().as_bytes() != *value)
+    };
+    let pairs = Vec::from_iter(values.iter().filter(differs));
+    if pairs.len() > 1 && set_options(server, &pairs, caller).is_ok() {
+        return;
+    }
+    for pair in pairs {
+        if let Err(error) = set_options(server, &[pair], caller) {
             log::warn!("This node cannot use the cluster's value of an option, and keeps its own: {error}");
         }
     }

@@ -72,7 +72,9 @@ impl Server {
                     );
                 }
             }
-            let (users, changed) = (ReplicatedUsers::from_records(new.users()), new.users_changed_since(old));
+            let (mut users, changed) =
+                (ReplicatedUsers::from_records(new.users()), new.users_changed_since(old));
+            users.lacks_old_deletions = new.has_forgotten_deletions();
             self.with_users(|admin| admin.switch_replicated_users(users, &changed));
             let options = self.cluster.options_mut().update(OptionValues::from_pairs(new.options()), &[]);
             put_into_effect(self, &options);

@@ -237,8 +237,7 @@ fn draft_setuser(ctx: &ClusterCtx<'_>, settings: &SharedSettings, args: Args<'_>
     let (name, rules) = (args.get(2), Vec::from_iter(args.iter().skip(3)));
     let (mut change, digest) = (settings.begin_change(), sha256_hex(&encode_list(args.iter().skip(2))));
     if !settings.is_latest_command(name, &digest) {
-        // The user in effect can have a local change, which must not spread.
-        let (base, all_channels) = (ctx.acl.resolve_user(name), ctx.config.new_users_have_all_channels());
+        let (base, all_channels) = (ctx.acl.user_to_change(name), ctx.config.new_users_have_all_channels());
         let user = ctx.acl.apply_rules(name, base.as_ref(), &rules, all_channels).map_err(rules_error)?;
         change.set_user(name, user.describe(), digest);
     }

@@ -1,5 +1,5 @@
-//! CPU prefetching for pipelines. Commands are looked up in batches. The hash buckets, entries, long strings and
-//! collection members that a batch needs are prefetched together, so that their cache misses overlap.
+//! CPU prefetching for pipelines. Commands are looked up in batches. The hash buckets, entries, long strings
+//! and collection members that a batch needs are prefetched together, so that their cache misses overlap.
 
 use super::cold::may_wait_for_values;
 use super::state::ResolvedCommand;

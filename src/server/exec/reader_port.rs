@@ -140,8 +140,12 @@ impl Server {
         let reader = &self.cluster.service().reader;
         let Some(node) = self.cluster.node() else { return Some(Closure::NotReady) };
         // An open port stays open through an election, during which no node is ready.
-        let can_open =
-            || node.serves_data() || (reader.rounds.is_working() && self.unready_reason().is_none());
+        let can_open = || {
+            node.serves_data()
+                || (reader.rounds.is_working()
+                    && node.has_message_position()
+                    && self.unready_reason().is_none())
+        };
         match reader.closure() {
             Some(old @ Closure::Draining { .. }) if self.lifecycle.is_draining() => Some(old.clone()),
             _ if self.lifecycle.is_draining() => Some(Closure::Draining { since: self.time.now.mono() }),

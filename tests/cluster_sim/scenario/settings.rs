@@ -82,8 +82,6 @@ fn change_on_a_replica_is_in_effect_everywhere_at_its_reply_and_survives_restart
         assert_eq!(ask(2, "CONFIG SET slowlog-max-len 7"), "OK");
         assert!((0..SIZE).all(|idx| max_len(idx) == 7));
         sleep_ms(200);
-        // A later entry takes the commit index to the disk, from which a node takes its first options.
-        assert_eq!(ask(2, "ACL SETUSER other"), "OK");
         world(|world| world.isolate(1, Direction::Both));
         restart(1);
         assert!(can_log_in(1, "app secret") && max_len(1) == 7);
@@ -209,6 +207,28 @@ fn client_that_deletes_its_own_user_gets_the_reply() {
             [admin.ask("ACL DELUSER admin"), admin.reply(), other.reply()],
             ["Int(1)", CLOSED, CLOSED]
         );
+    });
+}
+
+#[test]
+fn options_that_depend_on_each_other_change_together() {
+    run(|| {
+        for line in ["maxmemory 200mb tier-max-size 32mb", "maxmemory 0 tier-max-size 0"] {
+            assert_eq!(ask(0, &format!("CONFIG SET {line}")), "OK");
+        }
+        assert!((0..SIZE).all(|idx| world(|world| world.server(idx).unwrap().config.maxmemory.bytes()) == 0));
+    });
+}
+
+#[test]
+fn first_change_of_the_default_user_keeps_its_local_password() {
+    run(|| {
+        let admin = connect(0);
+        for line in ["cluster-wide-settings no", "requirepass secret", "cluster-wide-settings yes"] {
+            assert_eq!(admin.ask(&format!("CONFIG SET {line}")), "OK");
+        }
+        assert_eq!(admin.ask("ACL SETUSER default -keys"), "OK");
+        assert!((0..SIZE).all(|idx| ask(idx, "PING").contains("NOAUTH") && can_log_in(idx, "secret")));
     });
 }
 

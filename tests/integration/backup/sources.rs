@@ -175,7 +175,25 @@ fn cluster_wide_settings_are_backed_up_restored_and_kept_through_a_reset() {
     wait_until("the options", || target.nodes[0].connect().info("maxmemory_percent") == "40");
     target.run_ok(0, "CLUSTER RESET HARD FORCE");
     wait_until("a cluster of one", || target.run(0, "CLUSTER ADDSLOTS 1") == Reply::Text("OK".into()));
+    target.run_ok(0, "CONFIG SET cluster-wide-settings yes");
+    target.run_ok(0, "ACL SETUSER app on");
     assert_eq!(target.run(0, "ACL LIST"), source.run(0, "ACL LIST"));
+}
+
+#[test]
+fn user_that_another_node_deletes_during_its_busy_script_is_logged_out() {
+    const SCRIPT: &[u8] = b"while not redis.call('info', 'commandstats'):find('dbsize') do end return 1";
+    let cluster = start_shards(3);
+    cluster.run_ok(1, "CONFIG SET cluster-wide-settings yes");
+    cluster.run_ok(1, "CONFIG SET busy-reply-threshold 10");
+    cluster.run_ok(1, "ACL SETUSER app on >app +@all");
+    let mut app = cluster.nodes[0].connect();
+    app.line("AUTH app app");
+    app.send(&[b"EVAL", SCRIPT, b"0"]).unwrap();
+    wait_until("the script", || cluster.run(0, "ECHO x").text().contains("BUSY"));
+    assert_eq!(cluster.run(1, "ACL DELUSER app"), Reply::Int(1));
+    cluster.run(0, "DBSIZE");
+    assert_eq!(app.read_until_closed(), ":1\r\n");
 }
 
 #[test]

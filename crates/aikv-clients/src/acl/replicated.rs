@@ -22,6 +22,8 @@ pub struct ReplicatedUsers {
     rules: BTreeMap<Vec<u8>, Vec<u8>>,
     /// The names of the records without rules, oldest first.
     deleted: VecDeque<Vec<u8>>,
+    /// The source of the records is known to have dropped old deletions.
+    pub lacks_old_deletions: bool,
 }
 
 /// Each node keeps a copy of the replicated users in a file in its directory. This enum describes how that
@@ -109,7 +111,7 @@ impl Acl {
     /// may have forgotten. In a snapshot with few deletions, a missing one was never committed instead.
     pub fn keep_needed_deletions(&mut self, earlier: &ReplicatedUsers) {
         // Users that were created again have shortened the list.
-        if self.replicated.deleted.len() < RECENT_DELETIONS / 2 {
+        if self.replicated.deleted.len() < RECENT_DELETIONS / 2 && !self.replicated.lacks_old_deletions {
             return;
         }
         for name in &earlier.deleted {
@@ -221,6 +223,21 @@ impl Acl {
     /// undone, the user reverts to this definition.
     pub fn set_configured_users(&mut self, users: Users) {
         self.configured = users;
+    }
+
+    /// Makes the users in effect those to which a replicated user reverts, and on which a change builds.
+    pub fn keep_current_users(&mut self) {
+        self.configured = self.users.clone();
+    }
+
+    /// Returns the user on which a change for the whole cluster builds. A change on this node alone does not
+    /// spread that way, except for the only password of the default user, without which all nodes are open.
+    pub fn user_to_change(&self, name: &[u8]) -> Option<Arc<User>> {
+        let mut user = self.resolve_user(name)?;
+        if name == DEFAULT_USER && user.nopass && !self.is_replicated(name) {
+            Arc::make_mut(&mut user).copy_passwords(self.default_user());
+        }
+        Some(user)
     }
 
     /// Returns the user `name`, built from its replicated rules or, if it has not been changed, taken from

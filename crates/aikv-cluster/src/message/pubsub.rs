@@ -27,9 +27,9 @@ pub struct StreamPosition {
     pub term: Term,
     /// The number of messages up to this point. The position of a batch includes its own.
     pub count: u64,
-    /// The last position that this leader got from its predecessor was final. A follower may have missed
-    /// that the predecessor went on after a failed handover.
-    pub follows_handover: bool,
+    /// The final count of the previous term, if this leader has seen one. A follower may have missed that the
+    /// predecessor went on after a failed handover.
+    pub previous_count: Option<u64>,
     /// The leader has paused for a handover, so no message follows unless that fails.
     pub is_final: bool,
 }
@@ -72,8 +72,9 @@ impl MessageBatch {
     pub(super) fn encode(&self, encoded: &mut EncodedMessage) {
         encoded.bytes.extend([b'p', u8::from(self.is_sharded), u8::from(self.position.is_some())]);
         if let Some(position) = self.position {
-            encoded.bytes.extend([position.follows_handover, position.is_final].map(u8::from));
+            encoded.bytes.extend([position.previous_count.is_some(), position.is_final].map(u8::from));
             push_u64s(&mut encoded.bytes, &[position.shard_id.get(), position.term.0, position.count]);
+            push_u64s(&mut encoded.bytes, position.previous_count.as_slice());
         }
         push_u64s(&mut encoded.bytes, &[self.count]);
         encoded.push_payload(&self.bytes);
@@ -83,10 +84,11 @@ impl MessageBatch {
     pub(super) fn decode(reader: &mut Reader<'_>, frame: &Bytes) -> Option<MessageBatch> {
         let (is_sharded, mut position) = (reader.read_u8()? != 0, None);
         if reader.read_u8()? != 0 {
-            let (follows_handover, is_final) = (reader.read_u8()? != 0, reader.read_u8()? != 0);
+            let (has_previous, is_final) = (reader.read_u8()? != 0, reader.read_u8()? != 0);
             let shard_id = GroupId(reader.read_u64()?).shard_id()?;
             let (term, count) = (Term(reader.read_u64()?), reader.read_u64()?);
-            position = Some(StreamPosition { shard_id, term, count, follows_handover, is_final });
+            let previous_count = if has_previous { Some(reader.read_u64()?) } else { None };
+            position = Some(StreamPosition { shard_id, term, count, previous_count, is_final });
         }
         let count = reader.read_u64()?;
         let is_large = reader.0.len() >= ZERO_COPY_MIN_BYTES;

@@ -42,6 +42,7 @@ mod validation;
 
 use crate::ids::{LogIndex, MemberId, Term};
 use crate::timing::Timing;
+use crate::topology::settings::SettingsChange;
 use aikv_sys::util::rng::Rng;
 use apply::ApplyState;
 pub use apply::{ApplyResult, ApplyTask, Payload, SnapshotSource};
@@ -107,8 +108,7 @@ pub struct RaftConfig {
     pub max_pending_bytes: u64,
     /// Maximum size of the entries that have been sent to a replica's state machine but are not applied yet.
     pub max_apply_queue_bytes: u64,
-    /// A shard that commits more often in one tick is busy. Its leader paces the appends, and sends at most
-    /// one commit notice per tick unless a client waits for the replicas.
+    /// A shard that commits more often in one tick is busy. Its leader paces the appends.
     pub max_idle_commits_per_tick: u32,
     /// Appends are not paced while a commit takes longer than this.
     pub max_paced_commit_us: u64,
@@ -780,6 +780,8 @@ impl RaftGroup {
             self.on_heartbeat_quorum(&state.request_ctx);
         }
         for entry in ready.take_committed_entries() {
+            // A node starts with the options of the committed part of its log.
+            batch.must_sync |= self.kind == MemberKind::Meta && SettingsChange::is_in_entry(&entry.data);
             if self.apply_conf_change(&entry) {
                 // Fsync the commit index, so that a power loss cannot undo the configuration change on this
                 // member. A removed member may be deleted only after the remaining voters have made its

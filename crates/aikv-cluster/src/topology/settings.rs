@@ -44,6 +44,8 @@ pub struct SharedSettings {
     users: BTreeMap<ByteString, SharedUser>,
     /// The names of the deleted entries in `users`, oldest first.
     deleted: VecDeque<ByteString>,
+    /// Some older deletions have been dropped.
+    has_forgotten_deletions: bool,
     options: BTreeMap<ByteString, ByteString>,
 }
 
@@ -58,6 +60,14 @@ pub struct SettingsChange {
 }
 
 impl SettingsChange {
+    /// Returns true if this entry of the metadata log holds such a change, without decoding the entry.
+    pub(crate) fn is_in_entry(entry: &[u8]) -> bool {
+        const START: &[u8] = br#"{"configure":"#;
+        // The entry is an object, whose first nested object is the change.
+        let mut objects = entry.iter().enumerate().filter(|(_, byte)| **byte == b'{');
+        objects.nth(1).is_some_and(|(start, _)| entry[start..].starts_with(START))
+    }
+
     /// Sets a user. `command_digest` is what [`SharedSettings::is_latest_command`] will recognize.
     pub fn set_user(&mut self, name: &[u8], rules: Vec<u8>, command_digest: String) {
         self.users.insert(name.into(), SharedUser { rules: ByteString(rules), command_digest });
@@ -157,7 +167,7 @@ impl SharedSettings {
             };
             is_changed |= old != *value;
         }
-        self.forget_old_deletions();
+        self.forget_old_deletions(change);
         self.revision.0 += u64::from(is_changed);
         Ok(())
     }
@@ -173,14 +183,21 @@ impl SharedSettings {
         old.as_ref() != Some(user)
     }
 
-    fn forget_old_deletions(&mut self) {
+    /// Keeps all deletions of `change`, however many they are, so that every running node sees them.
+    fn forget_old_deletions(&mut self, change: &SettingsChange) {
         let mut bytes: usize = self.deleted.iter().map(|name| name.0.len()).sum();
         while (self.deleted.len() > MAX_DELETIONS || bytes > MAX_SETTINGS_BYTES)
-            && let Some(name) = self.deleted.pop_front()
+            && let Some(name) = self.deleted.pop_front_if(|name| !change.users.contains_key(name))
         {
             bytes -= name.0.len();
             self.users.remove(&name);
+            self.has_forgotten_deletions = true;
         }
+    }
+
+    /// Returns true if a user without an entry may have been deleted all the same.
+    pub fn has_forgotten_deletions(&self) -> bool {
+        self.has_forgotten_deletions
     }
 
     /// Replaces the rules of each user with their digest, which suffices to check a merge.
@@ -285,6 +302,11 @@ mod tests {
         }
         assert_eq!(settings.users().take(2).collect::<Vec<_>>(), [(&b"kept"[..], &b"on"[..]), (b"1", b"")]);
         assert_eq!(settings.users.len(), MAX_DELETIONS + 1);
+        assert!(settings.has_forgotten_deletions());
+
+        let names = Vec::from_iter((0..2 * MAX_DELETIONS).map(|number| format!("u{number}")));
+        let settings = with_users(&Vec::from_iter(names.iter().map(|name| (&name[..], ""))));
+        assert!(settings.users.len() == names.len() && !settings.has_forgotten_deletions());
     }
 
     #[test]
