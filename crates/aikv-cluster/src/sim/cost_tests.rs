@@ -61,6 +61,17 @@ impl InstantGroup {
         group
     }
 
+    /// Returns a group whose replicas have no readers.
+    fn unobserved(size: u64) -> InstantGroup {
+        let mut group = InstantGroup::of(size);
+        for member in &mut group.members {
+            for id in 2..=size {
+                member.set_member_observed(MemberId(id), false);
+            }
+        }
+        group
+    }
+
     /// Runs `action` on a member, and then everything that follows from it.
     fn run(&mut self, idx: usize, action: impl FnOnce(&mut RaftGroup, &mut GroupReady)) {
         let mut out = GroupReady::default();
@@ -126,7 +137,7 @@ impl InstantGroup {
 
     /// Returns a group of three members whose leader has just started an interval of pacing.
     fn paced() -> InstantGroup {
-        let mut group = InstantGroup::of(3);
+        let mut group = InstantGroup::unobserved(3);
         for _ in 0..20 {
             group.write();
         }
@@ -144,29 +155,20 @@ impl InstantGroup {
 }
 
 #[test]
-fn replica_applies_without_a_tick_when_idle_and_gets_one_notice_per_tick_under_load() {
-    let mut group = InstantGroup::new();
-    group.write();
-    assert_eq!(group.applied[1], group.members[0].commit_index());
-    for _ in 0..20 {
+fn only_an_observed_replica_applies_each_write_at_once_under_load() {
+    let mut group = InstantGroup::of(3);
+    group.members[0].set_member_observed(MemberId(3), false);
+    let notices = group.extra_messages;
+    for _ in 0..100 {
         group.write();
+        assert_eq!(group.applied[1], group.members[0].commit_index());
     }
-    let before_load = group.extra_messages;
-    for _ in 0..10 {
-        group.tick();
-        for _ in 0..20 {
-            group.write();
-        }
-    }
-    assert!(group.extra_messages <= before_load + 10);
+    assert_eq!(group.extra_messages, notices + 100);
 }
 
 #[test]
 fn unobserved_replica_gets_a_notice_only_after_a_tick_without_appends() {
-    let mut group = InstantGroup::new();
-    for member in &mut group.members {
-        member.set_member_observed(MemberId(2), false);
-    }
+    let mut group = InstantGroup::unobserved(2);
     let (notices, tasks) = (group.extra_messages, group.apply_tasks);
     let tick_both = |group: &mut InstantGroup| {
         group.tick();
@@ -250,24 +252,8 @@ fn writes_share_an_entry_unless_they_are_large_or_follow_a_barrier() {
 }
 
 #[test]
-fn replica_applies_in_batches_under_load_and_catches_up_on_its_tick() {
-    let mut group = InstantGroup::new();
-    for _ in 0..20 {
-        group.write();
-    }
-    let before_load = group.apply_tasks;
-    for _ in 0..160 {
-        group.write();
-    }
-    assert_eq!(group.apply_tasks - before_load, 10);
-    assert!(group.applied[1] < group.members[1].commit_index());
-    group.run(1, |member, out| member.tick(0, out));
-    assert_eq!(group.applied[1], group.members[1].commit_index());
-}
-
-#[test]
 fn awaited_entry_is_applied_although_more_entries_follow() {
-    let mut group = InstantGroup::new();
+    let mut group = InstantGroup::unobserved(2);
     for _ in 0..20 {
         group.write();
     }
