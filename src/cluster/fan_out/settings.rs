@@ -43,8 +43,8 @@ pub(crate) struct Draft {
     pub local: LocalEffect,
 }
 
-/// What a committed command also does on the node that has received it. Even a command that changes nothing
-/// in the topology ends the local changes of the entries that it names.
+/// The further effects of a committed command on the node that received it. Even a command that changes
+/// nothing in the topology ends the local changes of the entries that it names.
 #[derive(Default)]
 pub(crate) struct LocalEffect {
     pub user_names: Vec<Vec<u8>>,

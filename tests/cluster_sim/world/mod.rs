@@ -168,7 +168,7 @@ pub struct SimNode {
     links: Links,
     input: LoopInput,
     inbox: Vec<(NodeId, ClusterMessage)>,
-    /// What the other threads have sent to the Raft thread.
+    /// The inputs that the other threads have sent to the Raft thread.
     local_inputs: Vec<LocalInput>,
     tick_due: bool,
     raft_scheduled: bool,

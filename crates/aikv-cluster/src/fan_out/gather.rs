@@ -24,7 +24,7 @@ pub enum Audience {
     Shards,
     /// All nodes that are not flagged as failed.
     Nodes,
-    /// The same nodes, each of which must put this revision of the users and options into effect.
+    /// Like `Nodes`, and each must put this revision of the users and options into effect.
     Settings(Revision),
 }
 

@@ -307,9 +307,9 @@ impl GroupHealth {
 pub enum ReplicaHealth {
     /// Nothing is known against it.
     Online,
-    /// It is still getting its data.
+    /// The replica is still getting its data.
     Loading,
-    /// It has stopped, or cannot follow its primary.
+    /// The replica has stopped, or cannot follow its primary.
     Fail,
 }
 
@@ -341,7 +341,7 @@ pub struct ClusterHealth {
 }
 
 impl ClusterHealth {
-    /// Judges a replica only on evidence, so that a node that has just started or is cut off hides nobody. A
+    /// Judges a replica only on evidence, so that a node that has just started or is cut off hides no node. A
     /// replica is measured against its leader, and so cannot be unreachable or behind without one.
     pub fn replica_health(&self, shard_id: ShardId, node_id: &NodeId) -> ReplicaHealth {
         let Some((node, group)) = self.nodes.get(node_id).zip(self.groups.get(&shard_id.group_id())) else {

@@ -15,7 +15,7 @@ pub struct ReadIndex {
     pub round: u64,
     /// The log up to here has every write that was acknowledged before the round started.
     pub index: LogIndex,
-    /// What else the reads of this round depend on.
+    /// The other state on which the reads of this round depend.
     pub leader: LeaderView,
 }
 
