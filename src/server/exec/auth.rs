@@ -1,6 +1,7 @@
 //! Authentication and ACL enforcement: which user a client runs as, and whether its commands are allowed.
 //! Users and rules are in `aikv_clients::acl`, and `server::users` changes them.
 
+use crate::cluster::Cluster;
 use crate::rejection::Rejection;
 use crate::server::Server;
 use crate::server::search::IndexAccess;
@@ -137,9 +138,15 @@ pub(crate) struct Auth<'a> {
     table: &'a CommandTable,
     tracking: &'a Tracking,
     blocked: &'a BlockedClients,
+    cluster: &'a Cluster,
     config: &'a Config,
     now: &'a Now,
 }
+
+/// A replaced node has the address of a member before it has the cluster's users. After `CLUSTERDOWN`, a
+/// cluster client reloads its slot map. After `WRONGPASS`, it would keep using this node.
+const NO_USERS_YET: CmdError =
+    CmdError::new("CLUSTERDOWN This node cannot check the login until it has joined its cluster");
 
 /// The state that describes a client in CLIENT LIST and the ACL log.
 pub(in crate::server) struct ClientLines<'a> {
@@ -160,6 +167,7 @@ impl Server {
             table: &self.table,
             tracking: &self.tracking,
             blocked: &self.blocked,
+            cluster: &self.cluster,
             config: &self.config,
             now: &self.time.now,
         }
@@ -295,7 +303,8 @@ impl Auth<'_> {
         let context = if client.multi.is_some() { DenialContext::Multi } else { DenialContext::Toplevel };
         self.log_denial(client, &args, DenialReason::Auth, context, args.get(0).to_vec(), name.to_vec());
         self.log_failed_login(client, name);
-        Err(error::WRONG_PASSWORD)
+        let awaits_users = self.config.cluster_wide_settings && self.cluster.is_waiting_for_cluster();
+        Err(if awaits_users { NO_USERS_YET } else { error::WRONG_PASSWORD })
     }
 
     fn log_failed_login(&self, client: &Client, name: &[u8]) {

@@ -181,6 +181,17 @@ fn cluster_wide_settings_are_backed_up_restored_and_kept_through_a_reset() {
 }
 
 #[test]
+fn node_that_waits_for_its_cluster_does_not_call_a_password_wrong() {
+    let secret = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&secret, "a secret of sufficient length").unwrap();
+    let seeds = format!("--cluster-seeds 127.0.0.1:1 --cluster-secret-file {}", secret.path().display());
+    for (is_on, error) in [("yes", "CLUSTERDOWN"), ("no", "WRONGPASS")] {
+        let node = start(&format!("{seeds} --cluster-wide-settings {is_on}"));
+        node.connect().line("AUTH app secret").assert_error(error);
+    }
+}
+
+#[test]
 fn user_that_another_node_deletes_during_its_busy_script_is_logged_out() {
     const SCRIPT: &[u8] = b"while not redis.call('info', 'commandstats'):find('dbsize') do end return 1";
     let cluster = start_shards(3);
