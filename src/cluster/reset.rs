@@ -123,11 +123,14 @@ impl ClusterState {
         }
     }
 
-    /// Returns the data member if a reset must keep its files, because no other node may have its keys.
+    /// Returns the data member if a reset must keep its files, because they may be the last copy of its keys.
+    ///
+    /// Among several nodes, only a serving primary or a removed node can rule that out. After a restart, any
+    /// other may have an outdated topology, keys in an unapplied log, and no news of the nodes that are down.
     pub(crate) fn member_to_keep(&self, keyspace: &Keyspace) -> Option<GroupMember> {
-        let is_last_copy =
-            (self.has_primary_copy() && keyspace.has_keys()) || self.check_other_copy(keyspace).is_err();
-        is_last_copy.then(|| GroupMember {
+        let can_tell = self.other_node_count() == 0 || self.is_primary() || self.is_forgotten();
+        let may_be_last_copy = !can_tell || (self.has_primary_copy() && keyspace.has_keys());
+        may_be_last_copy.then(|| GroupMember {
             group_id: ShardId::new(self.raft_status.shard_id.load(Ordering::Relaxed)).group_id(),
             member_id: self.shard.member_id(),
         })

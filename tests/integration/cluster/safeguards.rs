@@ -62,6 +62,20 @@ fn last_copy_is_reset_only_by_force_and_is_kept() {
     assert_eq!(text(rescue(&cluster.nodes[1]).connect().line("GET key")), "value");
 }
 
+/// A replica that has just started does not know yet that its primary is down.
+#[test]
+fn last_copy_is_kept_by_a_reset_right_after_a_restart() {
+    let mut cluster = Cluster::with_replicas(1);
+    cluster.run_ok(0, "SET key value");
+    wait_for_reply(&cluster, 1, "DBSIZE", "Int(1)");
+    for node in &mut cluster.nodes {
+        node.kill();
+    }
+    cluster.restart_with(1, &[]);
+    cluster.run_ok(1, "CLUSTER RESET FORCE");
+    assert_eq!(text(rescue(&cluster.nodes[1]).connect().line("GET key")), "value");
+}
+
 #[test]
 fn failed_reset_is_an_error() {
     let cluster = Cluster::start(1, &["--cluster-enabled", "yes"]);
