@@ -145,13 +145,17 @@ fn client_that_keeps_sending_shares_rounds_but_joins_none_that_has_started() {
         let (before, writer) = (rounds(), Conn::open(0, PortKind::Service));
         // The responses to node 1 are late, while node 2 lets the writes commit at once.
         world(|world| world.network.slow_link = Some((0, 1)));
+        let start_us = world(|world| world.now);
         for number in 0..200 {
             assert_eq!(writer.ask(&format!("SET key {number}")), "OK");
             conn.send("GET key");
             sleep_ms(1);
         }
+        // A round takes 20 ms. The first starts at once, and the last serves the reads that are left.
+        let max_rounds = (world(|world| world.now) - start_us) / 20_000 + 2;
         assert!((0..200).all(|number| conn.reply().parse::<u32>().unwrap() >= number));
-        assert!(rounds() < before + 100, "{} rounds", rounds() - before);
+        let used = rounds() - before;
+        assert!(used <= max_rounds && max_rounds < 100, "{used} rounds, but at most {max_rounds} fit");
     });
 }
 

@@ -245,6 +245,26 @@ fn acl_load_replaces_the_users_of_all_nodes_but_keeps_the_default_user() {
     });
 }
 
+/// Without the record, the user in the file would be back after a restart.
+#[test]
+fn node_that_has_saved_a_user_keeps_its_deletion_after_the_cluster_forgets_it() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    run_with(&[("aclfile", file.path().display().to_string().leak())], || {
+        for line in ["ACL SETUSER app on >secret", "ACL SAVE", "ACL DELUSER app"] {
+            assert!(!ask(1, line).contains("ERR"), "{line}");
+        }
+        // The cluster remembers only 1 MiB of deleted names.
+        for letter in ["a", "b", "c"] {
+            let name = letter.repeat(400_000);
+            call(0, &["ACL", "SETUSER", &name]).unwrap();
+            call(0, &["ACL", "DELUSER", &name]).unwrap();
+        }
+        let has_record = |idx| world(|world| world.server(idx).unwrap().acl.is_replicated(b"app"));
+        assert_eq!([0, 1].map(has_record), [false, true]);
+        std::fs::write(&file, "").unwrap();
+    });
+}
+
 #[test]
 fn joining_node_drops_its_own_settings() {
     run(|| {
