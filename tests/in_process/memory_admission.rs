@@ -311,3 +311,15 @@ fn without_memory_only_a_consumer_that_never_acknowledges_is_refused() {
     assert!(test.request(&read("lazy")).contains(NO_MEMORY));
     test.run(&format!("{}; XACK s g 1 2; {}", read("other"), read("lazy")));
 }
+
+/// Each entry that is read again is propagated as a command of its own, which repeats the key.
+#[test]
+fn pending_entries_are_reread_only_if_their_propagation_fits() {
+    let (mut test, key) = (Fixture::with_data(2000, "r('xadd', ARGV[1], i, 'f', i)"), value());
+    let read = |count: usize, id: &str| format!("XREADGROUP GROUP g c COUNT {count} STREAMS {key} {id}");
+    headroom::simulate(1 << 40);
+    test.run(&format!("XGROUP CREATE {key} g 0; {}", read(0, ">")));
+    headroom::simulate(FREE_BYTES);
+    assert!(test.request(&read(0, "0")).contains(NO_MEMORY));
+    test.run(&format!("{}; {}", read(10, "0"), read(0, "1990")));
+}

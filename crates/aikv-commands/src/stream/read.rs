@@ -490,13 +490,20 @@ fn reserve_deliveries(ctx: &Ctx<'_>, read: &ReadArgs<'_>, read_from: &[ReadFrom]
     let count = if read.count == 0 { usize::MAX } else { read.count };
     // MAXSIZE also bounds the number of entries, because each entry takes more than one byte.
     let count = [read.max.entries, read.max.bytes].into_iter().flatten().fold(count, usize::min);
-    let new_keys = read.keys().zip(read_from).filter(|(_, from)| matches!(from, ReadFrom::New));
-    for key in new_keys.map(|(at, _)| ctx.key(at)) {
+    for (at, from) in read.keys().zip(read_from) {
+        let key = ctx.key(at);
         let Some(entry) = ctx.ks.peek(ctx.db, key) else { continue };
         let stream = stream::view(&entry);
         let Some(group) = stream.group(group_name) else { continue };
-        let name_bytes = key.bytes.len() + group_name.len() + consumer.len();
-        let bytes_each = PENDING_ENTRY_BYTES + ctx.propagation_bytes(name_bytes);
+        let claim_bytes = ctx.propagation_bytes(key.bytes.len() + group_name.len() + consumer.len());
+        let owner = group.find_consumer(consumer).map(|id| group.consumer(id));
+        if let ReadFrom::After(after) = from {
+            // Rereading adds no pending entry, but propagates the new delivery count of each.
+            let ids = owner.zip(after.next()).map(|(owner, start)| owner.pending(start).take(count));
+            bytes += ids.map_or(0, Iterator::count) * claim_bytes;
+            continue;
+        }
+        let bytes_each = PENDING_ENTRY_BYTES + claim_bytes;
         let mut entries = count.min(stream.len() as usize);
         // So far, `entries` is only an upper bound. An exact count needs a scan, so compute it only if the
         // upper bound would use a large part of the budget.
@@ -507,7 +514,7 @@ fn reserve_deliveries(ctx: &Ctx<'_>, read: &ReadArgs<'_>, read_from: &[ReadFrom]
             entries = count.min(new.map_or(0, Iterator::count) + idle);
         }
         bytes += entries * bytes_each;
-        let pending = group.find_consumer(consumer).map_or(0, |id| group.consumer(id).pending_len());
+        let pending = owner.map_or(0, |owner| owner.pending_len());
         let is_large = pending > MAX_GUARANTEED_PENDING && headroom::pressure() != Pressure::Off;
         if is_large && !Request::running().can_allocate(bytes) {
             ctx.budget.exceed(Exceeded::Memory)?;
