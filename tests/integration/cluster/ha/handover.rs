@@ -391,6 +391,7 @@ fn change_leaders(service: &mut ServiceCluster, run: &Run, rng: &mut Rng) {
         service.cluster.nodes[victim].kill();
         service.restart(victim, &[]);
         service.wait_until_redundant();
+        service.wait_until_ports_are_open();
         run.wait_for_progress();
         run.crash_phase.fetch_add(1, SeqCst);
     }

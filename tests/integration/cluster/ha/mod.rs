@@ -62,10 +62,15 @@ impl ServiceCluster {
             service.cluster.nodes.push(service.spawn(index, &[]));
         }
         service.wait_until_redundant();
-        let is_open =
-            |index| !text(service.cluster.run(index, "INFO cluster")).contains("service_state:waiting");
-        wait_until("the service ports", || (0..3).all(is_open));
+        service.wait_until_ports_are_open();
         service
+    }
+
+    /// A node votes as soon as it runs, but opens its service port only when it has applied its log.
+    pub fn wait_until_ports_are_open(&self) {
+        let is_open =
+            |index| !text(self.cluster.run(index, "INFO cluster")).contains("service_state:waiting");
+        wait_until("the service ports", || (0..3).all(is_open));
     }
 
     fn empty() -> ServiceCluster {
