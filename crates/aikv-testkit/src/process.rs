@@ -43,11 +43,12 @@ pub struct ServerProcess {
 }
 
 impl ServerProcess {
-    /// Starts AiKv in `dir` and waits until it has loaded its data.
+    /// Starts AiKv in `dir` and waits until it has loaded its data. `AIKV_PROGRAM` selects another build.
     pub fn aikv(dir: &Path, args: &[&str]) -> ServerProcess {
         let base = ["--bind", "127.0.0.1", "--dir", dir.to_str().expect("a UTF-8 path")];
         // Cargo puts test binaries in `deps`, one level below the server binary.
-        let program = std::env::current_exe().expect("the test binary has a path").with_file_name("../aikv");
+        let default = std::env::current_exe().expect("the test binary has a path").with_file_name("../aikv");
+        let program = std::env::var_os("AIKV_PROGRAM").map_or(default, PathBuf::from);
         let program = program.canonicalize().expect("the server is built");
         ServerProcess::start(&program.to_string_lossy(), dir, &[&base, args].concat(), Readiness::Serving)
     }
