@@ -110,8 +110,10 @@ fn diagnosis_works_while_node_loads() {
     let args: Vec<&str> = args.split_whitespace().collect();
     cluster.nodes[1] = ServerProcess::start(AIKV, cluster.dirs[1].path(), &args, Readiness::Logged);
     assert_eq!(cluster.run(1, "CLUSTER MYSHARDID"), shard_id);
-    wait_until("the load", || format!("{:?}", cluster.run(0, "CLUSTER SHARDS")).contains("loading"));
     let mut client = cluster.nodes[1].connect();
+    // Node 0 may still have a report of the first load.
+    wait_until("the load", || client.info("loading") == "1");
+    wait_until("the report", || format!("{:?}", cluster.run(0, "CLUSTER SHARDS")).contains("loading"));
     for name in ["INFO", "NODES", "MYID", "MYSHARDID", "LINKS", "RAFT"] {
         client.send_raw(format!("CLUSTER {name}\r\n").as_bytes());
     }

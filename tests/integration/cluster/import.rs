@@ -400,7 +400,8 @@ fn cutover_keeps_following_after_no_and_fails_at_the_end_of_the_input() {
 
 #[test]
 fn cutover_needs_room_before_its_question_and_tolerates_a_full_cache_at_its_end() {
-    let (source, options) = ([start("")], "--maxmemory 5mb --maxmemory-policy allkeys-lru");
+    let options = "--maxmemory 5mb --maxmemory-policy allkeys-lru --debug-cold-values no";
+    let source = [start("--debug-cold-values no")];
     run(&source, &["DEBUG POPULATE 200 key 50000"]);
     Import::start(&address(&source[0]), &start(options), CUTOVER).expect(false, "does not fit");
     for (percent, is_success, message) in [(60, false, "Resumed the writes"), (88, true, "Verified")] {

@@ -153,10 +153,10 @@ fn repeated_failovers_leave_two_newest_copies_and_largest_one() {
 #[test]
 fn full_resync_is_refused_while_data_cannot_be_kept() {
     let (wrong, dir) = (primary_with(2), TempDir::new().unwrap());
-    let server = ServerProcess::aikv(dir.path(), MEMORY);
+    let server = ServerProcess::aikv(dir.path(), &[MEMORY, &["--snapshot-method", "thread"]].concat());
     let mut client = server.connect();
     fill(&mut client, "key", 7);
-    // A directory in the place of the temporary file makes a save fail.
+    // A directory in the place of the temporary file makes a save fail. A fork would choose another name.
     let pid = client.info("process_id");
     let obstacles = ["temp", "temp-bg"].map(|prefix| dir.path().join(format!("{prefix}-{pid}.rdb")));
     for obstacle in &obstacles {

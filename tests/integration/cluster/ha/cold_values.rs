@@ -14,7 +14,7 @@ fn wait_for_digest(service: &ServiceCluster, digest: &Reply) {
 
 #[test]
 fn tiered_data_survives_a_failover_a_replaced_node_a_backup_and_a_restore() {
-    let mut service = ServiceCluster::start(&words(TIER));
+    let mut service = ServiceCluster::start(&words(&format!("{TIER} --debug-cold-values no")));
     let old = service.leader(&[0, 1, 2]);
     write(&mut service.connect(old), 0..KEYS);
     service.cluster.nodes[old].kill();

@@ -390,6 +390,8 @@ fn change_leaders(service: &mut ServiceCluster, run: &Run, rng: &mut Rng) {
         let victim = rng.below(3) as usize;
         service.cluster.nodes[victim].kill();
         service.restart(victim, &[]);
+        // Until it has replied, the command can still take the leadership from a later handover.
+        next.read();
         service.wait_until_redundant();
         service.wait_until_ports_are_open();
         run.wait_for_progress();
