@@ -340,12 +340,14 @@ fn settings_that_differ_for_minutes_are_reported_without_their_values() {
                 "raft_difference2:node=10.0.0.3:7000,setting=users",
             ];
             assert_eq!(reported, expected);
-            expect_warnings(&["setting_differs"])?;
+            // The clocks may have drifted apart by now, which causes another warning.
+            let is_warning = || call(0, &["INFO", "health"]).unwrap().text().contains("setting_differs");
+            expect_within(10_000, "warning", is_warning)?;
             assert!(has_risk(2, "'users' differs between the nodes 10.0.0.3:7000 and 10.0.0.1:7000"));
             call(2, &["CONFIG", "SET", "maxmemory-policy", "noeviction", "protected-mode", "yes"])?;
             call(2, &["ACL", "DELUSER", "app"])?;
             expect_within(35_000, "agreement", || !has_risk(0, "differs") && !has_risk(2, "differs"))?;
-            expect_warnings(&[])
+            expect_within(10_000, "end of the warning", || !is_warning())
         })
     });
 }

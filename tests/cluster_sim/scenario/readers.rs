@@ -130,8 +130,9 @@ fn clients_and_pipelines_share_rounds() {
         let count = |field| info_field(1, field).parse::<u64>().unwrap();
         let before = count("reader_rounds");
         world(|world| world.distance_us = 1_000);
-        for conn in [(); 20].map(|()| reader(1).send(&["GET key"; 100].join("\r\n"))) {
-            assert!((0..100).all(|_| conn.reply() == "old"));
+        // A GET would be admitted and counted again after it has waited for a cold value.
+        for conn in [(); 20].map(|()| reader(1).send(&["TYPE key"; 100].join("\r\n"))) {
+            assert!((0..100).all(|_| conn.reply() == "string"));
         }
         assert!(count("reader_rounds") <= before + 3);
         assert_eq!(count("reader_requests"), 2_000);
