@@ -71,8 +71,7 @@ impl Conn {
     }
 
     pub fn reply(self) -> String {
-        let has_input = || world(|world| !world.connections[&self.0].input.is_empty());
-        assert!(step_until(REPLY_TIMEOUT, || has_input() || self.is_closed()), "no reply");
+        assert!(step_until(REPLY_TIMEOUT, || self.has_input() || self.is_closed()), "no reply");
         world(|world| {
             let input = &mut world.connections.get_mut(&self.0).unwrap().input;
             let mut rest = &input[..];
@@ -80,6 +79,10 @@ impl Conn {
             *input = rest.to_vec();
             reply
         })
+    }
+
+    pub fn has_input(self) -> bool {
+        world(|world| !world.connections[&self.0].input.is_empty())
     }
 
     pub fn ask(self, line: &str) -> String {

@@ -285,10 +285,11 @@ fn connections_stay_open_through_leader_changes() {
         let blocked = [0, 1, 2].map(|idx| reader(idx).send("XREAD BLOCK 0 STREAMS events $"));
         let busy = [0, 1, 2].map(reader);
         for successor in [1, 2] {
-            Conn::open(successor, PortKind::Node).send("CLUSTER FAILOVER");
-            while info_field(successor, "role") != "master" {
+            let failover = Conn::open(successor, PortKind::Node).send("CLUSTER FAILOVER");
+            while !failover.has_input() {
                 assert_eq!(busy.map(|conn| conn.send("GET key")).map(Conn::reply), ["old"; 3]);
             }
+            assert_eq!(failover.reply(), "OK");
         }
         sleep_ms(100);
         world(|world| world.kill(2));
