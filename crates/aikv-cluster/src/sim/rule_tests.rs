@@ -11,11 +11,12 @@ use raft::eraftpb::EntryType;
 /// Runs with the given rule disabled. The error describes the violated property.
 type Scenario = fn(Option<SafetyRule>) -> Result<(), String>;
 
-const SCENARIOS: [(SafetyRule, Scenario); 4] = [
+const SCENARIOS: [(SafetyRule, Scenario); 5] = [
     (SafetyRule::CommitIndexWithLog, power_loss_revives_overwritten_entries),
     (SafetyRule::RecoverLostTail, power_loss_revives_overwritten_entries),
     (SafetyRule::SyncConfChanges, power_loss_follows_a_promotion),
     (SafetyRule::DelayRemoval, voters_crash_after_a_removal),
+    (SafetyRule::NoLeaseAfterTransfer, leader_misses_the_election_of_its_successor),
 ];
 
 #[test]
@@ -123,6 +124,21 @@ fn voters_crash_after_a_removal(disabled: Option<SafetyRule>) -> Result<(), Stri
     for idx in 0..3 {
         sim.machines[idx].disk.queue.clear();
         sim.kill(idx);
+    }
+    sim.finish()
+}
+
+/// A transfer starts its election late, and the old leader hears nothing of it. The promises that the
+/// followers have made to that leader have not expired.
+fn leader_misses_the_election_of_its_successor(disabled: Option<SafetyRule>) -> Result<(), String> {
+    let mut sim = start(3, disabled);
+    sim.network.timeout_now_delay_us = 50_000;
+    sim.transfer_leadership(1);
+    sim.run_for(40_000);
+    sim.isolate(0, Traffic::Incoming);
+    sim.run_until(|sim| sim.group(1).is_leader());
+    if sim.group(0).lease_expiry_us().is_some_and(|expiry_us| sim.local_time_us(0) < expiry_us) {
+        return Err("a deposed leader has a lease".to_owned());
     }
     sim.finish()
 }

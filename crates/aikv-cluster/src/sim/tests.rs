@@ -645,7 +645,6 @@ const RULE_PROFILES: &[(SafetyRule, FaultProfile)] = &[
     (SafetyRule::Lease, FaultProfile::SplitBrain),
     (SafetyRule::LeaseFromSendTime, FaultProfile::SplitBrain),
     (SafetyRule::VoteBlackout, FaultProfile::SplitBrain),
-    (SafetyRule::NoLeaseAfterTransfer, FaultProfile::SplitBrain),
     (SafetyRule::UndoUncommitted, FaultProfile::All),
     (SafetyRule::SnapshotAfterCommit, FaultProfile::All),
     (SafetyRule::SnapshotMembership, FaultProfile::Membership),
