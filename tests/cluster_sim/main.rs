@@ -42,7 +42,8 @@ fn run_seeds(default: u64, max_seeds: u64, scenario: impl Fn(u64) -> Result<worl
     prepare_hashes();
     let (first, count) = (env_or("AIKV_SEED", 1), env_or("AIKV_SEEDS", test_size(1, default)).min(max_seeds));
     for seed in first..first + count {
-        if let Err(error) = scenario(seed) {
+        let outcome = catch_unwind(AssertUnwindSafe(|| scenario(seed)));
+        if let Err(error) = outcome.unwrap_or_else(|_| Err("the panic above".to_owned())) {
             panic!("AIKV_SEED={seed}: {error}");
         }
     }
