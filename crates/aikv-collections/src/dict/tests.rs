@@ -581,8 +581,13 @@ fn scan_order_of_one_table_does_not_cluster_another() {
     while cursor < 1 << (48 - 9) {
         cursor = scanned.scan(cursor, 100, &mut |item| chosen.push(item.key().to_vec()));
     }
-    let baseline = lookup_cost(&filled::<false>(&all[..chosen.len()]), &all[..chosen.len()]);
-    let cost = lookup_cost(&filled::<false>(&chosen), &chosen);
+    // The cost of a small table varies with its seed, so take the median of several tables.
+    let median_cost = |keys: &[Vec<u8>]| {
+        let mut costs = [(); 9].map(|()| lookup_cost(&filled::<false>(keys), keys));
+        costs.sort_by(f64::total_cmp);
+        costs[costs.len() / 2]
+    };
+    let (cost, baseline) = (median_cost(&chosen), median_cost(&all[..chosen.len()]));
     assert!(cfg!(miri) || cost < 1.15 * baseline, "{} members: {cost}, others {baseline}", chosen.len());
 }
 
