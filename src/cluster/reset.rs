@@ -128,8 +128,8 @@ impl ClusterState {
     /// Among several nodes, only a serving primary or a removed node can rule that out. After a restart, any
     /// other may have an outdated topology, keys in an unapplied log, and no news of the nodes that are down.
     pub(crate) fn member_to_keep(&self, keyspace: &Keyspace) -> Option<GroupMember> {
-        let can_tell = self.other_node_count() == 0 || self.is_primary() || self.is_forgotten();
-        let may_be_last_copy = !can_tell || (self.has_primary_copy() && keyspace.has_keys());
+        let is_certain = self.other_node_count() == 0 || self.is_primary() || self.is_forgotten();
+        let may_be_last_copy = !is_certain || (self.has_primary_copy() && keyspace.has_keys());
         may_be_last_copy.then(|| GroupMember {
             group_id: ShardId::new(self.raft_status.shard_id.load(Ordering::Relaxed)).group_id(),
             member_id: self.shard.member_id(),

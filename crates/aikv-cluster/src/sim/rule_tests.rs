@@ -128,7 +128,7 @@ fn voters_crash_after_a_removal(disabled: Option<SafetyRule>) -> Result<(), Stri
     sim.finish()
 }
 
-/// A transfer starts its election late, and the old leader hears nothing of it. The promises that the
+/// A transfer starts its election late, and the old leader receives no more messages. The promises that the
 /// followers have made to that leader have not expired.
 fn leader_misses_the_election_of_its_successor(disabled: Option<SafetyRule>) -> Result<(), String> {
     let mut sim = start(3, disabled);
