@@ -72,8 +72,13 @@ fn last_copy_is_kept_by_a_reset_right_after_a_restart() {
         node.kill();
     }
     cluster.restart_with(1, &[]);
-    cluster.run_ok(1, "CLUSTER RESET FORCE");
-    assert_eq!(text(rescue(&cluster.nodes[1]).connect().line("GET key")), "value");
+    let reply = cluster.run(1, "CLUSTER RESET FORCE");
+    if reply == ok() {
+        assert_eq!(text(rescue(&cluster.nodes[1]).connect().line("GET key")), "value");
+    } else {
+        // The node may have applied the key, but not yet the topology in which it is a replica.
+        reply.assert_error("master nodes containing keys");
+    }
 }
 
 #[test]
