@@ -226,22 +226,47 @@ mod tests {
     use aikv_cluster::raft_group::{MemberKind, MemberLog, WalBatch};
     use raft::eraftpb::Entry;
 
+    fn open_wals(dir: &tempfile::TempDir) -> Wals {
+        let wal = Wal::open(dir.path(), GroupId(1), MemberId(1), MemberKind::Witness, &MemberLog::default());
+        Wals::from([(MemberId(1), wal.expect("open"))])
+    }
+
+    fn write_entry(wals: &mut Wals, index: u64) {
+        let entries = vec![Entry { index, term: 1, ..Entry::default() }];
+        let wal = wals.get_mut(&MemberId(1)).expect("the member");
+        wal.write(&WalBatch { entries, ..WalBatch::default() }).expect("write");
+    }
+
+    #[test]
+    fn write_during_an_fsync_gets_another_one() {
+        let dir = tempfile::tempdir().expect("temp dir");
+        let mut wals = open_wals(&dir);
+        let (mut fsyncer, rounds, completions) = Fsyncer::new(0);
+        // The WAL fsyncs its first write by itself.
+        write_entry(&mut wals, 1);
+        write_entry(&mut wals, 2);
+        fsyncer.poll(&mut wals, 1_000_000);
+        write_entry(&mut wals, 3);
+        for now_us in [2_000_000, 3_000_000] {
+            completions.send(()).expect("the round finishes");
+            fsyncer.poll(&mut wals, now_us);
+        }
+        assert_eq!(rounds.try_iter().count(), 2, "one round for each write, and none without a write");
+    }
+
     /// The test plays an fsync thread that has ended, so a wait for it returns `None` instead of blocking.
     #[test]
     fn entries_are_acknowledged_only_while_the_oldest_unsynced_write_is_recent() {
-        let (dir, id) = (tempfile::tempdir().expect("temp dir"), MemberId(1));
-        let wal = Wal::open(dir.path(), GroupId(1), id, MemberKind::Witness, &MemberLog::default());
-        let mut wals = Wals::from([(id, wal.expect("open"))]);
+        let dir = tempfile::tempdir().expect("temp dir");
+        let mut wals = open_wals(&dir);
         let (mut fsyncer, rounds, completions) = Fsyncer::new(0);
         completions.send(()).expect("the first round finishes");
         drop(completions);
         let mut index = 0;
         let mut is_acknowledged_at = |ms: u64| {
             index += 1;
-            let entries = vec![Entry { index, term: 1, ..Entry::default() }];
             fsyncer.poll(&mut wals, ms * 1000);
-            let wal = wals.get_mut(&id).expect("the member");
-            wal.write(&WalBatch { entries, ..WalBatch::default() }).expect("write");
+            write_entry(&mut wals, index);
             fsyncer.wait_if_behind(&mut wals, || ms * 1000).is_some()
         };
         // The round at 2000 ms never finishes, and its oldest write is from 1000 ms.

@@ -304,6 +304,7 @@ fn nodes_fsync_their_logs_their_snapshots_and_what_they_set_aside() {
         "mkdir cluster*/0-*, fsync cluster*",
         "fsync log.1.1.1, create .state.*",
         "link member/snapshot, fsync member, fsync history/*.partial, rename history/*, fsync history",
+        "fsync saved-*.part.rdb, rename saved-*.rdb, fsync cluster*",
         // The log up to a snapshot is durable before that snapshot.
         "fsync history, fsync *, create .snapshot.*",
         "create fsync-failed, fsync cluster*",

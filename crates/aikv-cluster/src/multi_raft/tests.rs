@@ -3,9 +3,11 @@
 use super::*;
 use crate::ids::{GroupId, MemberId, MigrationId, ProposalId, ShardId, SlotRange};
 use crate::raft_group::storage::MAX_ENTRY_BYTES;
-use crate::raft_group::{ApplyResult, ApplyTask, SnapshotSource};
+use crate::raft_group::{ApplyResult, ApplyTask, MemberKind, SnapshotSource, WalBatch};
+use crate::topology::settings::SettingsChange;
 use crate::topology::{JoiningNode, TopologyError};
 use raft::eraftpb::Entry;
+use std::ops::ControlFlow;
 
 struct TestNode {
     raft: MultiRaft,
@@ -477,4 +479,90 @@ fn missing_snapshot_is_fatal_only_if_nothing_has_replaced_it() {
     assert_eq!(report(MemberId(12), "of-a-dropped-member.rdb"), None);
     assert_eq!(report(MemberId(13), "superseded.rdb"), Some("load"));
     assert_eq!(report(MemberId(13), "current.rdb"), Some("fatal"));
+}
+
+#[test]
+fn only_the_entry_of_a_settings_change_is_recognized_as_one() {
+    let is_recognized = |change: TopologyChange| {
+        SettingsChange::is_in_entry(meta_group::encode_entry(&"{a".into(), 1, &change).as_bytes())
+    };
+    assert!(is_recognized(TopologyChange::Configure(TestNode::topology().settings.begin_change())));
+    assert!(!is_recognized(TopologyChange::BeginImport(MigrationId(1))));
+    assert!(!SettingsChange::is_in_entry(b""));
+}
+
+/// A driver that records the steps of a pass.
+struct StepRecorder {
+    node: TestNode,
+    skipped_ticks: Vec<u64>,
+    steps: Vec<&'static str>,
+}
+
+impl StepRecorder {
+    fn run_pass(skipped_ticks: Vec<u64>, mut ready: MultiRaftReady) -> Vec<&'static str> {
+        let mut recorder = StepRecorder { node: TestNode::new(), skipped_ticks, steps: Vec::new() };
+        run_pass(&mut recorder, &mut ready);
+        recorder.steps.dedup();
+        recorder.steps
+    }
+}
+
+impl RaftDriver for StepRecorder {
+    fn state(&mut self) -> DriverState<'_> {
+        DriverState { raft: &mut self.node.raft, status: &self.node.status }
+    }
+
+    fn now_us(&self) -> u64 {
+        self.node.now_us
+    }
+
+    fn take_skipped_tick(&mut self, _now_us: u64) -> Option<u64> {
+        self.skipped_ticks.pop().inspect(|_| self.steps.push("skipped tick"))
+    }
+
+    fn take_due_tick(&mut self, _now_us: u64) -> bool {
+        false
+    }
+
+    fn on_tick(&mut self, _now_us: u64) {}
+
+    fn receive_messages(&mut self, _ready: &mut MultiRaftReady) {
+        self.steps.push("messages");
+    }
+
+    fn receive_inputs(&mut self, _ready: &mut MultiRaftReady) -> ControlFlow<()> {
+        ControlFlow::Continue(())
+    }
+
+    fn submit(&mut self, job: WalJob) {
+        self.steps.push(match job {
+            WalJob::KeepMember(_) => "keep",
+            WalJob::Write(_) => "write",
+            WalJob::RemoveMember(_) | WalJob::RemoveSnapshot(_) => "remove",
+        });
+    }
+
+    fn dispatch(&mut self, _now_us: u64, _ready: &mut MultiRaftReady) {}
+}
+
+/// Otherwise a tick from before a heartbeat would shorten the promise that the heartbeat starts.
+#[test]
+fn pass_counts_skipped_ticks_before_it_reads_messages() {
+    let steps = StepRecorder::run_pass(vec![500_000; 2], MultiRaftReady::default());
+    assert_eq!(steps[..2], ["skipped tick", "messages"]);
+}
+
+/// Otherwise a crash in between could leave neither the old member nor its replacement.
+#[test]
+fn pass_keeps_files_before_it_writes_and_deletes_them_afterward() {
+    let (group_id, member_id) = (GroupId(1), MemberId(1));
+    let batch = WalBatch { entries: vec![Entry::default()], ..WalBatch::default() };
+    let ready = MultiRaftReady {
+        kept_members: vec![GroupMember { group_id, member_id }],
+        wal_batches: vec![MemberBatch { group_id, member_id: MemberId(2), kind: MemberKind::Data, batch }],
+        dropped_members: vec![GroupMember { group_id, member_id }],
+        obsolete_files: vec!["old.rdb".into()],
+        ..MultiRaftReady::default()
+    };
+    assert_eq!(StepRecorder::run_pass(Vec::new(), ready), ["messages", "keep", "write", "remove"]);
 }

@@ -2,7 +2,7 @@
 //! contents are opaque here. The proposing node computes a change from one revision, and the topology accepts
 //! the change only if that revision is still current.
 
-use super::TopologyError;
+use super::{TopologyChange, TopologyError};
 use crate::byte_string::ByteString;
 use crate::ids::Revision;
 use aikv_sys::util::digest::sha256_hex;
@@ -60,12 +60,13 @@ pub struct SettingsChange {
 }
 
 impl SettingsChange {
-    /// Returns true if this entry of the metadata log holds such a change, without decoding the entry.
+    /// Returns true if this entry of the metadata log holds such a change.
     pub(crate) fn is_in_entry(entry: &[u8]) -> bool {
-        const START: &[u8] = br#"{"configure":"#;
-        // The entry is an object, whose first nested object is the change.
-        let mut objects = entry.iter().enumerate().filter(|(_, byte)| **byte == b'{');
-        objects.nth(1).is_some_and(|(start, _)| entry[start..].starts_with(START))
+        #[derive(Deserialize)]
+        struct Entry {
+            change: TopologyChange,
+        }
+        matches!(serde_json::from_slice(entry), Ok(Entry { change: TopologyChange::Configure(_) }))
     }
 
     /// Sets a user. `command_digest` is what [`SharedSettings::is_latest_command`] will recognize.
