@@ -33,7 +33,8 @@
 # Long runs, which docs/development.md describes:
 #   make stress           Run competing loads on AiKv and on Redis, and fail if AiKv is much worse
 #                         [MINUTES=10] [SEED=N] [PAIRS=none|'TAG...'] [MODE=ha] [BINARY=FILE]
-#   make sim              Simulate Raft groups, clusters and the event loop [SEED=N|random] [SEEDS=10000]
+#   make sim              Simulate Raft groups, clusters and the event loop [MINUTES=10] [SEED=N|random]
+#                         [SCENARIO=swarm]
 #   make test-partitions  Run real clusters under network partitions [AIKV_SECONDS=90]. Needs root
 #   make test-power       Start from the states that power cuts leave on ext4 [STATES=40] [SEED=N|random]
 #                         [TESTS='-k NAME'] [BINARY=FILE]. Needs root and python3-fusepy
@@ -191,7 +192,7 @@ ifeq ($(SEED),random)
 override SEED := $(strip $(shell od -An -N4 -tu4 /dev/urandom))
 endif
 SEEDED = AIKV_SEED=$(or $(SEED),1)
-OR_SHOW_COMMAND = || { echo "To repeat this run: make $@ SEED=$(or $(SEED),1)$(if $(filter sim,$@), SEEDS=$(SEEDS))"; exit 1; }
+OR_SHOW_COMMAND = || { echo "To repeat this run: make $@ SEED=$(or $(SEED),1)$(if $(MINUTES), MINUTES=$(MINUTES))"; exit 1; }
 
 # The other variables reach the program through the environment.
 .PHONY: stress test-partitions
@@ -249,15 +250,20 @@ sanitize-threads:
 miri:
 	MIRIFLAGS='-Zmiri-disable-isolation -Zmiri-ignore-leaks' $(CARGO) +nightly miri test -p aikv-collections --lib
 
-SEEDS ?= 10000
-# A separate directory keeps the tests from overwriting the binary of `make`.
-OPTIMIZED := --profile release --target-dir $(TARGET)/optimized
-
-# The first two commands run the simulators of one Raft group and of declarative bootstrap.
+# The simulators of one Raft group and of declarative bootstrap run first, and then the scripted scenarios of whole
+# clusters. The random scenarios get the rest of the time. SCENARIO selects one of those, and skips all else.
+SIM_MINUTES = $(or $(MINUTES),10)
+SIM = AIKV_FULL=1 $(SEEDED) $(CARGO) test --profile sim --package=aikv --package=aikv-cluster
+SIM_START = $(TARGET)/sim/start
 sim:
-	$(SEEDED) AIKV_SEEDS=$(SEEDS) $(CARGO) test $(OPTIMIZED) -p aikv-cluster --lib -- --nocapture sim:: $(OR_SHOW_COMMAND)
-	$(CARGO) test $(OPTIMIZED) -p aikv-cluster --lib -- --ignored --nocapture every_rule_is_needed
-	$(SEEDED) AIKV_SEEDS=$(SEEDS) $(CARGO) test $(OPTIMIZED) --test cluster_sim -- --include-ignored --nocapture $(OR_SHOW_COMMAND)
+	$(SIM) --lib --test cluster_sim --no-run
+	date +%s >$(SIM_START)
+ifndef SCENARIO
+	AIKV_SEEDS=$$((20 + 20 * $(SIM_MINUTES))) $(SIM) -p aikv-cluster --lib -- --include-ignored sim:: $(OR_SHOW_COMMAND)
+	$(SIM) --test cluster_sim -- --include-ignored --skip=explore:: $(OR_SHOW_COMMAND)
+endif
+	AIKV_SCENARIO=$(SCENARIO) AIKV_SECONDS=$$((60 * $(SIM_MINUTES) + $$(cat $(SIM_START)) - $$(date +%s))) \
+		$(SIM) --test cluster_sim -- --ignored --nocapture explore::
 
 clean:
 	$(CARGO) clean

@@ -126,7 +126,9 @@ impl DerefMut for TestServer {
 }
 
 pub mod net {
-    pub use crate::net::{ClientSocket, Event, FIRST_LISTENER_TOKEN, Host, Poller, Reactor, Wake, Worker};
+    pub use crate::net::{
+        ClientSocket, Event, FIRST_LISTENER_TOKEN, Host, Poller, Reactor, Ticker, Wake, Worker,
+    };
     pub use crate::server::ending::PeerState;
 }
 

@@ -16,7 +16,7 @@ jobs:
         include:
           - target: test-full
           - target: test-containers
-          - {target: sim, variables: SEED=random SEEDS=2000}
+          - {target: sim, variables: SEED=random MINUTES=120}
           - {target: fuzz, variables: SEED=random}
           - target: fuzz-guided
           - target: sanitize

@@ -39,6 +39,7 @@ use aikv_sys::log;
 use aikv_sys::util::text::io_error_text;
 use aikv_tls::TlsContext;
 pub use blocking_conn::dial;
+pub use cluster::Ticker;
 use connection::Connection;
 use io_threads::IoThreads;
 pub use io_threads::Worker;

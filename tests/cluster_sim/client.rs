@@ -14,7 +14,7 @@ pub const KEYS: [&str; 5] = ["alpha", "beta", "gamma", "{delta}1", "{delta}2"];
 /// Number of workers. The last one reads from replicas.
 pub const WORKERS: usize = 5;
 /// Time after which a worker abandons an operation.
-const CLIENT_TIMEOUT_US: u64 = 900_000;
+pub const CLIENT_TIMEOUT_US: u64 = 900_000;
 
 /// Converts an array reply to a list of numbers.
 pub fn numbers(reply: &RespReply) -> Option<Vec<u32>> {
@@ -52,7 +52,7 @@ impl Worker {
 }
 
 /// Error codes that guarantee that the command had no effect and may be retried.
-const RETRYABLE_ERRORS: [&str; 6] =
+pub const RETRYABLE_ERRORS: [&str; 6] =
     ["MISCONF", "TRYAGAIN", "CLUSTERDOWN", "LOADING", "MASTERDOWN", "READONLY"];
 
 impl World {

@@ -12,11 +12,13 @@
 //! - `service_port`: the part of that iteration that serves relayed clients.
 //! - `client`: the workers.
 //! - `scenario`: the scenarios, the operator and the final checks.
+//! - `explore`: runs new seeds of the random scenarios for a given time.
 //! - `event_loop`: a separate simulation, of one server's real event loop on the same model of TCP.
 #![allow(clippy::unwrap_used)] // test helpers may unwrap
 
 mod client;
 mod event_loop;
+mod explore;
 mod node;
 mod scenario;
 mod service_port;
@@ -37,16 +39,25 @@ fn prepare_hashes() {
     aikv_collections::hash::enable_slot_hashes();
 }
 
-/// Runs a scenario with one seed (`default` in a full run), or with `AIKV_SEEDS` seeds up to `max_seeds`.
-fn run_seeds(default: u64, max_seeds: u64, scenario: impl Fn(u64) -> Result<world::SimStats, String>) {
+/// Runs one seed of a scenario. A panic counts as an error.
+fn run_seed(
+    seed: u64,
+    scenario: impl Fn(u64) -> Result<world::SimStats, String>,
+) -> Result<world::SimStats, String> {
     prepare_hashes();
-    let (first, count) = (env_or("AIKV_SEED", 1), env_or("AIKV_SEEDS", test_size(1, default)).min(max_seeds));
+    let outcome = catch_unwind(AssertUnwindSafe(|| scenario(seed)));
+    outcome.unwrap_or_else(|_| Err("the panic above".to_owned()))
+}
+
+/// Runs a scenario with one seed, with `full_count` seeds in a full run, or with `AIKV_SEEDS` seeds. Returns
+/// the sum of the counters.
+fn run_seeds(full_count: u64, scenario: impl Fn(u64) -> Result<world::SimStats, String>) -> world::SimStats {
+    let (first, count) = (env_or("AIKV_SEED", 1), env_or("AIKV_SEEDS", test_size(1, full_count)));
+    let mut total = world::SimStats::default();
     for seed in first..first + count {
-        let outcome = catch_unwind(AssertUnwindSafe(|| scenario(seed)));
-        if let Err(error) = outcome.unwrap_or_else(|_| Err("the panic above".to_owned())) {
-            panic!("AIKV_SEED={seed}: {error}");
-        }
+        total.add(&run_seed(seed, &scenario).unwrap_or_else(|error| panic!("AIKV_SEED={seed}: {error}")));
     }
+    total
 }
 
 /// Seeds that have exposed bugs.
@@ -54,53 +65,43 @@ const REGRESSION_SEEDS: &[u64] = &[330, 367, 382, 878, 911, 1102, 2348, 2436, 56
 
 #[test]
 fn minority_recovers_with_forced_takeover() {
-    run_seeds(4, 100, failures::run_forced_takeover);
+    run_seeds(4, failures::run_forced_takeover);
 }
 
 #[test]
 fn nodes_converge_after_power_loss_everywhere() {
-    prepare_hashes();
-    let (first, count) = (env_or("AIKV_SEED", 1), env_or("AIKV_SEEDS", test_size(1, 8)).min(1000));
-    let mut total = world::SimStats::default();
-    for seed in first..first + count {
-        match failures::run_power_loss(seed) {
-            Ok(stats) => total.add(&stats),
-            Err(error) => panic!("AIKV_SEED={seed}: {error}"),
-        }
-    }
-    println!("{count} seeds from {first}: {total:?}");
-    assert!(count < 8 || total.replaced_members > 0);
-    assert!(count < 8 || total.kept_members > 0);
+    let total = run_seeds(8, failures::run_power_loss);
+    assert!(total.seeds < 8 || (total.replaced_members > 0 && total.kept_members > 0), "{total:?}");
 }
 
 #[test]
 fn ha_mode_history_is_linearizable_in_several_databases() {
-    run_seeds(4, 10_000, failures::run_ha_mode);
+    run_seeds(4, failures::run_ha_mode);
 }
 
 #[test]
 fn ha_mode_handover_replies_to_every_executed_write() {
-    run_seeds(1, u64::MAX, failures::run_ha_mode_handovers);
+    run_seeds(1, failures::run_ha_mode_handovers);
 }
 
 #[test]
 fn one_broken_link_marks_no_node_as_failed() {
-    run_seeds(8, 1000, failures::run_with_broken_link);
+    run_seeds(8, failures::run_with_broken_link);
 }
 
 #[test]
 fn merge_includes_briefly_partitioned_nodes() {
-    run_seeds(4, 1000, failures::run_merge_with_partition);
+    run_seeds(4, failures::run_merge_with_partition);
 }
 
 #[test]
 fn primary_with_slow_disk_fails_over() {
-    run_seeds(8, 1000, failures::run_with_slow_disk);
+    run_seeds(8, failures::run_with_slow_disk);
 }
 
 #[test]
 fn one_stalled_disk_keeps_cluster_available() {
-    run_seeds(8, 1000, failures::run_with_stalled_disk);
+    run_seeds(8, failures::run_with_stalled_disk);
 }
 
 #[test]
@@ -114,35 +115,9 @@ fn topology_change_reaches_200_nodes_within_a_second() {
 
 #[test]
 fn history_is_linearizable_under_faults_and_migrations() {
-    prepare_hashes();
-    let (first, count, step) =
-        (env_or("AIKV_SEED", 1), env_or("AIKV_SEEDS", test_size(1, 6)), env_or("AIKV_STEP", 1));
-    let regressions = REGRESSION_SEEDS.iter().copied().take(test_size(1, usize::MAX));
-    let regressions = regressions.filter(|_| std::env::var("AIKV_SEED").is_err());
-    let (mut total, mut failed) = (world::SimStats::default(), Vec::new());
-    for seed in regressions.chain((0..count).map(|i| first + i * step)) {
-        let outcome = catch_unwind(AssertUnwindSafe(|| failures::run(seed)));
-        let text = |panic: Box<dyn std::any::Any + Send>| match panic.downcast::<String>() {
-            Ok(text) => *text,
-            Err(other) => other.downcast_ref::<&str>().map_or("a panic", |text| text).to_owned(),
-        };
-        match outcome.unwrap_or_else(|panic| Err(text(panic))) {
-            Ok(stats) => {
-                total.add(&stats);
-                if seed % 250 == 0 {
-                    println!("up to seed {seed}: {total:?}");
-                }
-            }
-            Err(error) => {
-                println!("AIKV_SEED={seed}: {error}");
-                failed.push(seed);
-            }
-        }
-        if failed.len() > 9 {
-            break;
-        }
+    for &seed in REGRESSION_SEEDS.iter().take(test_size(1, usize::MAX)) {
+        run_seed(seed, failures::run).unwrap_or_else(|error| panic!("AIKV_SEED={seed}: {error}"));
     }
-    println!("{count} seeds from {first}: {total:?}");
-    assert!(failed.is_empty(), "these seeds failed: {failed:?}");
-    assert!(total.succeeded > 0 && total.elections > 0 && (count < 6 || total.key_migrations > 0));
+    let total = run_seeds(6, failures::run);
+    assert!(total.succeeded > 0 && total.elections > 0 && (total.seeds < 6 || total.key_migrations > 0));
 }

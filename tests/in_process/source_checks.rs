@@ -384,7 +384,7 @@ fn every_ignored_test_has_a_target() {
     assert_eq!(unrun("tests/integration/tls.rs", "#[ignore = \"takes minutes; run with make fuzz\"]"), [2]);
     assert_eq!(unrun("tests/new_binary.rs", "#[ignore]"), [2]);
     assert_eq!(unrun("tests/fuzz/new_fuzzer.rs", "#[ignore]"), [2]);
-    assert_eq!(unrun("crates/aikv-cluster/src/sim/tests.rs", "#[ignore]"), [2]);
+    assert_eq!(unrun("crates/aikv-cluster/src/wal/tests.rs", "#[ignore]"), [2]);
     assert_eq!(unrun("src/server/mod.rs", "#[ignore]"), [2]);
     assert_eq!(unrun("tests/integration/crash.rs", "#[ignore]"), NO_LINES);
     assert_eq!(unrun("tests/integration/tls.rs", "#[ignore = \"needs openssl\"]"), NO_LINES);

@@ -75,7 +75,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread::JoinHandle;
 use std::time::Duration;
-use ticker::Ticker;
+pub use ticker::Ticker;
 use wal_reader::{DelayedAppend, WalReader};
 use wal_writer::{DirectWrite, WalWriter};
 
@@ -187,7 +187,7 @@ impl RaftThreadHandle {
             discovery: Discovery::default(),
             duplicates: Duplicates::default(),
             relay: None,
-            ticker: Ticker::new(boot_time_us()),
+            ticker: Ticker::new(TICK_INTERVAL_US, boot_time_us()),
             last_conn_warning_us: 0,
             last_snapshot_warning_us: 0,
             last_conn_id: 0,

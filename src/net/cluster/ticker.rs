@@ -4,9 +4,9 @@
 //! that message. The thread therefore makes up only for the ticks of a planned sleep, and does so before it
 //! reads messages. A stall counts as one tick.
 
-use super::TICK_INTERVAL_US;
-
-pub(super) struct Ticker {
+/// The tick schedule of one Raft thread. All times are in microseconds.
+pub struct Ticker {
+    interval_us: u64,
     last_tick_us: u64,
     /// The ticks up to this time belong to a planned sleep.
     sleep_end_us: u64,
@@ -14,31 +14,31 @@ pub(super) struct Ticker {
 
 impl Ticker {
     /// Creates a ticker whose first tick is due.
-    pub(super) fn new(now_us: u64) -> Ticker {
-        Ticker { last_tick_us: now_us.saturating_sub(TICK_INTERVAL_US), sleep_end_us: 0 }
+    pub fn new(interval_us: u64, now_us: u64) -> Ticker {
+        Ticker { interval_us, last_tick_us: now_us.saturating_sub(interval_us), sleep_end_us: 0 }
     }
 
     /// Plans a sleep of at most `ticks` ticks, and returns its duration in microseconds.
-    pub(super) fn plan_sleep(&mut self, ticks: u64, now_us: u64) -> u64 {
-        let next_us = self.last_tick_us + TICK_INTERVAL_US;
+    pub fn plan_sleep(&mut self, ticks: u64, now_us: u64) -> u64 {
+        let next_us = self.last_tick_us + self.interval_us;
         self.sleep_end_us =
-            if ticks > 1 && now_us < next_us { self.last_tick_us + ticks * TICK_INTERVAL_US } else { 0 };
+            if ticks > 1 && now_us < next_us { self.last_tick_us + ticks * self.interval_us } else { 0 };
         self.sleep_end_us.max(next_us).saturating_sub(now_us)
     }
 
     /// Returns the time of the next tick that the sleep has skipped. The first `None` ends the sleep.
-    pub(super) fn take_skipped(&mut self, now_us: u64) -> Option<u64> {
-        if self.last_tick_us + TICK_INTERVAL_US > now_us.min(self.sleep_end_us) {
+    pub fn take_skipped(&mut self, now_us: u64) -> Option<u64> {
+        if self.last_tick_us + self.interval_us > now_us.min(self.sleep_end_us) {
             self.sleep_end_us = 0;
             return None;
         }
-        self.last_tick_us += TICK_INTERVAL_US;
+        self.last_tick_us += self.interval_us;
         Some(self.last_tick_us)
     }
 
     /// If a tick is due, counts it and returns the time of the previous one.
-    pub(super) fn take_due(&mut self, now_us: u64) -> Option<u64> {
-        (now_us >= self.last_tick_us + TICK_INTERVAL_US)
+    pub fn take_due(&mut self, now_us: u64) -> Option<u64> {
+        (now_us >= self.last_tick_us + self.interval_us)
             .then(|| std::mem::replace(&mut self.last_tick_us, now_us))
     }
 }
@@ -49,7 +49,7 @@ mod tests {
 
     #[test]
     fn only_the_ticks_of_a_planned_sleep_are_made_up_for() {
-        let mut ticker = Ticker::new(TICK_INTERVAL_US);
+        let mut ticker = Ticker::new(10_000, 10_000);
         let mut sleep = |from_ms: u64, to_ms: u64| {
             ticker.plan_sleep(10, from_ms * 1000);
             let skipped = std::iter::from_fn(|| ticker.take_skipped(to_ms * 1000)).count();

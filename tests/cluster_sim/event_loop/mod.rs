@@ -14,6 +14,7 @@
 mod client;
 mod system;
 
+use crate::world::SimStats;
 use crate::world::tcp::{Faults, Tcp, TcpLink};
 use aikv::testing::net::{ClientSocket, Poller, Reactor, Worker};
 use aikv::testing::relay::Link;
@@ -377,15 +378,18 @@ impl Simulation {
     }
 }
 
+/// Counts only the seed, because this simulation has no `World`.
+pub fn run(seed: u64) -> Result<SimStats, String> {
+    Simulation::new(seed, [0, 1, 0, 2][seed as usize % 4]).run();
+    Ok(SimStats { seeds: 1, ..SimStats::default() })
+}
+
 #[test]
 fn every_client_gets_its_exact_replies_under_faults() {
     let (first, count) = (crate::env_or("AIKV_SEED", 1), crate::env_or("AIKV_SEEDS", test_size(8, 100)));
     for seed in first..first + count {
-        let io_threads = [0, 1, 0, 2][seed as usize % 4];
-        let result = std::panic::catch_unwind(|| Simulation::new(seed, io_threads).run());
-        assert!(result.is_ok(), "AIKV_SEED={seed}");
+        assert!(crate::run_seed(seed, run).is_ok(), "AIKV_SEED={seed}");
     }
-    println!("{count} seeds from {first}");
 }
 
 #[test]

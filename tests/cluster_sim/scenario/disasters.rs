@@ -9,7 +9,7 @@ use crate::client::{KEYS, WORKERS, Worker, numbers};
 use crate::run_seeds;
 use crate::world::disk::DiskCopy;
 use crate::world::faults::Direction;
-use crate::world::{SimEvent, World, step_until, world};
+use crate::world::{SimEvent, SimStats, World, step_until, world};
 use aikv_cluster::multi_raft::MultiRaft;
 use std::time::Duration;
 
@@ -63,7 +63,7 @@ fn append_without(down: &[usize]) -> Result<(), String> {
 
 #[test]
 fn cluster_serves_during_the_loss_of_a_zone() {
-    run_seeds(3, u64::MAX, |seed| {
+    run_seeds(3, |seed| {
         // Node `n` is in shard `n % 3`. The last layout has two data members of a shard in one zone.
         let (zones, is_named) = [("abccab", true), ("abcbca", false), ("abccab", false), ("abcacbbac", true)]
             [(seed % 4) as usize];
@@ -105,24 +105,27 @@ fn lose_zone(nodes: &[usize]) -> Result<(), String> {
 }
 
 /// Without zones, each shard of this six-node cluster has three witnesses.
+pub fn run_without_zones(seed: u64) -> Result<SimStats, String> {
+    let config =
+        ScenarioConfig { fault_duration: Duration::from_secs(4), ..layout(3, 2, seed.is_multiple_of(2)) };
+    run_in_world(seed, &config, &|config, size| {
+        world(|world| {
+            for node in &mut world.nodes {
+                node.zone.clear();
+            }
+        });
+        main_scenario(config, size)
+    })
+}
+
 #[test]
 fn history_is_linearizable_without_zones() {
-    run_seeds(1, u64::MAX, |seed| {
-        let config = ScenarioConfig { fault_duration: Duration::from_secs(4), ..layout(3, 2, seed % 2 == 0) };
-        run_in_world(seed, &config, &|config, size| {
-            world(|world| {
-                for node in &mut world.nodes {
-                    node.zone.clear();
-                }
-            });
-            main_scenario(config, size)
-        })
-    });
+    run_seeds(1, run_without_zones);
 }
 
 #[test]
 fn majority_recovers_from_power_loss_under_fsync_always() {
-    run_seeds(3, u64::MAX, |seed| {
+    run_seeds(3, |seed| {
         let (shards, members) = [(3, 2), (2, 3), (2, 2)][(seed % 3) as usize];
         run_in_world(seed, &layout(shards, members, false), &|config, size| {
             make_cluster(config, size)?;
@@ -180,7 +183,7 @@ fn restore_and_check(copies: Vec<(usize, DiskCopy)>, oldest: &[Vec<u32>]) -> Res
 
 #[test]
 fn cluster_restored_from_copies_of_different_ages_serves_the_oldest_data_at_least() {
-    run_seeds(3, u64::MAX, |seed| {
+    run_seeds(3, |seed| {
         let (shards, members) = [(3, 2), (2, 2), (3, 2), (2, 3)][(seed % 4) as usize];
         run_in_world(seed, &layout(shards, members, true), &|config, size| {
             if seed % 4 == 2 {
@@ -209,7 +212,7 @@ fn cluster_restored_from_copies_of_different_ages_serves_the_oldest_data_at_leas
 /// their logs start after the last entry of the data members.
 #[test]
 fn cluster_recovers_when_all_witnesses_are_newer_than_the_data() {
-    run_seeds(1, u64::MAX, |seed| {
+    run_seeds(1, |seed| {
         run_in_world(seed, &layout(3, 2, true), &|config, size| {
             world(|world| {
                 for node in &mut world.nodes {
@@ -234,7 +237,7 @@ fn cluster_recovers_when_all_witnesses_are_newer_than_the_data() {
 /// only voter.
 #[test]
 fn one_restored_node_loses_no_write() {
-    run_seeds(3, u64::MAX, |seed| {
+    run_seeds(3, |seed| {
         run_in_world(seed, &layout(3, 2, seed % 2 == 0), &|config, size| {
             make_cluster(config, size)?;
             pause(1_000);

@@ -317,13 +317,7 @@ pub fn main_scenario(config: &ScenarioConfig, size: usize) -> Result<(), String>
         step_until(Duration::from_micros(pause), || false);
     }
     world(World::heal);
-    while operator.moving.is_some() {
-        if world(|world| world.now > until + RECOVERY_TIMEOUT.as_micros() as u64 || world.failure.is_some()) {
-            let groups = world(|world| world.describe());
-            return Err(format!("slot migration did not finish: {:?}\n{groups}", operator.moving));
-        }
-        operator.advance_migration();
-    }
+    operator.finish_migration()?;
     final_check(size)
 }
 

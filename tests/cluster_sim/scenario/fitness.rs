@@ -9,24 +9,32 @@ use crate::run_seeds;
 use crate::world::faults::Direction;
 use crate::world::outages::Outage;
 use crate::world::world;
+use std::collections::BTreeSet;
 
 fn has_risk(idx: usize, text: &str) -> bool {
     let is_risk = |line: &str| line.starts_with("risk:") && line.contains(text);
     call(idx, &["CLUSTER", "RAFT"]).is_ok_and(|raft| raft.text().lines().any(is_risk))
 }
 
-/// Waits until node 0 has exactly these warnings about the cluster.
+/// Returns the kinds of a node's warnings.
+pub fn warnings(idx: usize) -> BTreeSet<String> {
+    let info = call(idx, &["INFO", "health"]).expect("the node responds").text();
+    let kind = |line: &str| {
+        Some(line.strip_prefix("health_warning")?.split_once(':')?.1.split_once(' ')?.0.to_owned())
+    };
+    info.lines().filter_map(kind).collect()
+}
+
+/// Waits until node 0 has exactly these warnings.
 fn expect_warnings(expected: &[&str]) -> Result<(), String> {
-    let names = ["node_impaired", "broken_link", "critical_failure_domain", "unfit_node", "setting_differs"];
-    let is_expected = |info: String| names.iter().all(|name| info.contains(name) == expected.contains(name));
-    expect_within(10_000, "warnings", || {
-        call(0, &["INFO", "health"]).is_ok_and(|info| is_expected(info.text()))
-    })
+    let expected = BTreeSet::from_iter(expected.iter().map(|kind| (*kind).to_owned()));
+    expect_within(10_000, "warnings", || warnings(0) == expected)
+        .map_err(|error| format!("node 0 has {:?}, not {expected:?}: {error}", warnings(0)))
 }
 
 #[test]
 fn warnings_about_other_nodes_begin_and_end() {
-    run_seeds(1, 100, |seed| {
+    run_seeds(1, |seed| {
         run_in_trio(seed, || {
             skew_node_1()?;
             expect_warnings(&["unfit_node"])?;
@@ -51,7 +59,7 @@ fn warnings_about_other_nodes_begin_and_end() {
 fn open_slot_and_stalled_migration_are_reported_after_a_minute() {
     let has_warning = |text: &str| call(0, &["INFO", "health"]).unwrap().text().contains(text);
     let warnings = || ["open_slot slot 7 and 1 more have", "migration_stalled"].map(has_warning);
-    run_seeds(1, 10, |seed| {
+    run_seeds(1, |seed| {
         run_in_world(seed, &layout(3, 1, true), &|config, size| {
             start_cluster(seed, config, size)?;
             call(0, &["CLUSTER", "SETSLOT", "7", "MIGRATING", &node_id_of(2)])?;
@@ -82,7 +90,7 @@ fn expect_tolerance(failures: usize) -> Result<(), String> {
 
 #[test]
 fn shard_tolerates_no_failure_while_its_followers_could_not_elect_a_leader() {
-    run_seeds(2, 100, |seed| {
+    run_seeds(2, |seed| {
         run_in_trio(seed, || {
             expect_tolerance(1)?;
             for links in [&[(1, 2), (2, 1)][..], &[(1, 2)]] {
@@ -107,7 +115,7 @@ fn shard_tolerates_no_failure_while_its_followers_could_not_elect_a_leader() {
 
 #[test]
 fn restarted_node_has_no_broken_link() {
-    run_seeds(2, 100, |seed| {
+    run_seeds(2, |seed| {
         run_in_trio(seed, || {
             // The other follower reconnects a second later than the leader.
             world(|world| world.kill(2));
@@ -130,7 +138,7 @@ fn restarted_node_has_no_broken_link() {
 
 #[test]
 fn node_that_cannot_write_its_wal_reports_a_failed_aof_write() {
-    run_seeds(1, 100, |seed| {
+    run_seeds(1, |seed| {
         run_in_trio(seed, || {
             begin_outage(2, Outage::FullDisk);
             call(0, &["SET", "key", "value"])?;
@@ -156,7 +164,7 @@ fn expect_session_on(idx: usize, bound_ms: u64) -> Result<(), String> {
 
 #[test]
 fn stopping_leader_chooses_the_node_with_the_right_time() {
-    run_seeds(8, 1_000, |seed| {
+    run_seeds(8, |seed| {
         run_in_trio(seed, || {
             skew_node_1()?;
             // Node 1 would otherwise accept the invitation first.
@@ -169,7 +177,7 @@ fn stopping_leader_chooses_the_node_with_the_right_time() {
 
 #[test]
 fn unfit_node_with_the_newest_log_hands_over_before_it_serves() {
-    run_seeds(8, 1_000, |seed| {
+    run_seeds(8, |seed| {
         run_in_trio(seed, || {
             skew_node_1()?;
             world(|world| world.isolate(2, Direction::Both));
@@ -187,7 +195,7 @@ fn unfit_node_with_the_newest_log_hands_over_before_it_serves() {
 
 #[test]
 fn unfit_node_hands_over_to_a_node_that_has_just_restarted() {
-    run_seeds(8, 1_000, |seed| {
+    run_seeds(8, |seed| {
         run_in_trio(seed, || {
             skew_node_1()?;
             world(|world| world.kill(2));
@@ -204,7 +212,7 @@ fn unfit_node_hands_over_to_a_node_that_has_just_restarted() {
 
 #[test]
 fn stopping_leader_hands_over_to_an_unfit_node_if_the_other_is_busy() {
-    run_seeds(4, 1_000, |seed| {
+    run_seeds(4, |seed| {
         run_in_trio(seed, || {
             skew_node_1()?;
             begin_outage(2, Outage::StuckMainThread);
@@ -217,7 +225,7 @@ fn stopping_leader_hands_over_to_an_unfit_node_if_the_other_is_busy() {
 
 #[test]
 fn unfit_node_serves_if_no_other_can() {
-    run_seeds(8, 1_000, |seed| {
+    run_seeds(8, |seed| {
         run_in_trio(seed, || {
             skew_node_1()?;
             begin_outage(2, Outage::StuckMainThread);
@@ -230,7 +238,7 @@ fn unfit_node_serves_if_no_other_can() {
 
 #[test]
 fn unfit_node_takes_over_only_by_force_and_then_stays() {
-    run_seeds(2, 1_000, |seed| {
+    run_seeds(2, |seed| {
         run_in_trio(seed, || {
             skew_node_1()?;
             expect_error(call(1, &["CLUSTER", "FAILOVER"]), "its clock disagrees")?;
@@ -260,7 +268,7 @@ fn expect_successor(idx: usize) -> Result<(), String> {
 
 #[test]
 fn stopping_leader_chooses_the_lowest_priority_above_zero() {
-    run_seeds(6, 1_000, |seed| {
+    run_seeds(6, |seed| {
         run_in_trio(seed, || {
             set_priorities([1, if random(2) == 0 { 0 } else { 30 }, 20])?;
             // Node 1 would otherwise accept the invitation first.
@@ -273,7 +281,7 @@ fn stopping_leader_chooses_the_lowest_priority_above_zero() {
 
 #[test]
 fn stopping_leader_invites_the_next_priority_if_the_best_declines() {
-    run_seeds(2, 1_000, |seed| {
+    run_seeds(2, |seed| {
         run_in_trio(seed, || {
             call(2, &["CONFIG", "SET", "cluster-stuck-timeout", "0"])?;
             set_priorities([1, 0, 1])?;
@@ -287,7 +295,7 @@ fn stopping_leader_invites_the_next_priority_if_the_best_declines() {
 
 #[test]
 fn node_with_priority_zero_and_the_newest_log_hands_over_before_it_serves() {
-    run_seeds(4, 1_000, |seed| {
+    run_seeds(4, |seed| {
         run_in_trio(seed, || {
             set_priorities([100, 0, 100])?;
             world(|world| world.isolate(2, Direction::Both));
@@ -303,7 +311,7 @@ fn node_with_priority_zero_and_the_newest_log_hands_over_before_it_serves() {
 
 #[test]
 fn node_with_priority_zero_leads_instead_of_an_unfit_or_stuck_one() {
-    run_seeds(8, 1_000, |seed| {
+    run_seeds(8, |seed| {
         run_in_trio(seed, || {
             set_priorities([100, 1, 0])?;
             if random(2) == 0 {
@@ -324,8 +332,13 @@ fn node_with_priority_zero_leads_instead_of_an_unfit_or_stuck_one() {
 
 #[test]
 fn settings_that_differ_for_minutes_are_reported_without_their_values() {
-    run_seeds(1, 10, |seed| {
-        run_in_trio(seed, || {
+    run_seeds(1, |seed| {
+        run_in_world(seed, &layout(1, 3, true), &|config, size| {
+            // Within minutes, the clocks would drift apart, which causes another warning.
+            for idx in 0..size {
+                world(|world| world.nodes[idx].clock_rate = 1000);
+            }
+            start_cluster(seed, config, size)?;
             call(2, &["CONFIG", "SET", "maxmemory-policy", "allkeys-lru", "loglevel", "debug"])?;
             call(2, &["CONFIG", "SET", "protected-mode", "no"])?;
             call(2, &["ACL", "SETUSER", "app", ">secret"])?;
@@ -340,14 +353,12 @@ fn settings_that_differ_for_minutes_are_reported_without_their_values() {
                 "raft_difference2:node=10.0.0.3:7000,setting=users",
             ];
             assert_eq!(reported, expected);
-            // The clocks may have drifted apart by now, which causes another warning.
-            let is_warning = || call(0, &["INFO", "health"]).unwrap().text().contains("setting_differs");
-            expect_within(10_000, "warning", is_warning)?;
+            expect_warnings(&["setting_differs"])?;
             assert!(has_risk(2, "'users' differs between the nodes 10.0.0.3:7000 and 10.0.0.1:7000"));
             call(2, &["CONFIG", "SET", "maxmemory-policy", "noeviction", "protected-mode", "yes"])?;
             call(2, &["ACL", "DELUSER", "app"])?;
             expect_within(35_000, "agreement", || !has_risk(0, "differs") && !has_risk(2, "differs"))?;
-            expect_within(10_000, "end of the warning", || !is_warning())
+            expect_warnings(&[])
         })
     });
 }

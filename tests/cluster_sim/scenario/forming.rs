@@ -122,7 +122,7 @@ fn run_concurrent_meets(seed: u64) -> Result<SimStats, String> {
 }
 
 /// The operator repeats the MEETs that fail during the faults.
-fn run_meets_under_faults(seed: u64) -> Result<SimStats, String> {
+pub fn run_meets_under_faults(seed: u64) -> Result<SimStats, String> {
     run_in_world(seed, &layout(3 + seed as usize % 5, 1), &|_, size| {
         for idx in 0..size {
             world(|world| world.boot(idx));
@@ -344,42 +344,42 @@ fn run_address_changes(seed: u64) -> Result<SimStats, String> {
 
 #[test]
 fn concurrent_meets_form_one_cluster() {
-    run_seeds(4, u64::MAX, run_concurrent_meets);
+    run_seeds(4, run_concurrent_meets);
 }
 
 #[test]
 fn meets_under_faults_form_one_cluster() {
-    run_seeds(2, u64::MAX, run_meets_under_faults);
+    run_seeds(2, run_meets_under_faults);
 }
 
 #[test]
 fn node_without_recorded_address_is_found_after_a_merge() {
-    run_seeds(5, 500, run_merge_without_address);
+    run_seeds(5, run_merge_without_address);
 }
 
 #[test]
 fn one_of_two_conflicting_meets_is_rejected() {
-    run_seeds(2, u64::MAX, run_conflicting_meets);
+    run_seeds(2, run_conflicting_meets);
 }
 
 #[test]
 fn merge_leaves_no_absent_node_behind() {
-    run_seeds(1, u64::MAX, run_merge_with_absent_nodes);
+    run_seeds(1, run_merge_with_absent_nodes);
 }
 
 #[test]
 fn reset_node_rejoins_with_or_without_forget() {
-    run_seeds(2, u64::MAX, run_resets);
+    run_seeds(2, run_resets);
 }
 
 #[test]
 fn nodes_find_each_other_at_new_addresses() {
-    run_seeds(2, u64::MAX, run_address_changes);
+    run_seeds(2, run_address_changes);
 }
 
 #[test]
 fn forgotten_node_hands_over_its_votes() {
-    run_seeds(8, u64::MAX, run_node_removal);
+    run_seeds(8, run_node_removal);
     // These seeds cover a dissolved shard, and a primary that misses its own removal.
     for seed in [2, 10] {
         run_node_removal(seed).unwrap();

@@ -4,7 +4,7 @@
 use super::checks::final_check;
 use super::disasters::{layout, pause, random};
 use super::failures::start_workers_and_faults;
-use super::liveness::{expect_within, run_for_minutes, sleep_ms, start_cluster};
+use super::liveness::{expect_within, sleep_ms, start_cluster};
 use super::operator::{call, owner_of, send_command, shard_primary_of};
 use super::promises::expect_error;
 use super::run_in_world;
@@ -73,7 +73,7 @@ fn expect_equal_data(nodes: &[usize]) -> Result<(), String> {
 
 #[test]
 fn halted_follower_serves_no_data_until_a_snapshot_repairs_it() {
-    run_seeds(4, 200, |seed| {
+    run_seeds(4, |seed| {
         run_in_mixed_trio(seed, 2, || {
             let loads = raft_field(2, "raft_snapshots_loaded").unwrap();
             count_until_backoff()?;
@@ -104,7 +104,7 @@ fn halted_follower_serves_no_data_until_a_snapshot_repairs_it() {
 
 #[test]
 fn halted_node_with_the_newest_log_passes_it_on() {
-    run_seeds(4, 200, |seed| {
+    run_seeds(4, |seed| {
         run_in_mixed_trio(seed, 2, || {
             world(|world| world.isolate(1, Direction::Both));
             count_until_backoff()?;
@@ -120,7 +120,7 @@ fn halted_node_with_the_newest_log_passes_it_on() {
 
 #[test]
 fn leader_of_halted_followers_serves_beyond_their_backlog_limit() {
-    run_seeds(4, 200, |seed| {
+    run_seeds(4, |seed| {
         run_in_mixed_trio(seed, 1, || {
             count_until_backoff()?;
             let snapshot_index = raft_field(1, "raft_snapshot_index");
@@ -137,7 +137,7 @@ fn leader_of_halted_followers_serves_beyond_their_backlog_limit() {
 
 #[test]
 fn stopping_leader_repairs_its_halted_followers() {
-    run_seeds(4, 200, |seed| {
+    run_seeds(4, |seed| {
         run_in_mixed_trio(seed, 1, || {
             count_until_backoff()?;
             assert!(is_halted(1) && is_halted(2));
@@ -151,7 +151,7 @@ fn stopping_leader_repairs_its_halted_followers() {
 /// Each snapshot ends a halt for a moment, and the leader learns of the next halt only with a delay.
 #[test]
 fn leader_can_be_rolled_back_between_a_repair_and_the_next_halt() {
-    run_seeds(16, 400, |seed| {
+    run_seeds(16, |seed| {
         run_in_mixed_trio(seed, 1, || {
             let mut writes = 0;
             let mut write = || {
@@ -181,7 +181,7 @@ fn leader_can_be_rolled_back_between_a_repair_and_the_next_halt() {
 
 #[test]
 fn override_ends_an_outage_in_which_no_node_can_apply_the_log() {
-    run_seeds(4, 200, |seed| {
+    run_seeds(4, |seed| {
         run_in_mixed_trio(seed, 3, || {
             call(0, &["SET", "{c}new", "0"])?;
             call(0, COUNT)?;
@@ -221,33 +221,33 @@ fn override_ends_an_outage_in_which_no_node_can_apply_the_log() {
     });
 }
 
+pub fn run_under_faults(seed: u64) -> Result<SimStats, String> {
+    let (shards, members) = [(1, 3), (2, 2), (1, 5)][seed as usize % 3];
+    run_in_world(seed, &layout(shards, members, seed % 4 < 2), &|config, size| {
+        for idx in (0..size).filter(|idx| *idx < shards || random(3) == 0) {
+            add_new_command(idx);
+        }
+        start_cluster(seed, config, size)?;
+        let primary = || owner_of(key_slot(b"c")).unwrap();
+        call(primary(), COUNT)?;
+        start_workers_and_faults();
+        let (mut acknowledged, until) = (1, world(|world| world.now) + 5_000_000);
+        while world(|world| world.now < until && world.failure.is_none()) {
+            pause(400);
+            let idx = primary();
+            if world(|world| !world.nodes[idx].renamed_commands.is_empty()) {
+                acknowledged += u64::from(call(idx, COUNT).is_ok());
+            }
+        }
+        world(World::heal);
+        final_check(size)?;
+        let [old, new] = counters(primary()).ok_or("no counters")?;
+        assert!(old == new && new >= acknowledged, "{old} and {new}, of {acknowledged} acknowledged");
+        expect_equal_data(&Vec::from_iter((0..size).filter(|idx| shard_primary_of(*idx) == Some(primary()))))
+    })
+}
+
 #[test]
 fn mixed_nodes_lose_no_write_under_faults() {
-    run_for_minutes(8, |seed| {
-        let (shards, members) = [(1, 3), (2, 2), (1, 5)][seed as usize % 3];
-        run_in_world(seed, &layout(shards, members, seed % 4 < 2), &|config, size| {
-            for idx in (0..size).filter(|idx| *idx < shards || random(3) == 0) {
-                add_new_command(idx);
-            }
-            start_cluster(seed, config, size)?;
-            let primary = || owner_of(key_slot(b"c")).unwrap();
-            call(primary(), COUNT)?;
-            start_workers_and_faults();
-            let (mut acknowledged, until) = (1, world(|world| world.now) + 5_000_000);
-            while world(|world| world.now < until && world.failure.is_none()) {
-                pause(400);
-                let idx = primary();
-                if world(|world| !world.nodes[idx].renamed_commands.is_empty()) {
-                    acknowledged += u64::from(call(idx, COUNT).is_ok());
-                }
-            }
-            world(World::heal);
-            final_check(size)?;
-            let [old, new] = counters(primary()).ok_or("no counters")?;
-            assert!(old == new && new >= acknowledged, "{old} and {new}, of {acknowledged} acknowledged");
-            expect_equal_data(&Vec::from_iter(
-                (0..size).filter(|idx| shard_primary_of(*idx) == Some(primary())),
-            ))
-        })
-    });
+    run_seeds(8, run_under_faults);
 }

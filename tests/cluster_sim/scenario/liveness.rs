@@ -1,8 +1,6 @@
 //! A healthy majority serves. Healing every fault would hide a cluster that depends on one particular node.
 //! Like TigerBeetle's simulator, the liveness phase therefore heals only a majority of each shard, leaves the
 //! other nodes broken, and requires progress within a bound.
-//!
-//! With `AIKV_MINUTES`, the random scenario runs one seed after another for that long.
 
 use super::checks::final_check;
 use super::disasters::{layout, pause, random, wait_for_placement};
@@ -12,13 +10,11 @@ use super::promises::expect_error;
 use super::{ScenarioConfig, run_in_world};
 use crate::client::{KEYS, WORKERS};
 use crate::node::STUCK_TIMEOUT_MS;
+use crate::run_seeds;
 use crate::world::faults::Direction;
 use crate::world::outages::{DISK_BYTES, Outage};
 use crate::world::{SimEvent, SimStats, World, step_until, world};
-use crate::{env_or, run_seeds};
 use aikv_cluster::linearizability::{Op, Reply};
-use aikv_sys::clock::boot_time_us;
-use aikv_sys::util::rng::test_size;
 use std::time::Duration;
 
 /// The time in which every key must be written and read. Includes the timeouts of clients that try broken
@@ -135,7 +131,7 @@ fn liveness_phase(operator: &mut Operator) -> Result<(), String> {
     })
 }
 
-fn run(seed: u64) -> Result<SimStats, String> {
+pub fn run(seed: u64) -> Result<SimStats, String> {
     let chosen = &LAYOUTS[seed as usize % LAYOUTS.len()];
     run_in_world(seed, &layout(chosen.shards, chosen.members, seed % 4 < 2), &|config, size| {
         if chosen.tolerated > 1 {
@@ -164,31 +160,13 @@ pub fn start_cluster(seed: u64, config: &ScenarioConfig, size: usize) -> Result<
 
 #[test]
 fn healthy_majority_serves_while_the_rest_stays_broken() {
-    run_for_minutes(14, run);
-}
-
-/// Runs a scenario like [`run_seeds`], and then with further seeds until `AIKV_MINUTES` have passed.
-pub fn run_for_minutes(default_seeds: u64, run: fn(u64) -> Result<SimStats, String>) {
-    crate::prepare_hashes();
-    let (first, count) = (env_or("AIKV_SEED", 1), env_or("AIKV_SEEDS", test_size(1, default_seeds)));
-    let end_us = boot_time_us() + 60_000_000 * env_or("AIKV_MINUTES", 0);
-    let mut failed = Vec::new();
-    for seed in (first..).take_while(|seed| *seed < first + count || boot_time_us() < end_us) {
-        if let Err(error) = std::panic::catch_unwind(|| run(seed)).unwrap_or(Err("a panic".to_owned())) {
-            println!("AIKV_SEED={seed}: {error}");
-            failed.push(seed);
-        }
-        if seed % 50 == 0 {
-            println!("seeds {first} to {seed}: {} failed", failed.len());
-        }
-    }
-    assert!(failed.is_empty(), "these seeds failed: {failed:?}");
+    run_seeds(14, run);
 }
 
 /// With this seed, the topology drops a shard's last witness while all other candidates are marked as failed.
 #[test]
 fn witness_keeps_its_vote_until_it_has_a_successor() {
-    run_seeds(1, 1, |_| run(106));
+    run_seeds(1, |_| run(106));
 }
 
 /// Runs a scenario with three nodes in one shard. Node 0 is the primary, and has the key `old`.
@@ -211,7 +189,7 @@ fn expect_write_within(bound_ms: u64, nodes: &[usize]) -> Result<(), String> {
 
 #[test]
 fn node_that_was_absent_for_long_still_votes() {
-    run_seeds(2, 100, |seed| {
+    run_seeds(2, |seed| {
         run_in_trio(seed, || {
             begin_outage(1, Outage::Absent);
             sleep_ms(LONG_MS);
@@ -224,7 +202,7 @@ fn node_that_was_absent_for_long_still_votes() {
 
 #[test]
 fn stuck_primary_is_replaced_after_the_timeout_and_reported() {
-    run_seeds(2, 100, |seed| {
+    run_seeds(2, |seed| {
         run_in_trio(seed, || {
             begin_outage(0, Outage::StuckMainThread);
             sleep_ms(STUCK_TIMEOUT_MS - 200);
@@ -240,7 +218,7 @@ fn stuck_primary_is_replaced_after_the_timeout_and_reported() {
 
 #[test]
 fn stuck_replica_with_the_newest_log_does_not_lead() {
-    run_seeds(2, 100, |seed| {
+    run_seeds(2, |seed| {
         run_in_trio(seed, || {
             begin_outage(1, Outage::StuckMainThread);
             sleep_ms(LONG_MS);
@@ -264,7 +242,7 @@ fn lose_primary_while_node_2_lags() -> Result<(), String> {
 
 #[test]
 fn no_failover_replica_with_the_newest_log_lets_another_replica_take_over() {
-    run_seeds(2, 100, |seed| {
+    run_seeds(2, |seed| {
         run_in_trio(seed, || {
             call(1, &["CONFIG", "SET", "cluster-replica-no-failover", "yes"])?;
             sleep_ms(500);
@@ -277,7 +255,7 @@ fn no_failover_replica_with_the_newest_log_lets_another_replica_take_over() {
 
 #[test]
 fn reads_continue_when_no_disk_can_be_written() {
-    run_seeds(2, 100, |seed| {
+    run_seeds(2, |seed| {
         run_in_trio(seed, || {
             for idx in 0..3 {
                 begin_outage(idx, Outage::FullDisk);
@@ -295,7 +273,7 @@ fn reads_continue_when_no_disk_can_be_written() {
 
 #[test]
 fn nearly_full_disks_reject_new_data_until_keys_are_deleted() {
-    run_seeds(2, 100, |seed| {
+    run_seeds(2, |seed| {
         run_in_trio(seed, || {
             for idx in 0..3 {
                 call(idx, &["CONFIG", "SET", "cluster-disk-reserve", "4000", "rdbcompression", "no"])?;
@@ -319,7 +297,7 @@ fn nearly_full_disks_reject_new_data_until_keys_are_deleted() {
 
 #[test]
 fn new_data_needs_a_majority_with_disk_space() {
-    run_seeds(2, 100, |seed| {
+    run_seeds(2, |seed| {
         run_in_trio(seed, || {
             for idx in 1..3 {
                 begin_outage(idx, Outage::NearlyFullDisk);
@@ -339,7 +317,7 @@ fn new_data_needs_a_majority_with_disk_space() {
 
 #[test]
 fn primary_that_needs_a_stalled_disk_yields_to_a_healthy_majority() {
-    run_seeds(1, 100, |seed| {
+    run_seeds(1, |seed| {
         run_in_world(seed, &layout(1, 5, true), &|config, size| {
             start_cluster(seed, config, size)?;
             begin_outage(1, Outage::FullDisk);

@@ -17,6 +17,7 @@ mod sessions;
 mod settings;
 mod size;
 mod slowness;
+mod swarm;
 mod upgrades;
 
 use crate::world::{self, SimStats, World, world};
@@ -26,6 +27,30 @@ use std::time::Duration;
 const REPLY_TIMEOUT: Duration = Duration::from_secs(12);
 /// How long the cluster may take to recover after the faults end.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// A scenario whose faults come from its seed, so that each new seed is a new test.
+pub struct RandomScenario {
+    pub name: &'static str,
+    /// The scenario's weight when `make sim` divides its time.
+    pub share: u64,
+    pub run: fn(u64) -> Result<SimStats, String>,
+}
+
+pub const RANDOM_SCENARIOS: &[RandomScenario] = &[
+    RandomScenario { name: "swarm", share: 12, run: swarm::run },
+    RandomScenario { name: "shards", share: 2, run: failures::run },
+    RandomScenario { name: "ha", share: 2, run: failures::run_ha_mode },
+    RandomScenario { name: "no-zones", share: 1, run: disasters::run_without_zones },
+    RandomScenario { name: "reader-port", share: 2, run: readers::run_under_faults },
+    RandomScenario { name: "consistent-reads", share: 2, run: replica_reads::run_under_faults },
+    RandomScenario { name: "sessions", share: 2, run: sessions::run_under_faults },
+    RandomScenario { name: "liveness", share: 2, run: liveness::run },
+    RandomScenario { name: "slowness", share: 1, run: slowness::run },
+    RandomScenario { name: "halts", share: 1, run: halts::run_under_faults },
+    RandomScenario { name: "settings", share: 1, run: settings::run_under_faults },
+    RandomScenario { name: "forming", share: 1, run: forming::run_meets_under_faults },
+    RandomScenario { name: "event-loop", share: 1, run: crate::event_loop::run },
+];
 
 /// The cluster layout of a run, and the duration of its fault phase.
 pub struct ScenarioConfig {
@@ -61,7 +86,7 @@ fn run_in_world(
     let size = config.shards * config.members;
     world::set_world(Some(World::new(seed, size, config.everysec, dir.path().to_owned())));
     let outcome = scenario(config, size);
-    let (failure, stats) = world(|world| (world.failure.take(), world.stats));
+    let (failure, stats) = world(|world| (world.failure.take(), world.final_stats()));
     world::set_world(None);
     match failure {
         Some(failure) => Err(failure),

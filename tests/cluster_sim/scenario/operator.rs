@@ -1,10 +1,11 @@
 //! The operator, who sends commands, creates clusters, migrates slots and triggers failovers.
 
-use super::{REPLY_TIMEOUT, ScenarioConfig};
+use super::{RECOVERY_TIMEOUT, REPLY_TIMEOUT, ScenarioConfig};
 use crate::client::{KEYS, RespReply};
 use crate::node::{PORT, host};
 use crate::world::{ConnOwner, World, step_until, world};
 use aikv_clients::client::PortKind;
+use aikv_cluster::ids::ShardId;
 use aikv_sys::util::hash_slot::key_slot;
 use aikv_testkit::encode_request;
 use std::time::Duration;
@@ -64,6 +65,10 @@ impl Conn {
     pub fn send(self, lines: &str) -> Conn {
         world(|world| world.send_request(self.0, format!("{lines}\r\n").into_bytes()));
         self
+    }
+
+    pub fn close(self) {
+        world(|world| world.close_connection(self.0));
     }
 
     pub fn is_closed(self) -> bool {
@@ -152,28 +157,43 @@ pub fn node_id_of(idx: usize) -> String {
     world(|world| world.nodes[idx].node_id.to_string())
 }
 
-/// A slot migration by the operator. `from` and `to` are nodes of the source and the target shard.
-#[derive(Debug)]
+/// A slot migration by the operator. It names shards, because a node can change its shard meanwhile.
+#[derive(Clone, Copy, Debug)]
 pub struct SlotMove {
-    pub slot: u16,
+    slot: u16,
     /// Use atomic slot migration instead of moving key by key.
-    pub atomic: bool,
-    pub from: usize,
-    pub to: usize,
+    atomic: bool,
+    from: ShardId,
+    to: ShardId,
+}
+
+impl SlotMove {
+    /// Describes a move from the shard of node `from` to the shard of node `to`. Returns `None` if one of the
+    /// nodes is in no shard.
+    pub fn new(slot: u16, atomic: bool, from: usize, to: usize) -> Option<SlotMove> {
+        Some(SlotMove { slot, atomic, from: shard_of(from)?, to: shard_of(to)? })
+    }
 }
 
 pub struct Operator {
     pub moving: Option<SlotMove>,
 }
 
-/// Returns the primary of a node's shard, according to the newest topology.
-pub fn shard_primary_of(idx: usize) -> Option<usize> {
+fn shard_of(idx: usize) -> Option<ShardId> {
+    world(|world| Some(world.newest_topology()?.nodes.get(&world.nodes[idx].node_id)?.shard_id))
+}
+
+fn primary_of(shard_id: ShardId) -> Option<usize> {
     world(|world| {
         let topology = world.newest_topology()?;
-        let shard = topology.nodes.get(&world.nodes[idx].node_id)?.shard_id;
-        let primary = topology.primary_of(shard)?;
+        let primary = topology.primary_of(shard_id)?;
         world.nodes.iter().position(|node| node.node_id == *primary)
     })
+}
+
+/// Returns the primary of a node's shard, according to the newest topology.
+pub fn shard_primary_of(idx: usize) -> Option<usize> {
+    primary_of(shard_of(idx)?)
 }
 
 pub fn owner_of(slot: u16) -> Option<usize> {
@@ -198,7 +218,7 @@ impl Operator {
             0..=4 => {
                 let (Some(from), Some(to)) = (owner_of(slot), shard_primary_of(any)) else { return };
                 if from != to {
-                    self.moving = Some(SlotMove { slot, atomic, from, to });
+                    self.moving = SlotMove::new(slot, atomic, from, to);
                     self.advance_migration();
                 }
             }
@@ -210,6 +230,18 @@ impl Operator {
                 let _result = call(any, &["CLUSTER", "FAILOVER", "FORCE"]);
             }
         }
+    }
+
+    /// Completes the current migration, once the faults have ended.
+    pub fn finish_migration(&mut self) -> Result<(), String> {
+        let deadline = world(|world| world.now) + RECOVERY_TIMEOUT.as_micros() as u64;
+        while let Some(moving) = self.moving {
+            if world(|world| world.now > deadline || world.failure.is_some()) {
+                return Err(format!("{moving:?} did not finish\n{}", world(|world| world.describe())));
+            }
+            self.advance_migration();
+        }
+        Ok(())
     }
 
     /// Advances an atomic slot migration, restarting it if it has failed.
@@ -235,22 +267,22 @@ impl Operator {
     /// Advances the current migration. A key-by-key migration follows the steps of `redis-cli`, and is
     /// retried on the next call if one fails.
     pub fn advance_migration(&mut self) {
-        let Some(moving) = &self.moving else { return };
-        if moving.atomic {
-            let (slot, from, to) = (moving.slot, shard_primary_of(moving.from), shard_primary_of(moving.to));
-            match from.zip(to) {
-                Some((from, to)) => return self.advance_atomic_migration(slot, from, to),
-                None => {
-                    step_until(Duration::from_millis(50), || false);
-                    return;
-                }
-            }
-        }
-        let slot = moving.slot.to_string();
-        let (Some(from), Some(to)) = (shard_primary_of(moving.from), shard_primary_of(moving.to)) else {
+        let Some(moving) = self.moving else { return };
+        let (Some(from), Some(to)) = (primary_of(moving.from), primary_of(moving.to)) else {
+            // A shard without slots ends when its last node has joined another one.
+            let has_ended = |world: &mut World| {
+                let topology = world.newest_topology();
+                topology
+                    .is_some_and(|it| [moving.from, moving.to].iter().any(|id| !it.shards.contains_key(id)))
+            };
+            self.moving = self.moving.filter(|_| !world(has_ended));
             step_until(Duration::from_millis(50), || false);
             return;
         };
+        if moving.atomic {
+            return self.advance_atomic_migration(moving.slot, from, to);
+        }
+        let slot = moving.slot.to_string();
         let (source, target) = (node_id_of(from), node_id_of(to));
         let moved = (|| {
             if owner_of(moving.slot) != Some(to) {

@@ -9,7 +9,6 @@ use crate::world::{SimStats, World, world};
 use crate::{prepare_hashes, run_seeds};
 use aikv_clients::client::PortKind;
 use aikv_cluster::raft_group::safety_rules::SafetyRule;
-use std::cell::RefCell;
 use std::time::Duration;
 
 const STALE_READ: &str = "the reader port has returned a replaced value";
@@ -33,7 +32,7 @@ fn run(scenario: fn()) {
         open_ports(world);
         world.open_service_ports();
     };
-    run_seeds(2, 50, |seed| {
+    run_seeds(2, |seed| {
         run_in_ha_cluster(seed, 3, prepare, || {
             write(0, "SET key old");
             scenario();
@@ -42,16 +41,57 @@ fn run(scenario: fn()) {
     });
 }
 
+pub fn run_under_faults(seed: u64) -> Result<SimStats, String> {
+    let size = if seed.is_multiple_of(5) { 5 } else { 3 };
+    run_in_ha_cluster(seed, size, open_ports, || check_faults_and_failovers(size, Duration::from_secs(4)))
+}
+
 #[test]
 fn reads_are_linearizable_under_faults() {
-    let total = RefCell::new(SimStats::default());
-    run_seeds(8, 10_000, |seed| {
-        let size = if seed % 5 == 0 { 5 } else { 3 };
-        let scenario = || check_faults_and_failovers(size, Duration::from_secs(4));
-        run_in_ha_cluster(seed, size, open_ports, scenario).inspect(|stats| total.borrow_mut().add(stats))
+    assert!(run_seeds(8, run_under_faults).reader_replies > 0);
+}
+
+/// The leader awakes with a request that arrived during its pause, and with a heartbeat round that a quorum
+/// confirmed before it.
+#[test]
+fn request_that_waited_for_a_paused_leader_gets_no_old_index() {
+    run_seeds(1, |seed| {
+        run_in_ha_cluster(seed, 5, open_ports, || {
+            write(0, "SET key old");
+            sleep_ms(210);
+            for (idx, pause_us) in [(0, 3_030_000), (1, 3_000_000)] {
+                world(|world| {
+                    world.network.cut_links.extend((2..5).flat_map(|other| [(idx, other), (other, idx)]));
+                    world.nodes[idx].paused_until = world.now + pause_us;
+                });
+            }
+            sleep_ms(2_900);
+            write(shard_primary_of(2).unwrap(), "SET key new");
+            let reply = reader(1).ask("GET key");
+            assert!(reply.contains("LOADING"), "{reply}");
+            Ok(())
+        })
     });
-    println!("{:?}", total.borrow());
-    assert!(total.borrow().reader_replies > 0);
+}
+
+/// A request is repeated before its response arrives, so the second response arrives during a later round.
+#[test]
+fn response_to_an_earlier_round_serves_no_read() {
+    run_seeds(1, |seed| {
+        run_in_ha_cluster(seed, 3, open_ports, || {
+            world(|world| world.distance_us = 60_000);
+            sleep_ms(500);
+            let earlier = reader(1);
+            for delay_ms in (0..120).step_by(10) {
+                sleep_ms(250);
+                earlier.send("GET key");
+                sleep_ms(delay_ms);
+                write(0, &format!("SET key {delay_ms}"));
+                assert_eq!(reader(1).ask("GET key"), delay_ms.to_string());
+            }
+            Ok(())
+        })
+    });
 }
 
 /// Checks that node 1 returns a stale value without `rule`, and only then. `overwrite` must set `key` to

@@ -365,23 +365,23 @@ fn forget_lost_node(size: usize) -> Result<(), String> {
 
 #[test]
 fn interrupted_resharding_is_repaired() {
-    run_seeds(2, u64::MAX, |seed| run(seed, 2, |size| interrupted_resharding(size, seed)));
+    run_seeds(2, |seed| run(seed, 2, |size| interrupted_resharding(size, seed)));
 }
 
 #[test]
 fn takeover_on_any_node_keeps_the_keys_of_other_shards() {
-    run_seeds(4, u64::MAX, |seed| run(seed, 2, |size| takeover_with_stale_node(size, seed)));
+    run_seeds(4, |seed| run(seed, 2, |size| takeover_with_stale_node(size, seed)));
 }
 
 #[test]
 fn forgetting_a_lost_node_keeps_all_other_keys() {
-    run_seeds(2, u64::MAX, |seed| run(seed, 1 + (seed % 2) as usize, forget_lost_node));
+    run_seeds(2, |seed| run(seed, 1 + (seed % 2) as usize, forget_lost_node));
 }
 
 /// An operator takes the reply as the signal that the next node may be stopped.
 #[test]
 fn forgotten_node_counts_toward_no_quorum_after_the_reply() {
-    run_seeds(2, u64::MAX, |seed| {
+    run_seeds(2, |seed| {
         run(seed, 2, |size| {
             pause(3_000);
             let (lost, survivor) = (SHARDS + random(size - SHARDS), random(SHARDS));
@@ -398,7 +398,7 @@ fn forgotten_node_counts_toward_no_quorum_after_the_reply() {
 /// Each commit costs an fsync on every node, so the number of commits determines how long a resharding takes.
 #[test]
 fn resharding_a_slot_takes_three_commits() {
-    run_seeds(1, 1, |seed| {
+    run_seeds(1, |seed| {
         run(seed, 2, |_| {
             let slots = fill_all()?;
             let before = topology()?.version;

@@ -11,7 +11,6 @@ use crate::{prepare_hashes, run_seeds};
 use aikv_clients::client::PortKind;
 use aikv_cluster::raft_group::safety_rules::SafetyRule;
 use aikv_sys::util::hash_slot::key_slot;
-use std::cell::RefCell;
 
 const CONSISTENT: (&str, &str) = ("cluster-consistent-reads", "yes");
 /// In the directed scenarios, these nodes hold `key`. Their shard does not have slot 0.
@@ -42,7 +41,7 @@ fn run_with(seed: u64, prepare: impl Fn(&mut World), scenario: impl Fn()) -> Res
 }
 
 fn run(options: &[(&'static str, &'static str)], scenario: fn()) {
-    run_seeds(2, 50, |seed| run_with(seed, |world| world.options = options.to_vec(), scenario));
+    run_seeds(2, |seed| run_with(seed, |world| world.options = options.to_vec(), scenario));
 }
 
 fn is_redirect(reply: &str, kind: &str, to: usize) -> bool {
@@ -50,27 +49,21 @@ fn is_redirect(reply: &str, kind: &str, to: usize) -> bool {
 }
 
 fn move_key(atomic: bool, from: usize, to: usize) {
-    let mut operator = Operator { moving: Some(SlotMove { slot: key_slot(b"key"), atomic, from, to }) };
-    while operator.moving.is_some() {
-        operator.advance_migration();
-    }
+    Operator { moving: SlotMove::new(key_slot(b"key"), atomic, from, to) }.finish_migration().unwrap();
     assert_eq!(owner_of(key_slot(b"key")), Some(to));
+}
+
+pub fn run_under_faults(seed: u64) -> Result<SimStats, String> {
+    let config = ScenarioConfig::from_seed(seed);
+    run_in_world(seed, &ScenarioConfig { members: config.members.max(2), ..config }, &|config, size| {
+        world(|world| world.options.push(CONSISTENT));
+        main_scenario(config, size)
+    })
 }
 
 #[test]
 fn consistent_reads_are_linearizable_under_faults_and_migrations() {
-    let total = RefCell::new(SimStats::default());
-    run_seeds(12, 10_000, |seed| {
-        let scenario = |config: &ScenarioConfig, size| {
-            world(|world| world.options.push(CONSISTENT));
-            main_scenario(config, size)
-        };
-        let config = ScenarioConfig::from_seed(seed);
-        let config = ScenarioConfig { members: config.members.max(2), ..config };
-        run_in_world(seed, &config, &scenario).inspect(|stats| total.borrow_mut().add(stats))
-    });
-    println!("{:?}", total.borrow());
-    assert!(total.borrow().reader_replies > 0);
+    assert!(run_seeds(12, run_under_faults).reader_replies > 0);
 }
 
 #[test]

@@ -46,7 +46,7 @@ fn rolling_restart_needs_no_full_resync() {
         assert_eq!(world(|world| (world.stats.full_resyncs, world.stats.partial_resyncs)), (1, 4));
         Ok(())
     };
-    run_seeds(2, 200, |seed| run_in_ha_cluster(seed, 3, |_| {}, scenario));
+    run_seeds(2, |seed| run_in_ha_cluster(seed, 3, |_| {}, scenario));
 }
 
 #[test]
@@ -65,7 +65,7 @@ fn followers_keep_a_backlog_only_while_there_are_replicas() {
         Ok(())
     };
     let prepare = |world: &mut World| world.options.push(("repl-backlog-ttl", "2"));
-    run_seeds(1, 20, |seed| run_in_ha_cluster(seed, 3, prepare, scenario));
+    run_seeds(1, |seed| run_in_ha_cluster(seed, 3, prepare, scenario));
 }
 
 fn next_offset(idx: usize) -> String {
@@ -94,7 +94,7 @@ fn replica_with_lost_writes_gets_a_full_resync() {
         assert!(offsets.iter().all(|offset| *offset == offsets[0]), "{offsets:?}");
         Ok(())
     };
-    run_seeds(1, 20, |seed| run_in_ha_cluster(seed, 3, use_local_acks, scenario));
+    run_seeds(1, |seed| run_in_ha_cluster(seed, 3, use_local_acks, scenario));
 }
 
 #[test]
@@ -109,5 +109,5 @@ fn replica_converges_under_faults_that_lose_writes() {
         sleep_ms(3_000);
         check_agreement(3)
     };
-    run_seeds(4, 10_000, |seed| run_in_ha_cluster(seed, 3, use_local_acks, scenario));
+    run_seeds(4, |seed| run_in_ha_cluster(seed, 3, use_local_acks, scenario));
 }

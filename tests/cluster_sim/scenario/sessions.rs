@@ -3,7 +3,7 @@
 use super::disasters::{layout, pause, random, wait_for_placement};
 use super::fitness::set_priorities;
 use super::halts::raft_field;
-use super::liveness::{begin_outage, expect_within, run_for_minutes, sleep_ms};
+use super::liveness::{begin_outage, expect_within, sleep_ms};
 use super::operator::{call, make_cluster, send_command, shard_primary_of, wait_for_reply};
 use super::promises::expect_error;
 use super::run_in_world;
@@ -24,15 +24,15 @@ use std::time::Duration;
 const PAGE_BYTES: usize = 3_000;
 
 /// A client's connection to a service port.
-struct Connection {
+pub struct Connection {
     link: TcpLink,
     unsent: Vec<u8>,
     input: Vec<u8>,
-    has_ended: bool,
+    pub has_ended: bool,
 }
 
 impl Connection {
-    fn open(idx: usize) -> Option<Connection> {
+    pub fn open(idx: usize) -> Option<Connection> {
         let link = world(|world| world.connect_to_service(idx))?;
         Some(Connection { link, unsent: Vec::new(), input: Vec::new(), has_ended: false })
     }
@@ -47,12 +47,12 @@ impl Connection {
         connection
     }
 
-    fn send(&mut self, args: &[&str]) {
+    pub fn send(&mut self, args: &[&str]) {
         self.unsent.extend(encode_request(args));
     }
 
     /// Writes, and reads up to `max_bytes`. Like Node.js, it abandons its unread input if a write fails.
-    fn exchange(&mut self, max_bytes: usize) {
+    pub fn exchange(&mut self, max_bytes: usize) {
         let mut buffer = vec![0; max_bytes];
         let written = if self.unsent.is_empty() { Ok(0) } else { self.link.write(&self.unsent) };
         match written {
@@ -68,7 +68,7 @@ impl Connection {
         }
     }
 
-    fn take_reply(&mut self) -> Option<RespReply> {
+    pub fn take_reply(&mut self) -> Option<RespReply> {
         let mut rest = &self.input[..];
         let reply = RespReply::parse(&mut rest)?;
         self.input.drain(..self.input.len() - rest.len());
@@ -232,6 +232,7 @@ impl Clients {
     fn disturb(&mut self) -> Result<(), String> {
         let (leader, victim) = (leader(), random(3));
         let successor = (leader + 1 + random(2)) % 3;
+        world(|world| world.stats.faults += 1);
         match random(9) {
             0..=2 => {
                 send_command(successor, &["CLUSTER", "FAILOVER"]);
@@ -311,28 +312,29 @@ fn hand_over() -> Result<(), String> {
     expect_within(1_000, "topology", || leader() == successor)
 }
 
+pub fn run_under_faults(seed: u64) -> Result<SimStats, String> {
+    run_service(seed, || {
+        call(0, &["RPUSH", "page", &"x".repeat(PAGE_BYTES)])?;
+        let mut clients = Clients::default();
+        clients.libraries.resize_with(4, Library::default);
+        world(|world| world.service.as_mut().unwrap().max_delay_us = 30_000 * world.rng.below(2));
+        clients.run_for(200)?;
+        (0..3).try_for_each(|_| clients.disturb())?;
+        clients.is_stopping = true;
+        clients.run_until("replies", |all| all.libraries.iter().all(|library| library.awaited.is_empty()))?;
+        assert!(clients.acknowledged.len() > 20);
+        clients.check()
+    })
+}
+
 #[test]
 fn no_request_runs_twice_and_only_a_crash_loses_a_reply() {
-    run_for_minutes(8, |seed| {
-        run_service(seed, || {
-            call(0, &["RPUSH", "page", &"x".repeat(PAGE_BYTES)])?;
-            let mut clients = Clients::default();
-            clients.libraries.resize_with(4, Library::default);
-            world(|world| world.service.as_mut().unwrap().max_delay_us = 30_000 * world.rng.below(2));
-            clients.run_for(200)?;
-            (0..3).try_for_each(|_| clients.disturb())?;
-            clients.is_stopping = true;
-            clients
-                .run_until("replies", |all| all.libraries.iter().all(|library| library.awaited.is_empty()))?;
-            assert!(clients.acknowledged.len() > 20);
-            clients.check()
-        })
-    });
+    run_seeds(8, run_under_faults);
 }
 
 #[test]
 fn sessions_survive_a_failed_handover_and_the_new_term_after_it() {
-    run_seeds(2, 10_000, |seed| {
+    run_seeds(2, |seed| {
         run_service(seed, || {
             let mut clients = [0, 2].map(|idx| Connection::with(idx, &format!("MULTI, INCR n{idx}")));
             for client in &mut clients {
@@ -360,7 +362,7 @@ fn has_failover_ended(operator: &mut Connection) -> bool {
 
 #[test]
 fn each_failover_command_changes_the_leader_once_and_closes_no_connection() {
-    run_seeds(2, 1_000, |seed| {
+    run_seeds(2, |seed| {
         run_service(seed, || {
             call(0, &["RPUSH", "page", &"x".repeat(PAGE_BYTES)])?;
             let mut clients = Clients::default();
@@ -396,7 +398,7 @@ fn each_failover_command_changes_the_leader_once_and_closes_no_connection() {
 
 #[test]
 fn failover_follows_the_priorities_unless_it_names_a_node() {
-    run_seeds(2, 1_000, |seed| {
+    run_seeds(2, |seed| {
         run_service(seed, || {
             set_priorities([10, 0, 20])?;
             let named = format!("FAILOVER TO {} {PORT}", host(1));
@@ -427,7 +429,7 @@ fn stop_follower_slowly(idx: usize) -> Connection {
 
 #[test]
 fn stopping_follower_declines_the_leadership() {
-    run_seeds(4, 1_000, |seed| {
+    run_seeds(4, |seed| {
         run_service(seed, || {
             set_priorities([100, 1, 100])?;
             let term = raft_field(0, "raft_term").expect("a term");
@@ -445,7 +447,7 @@ fn stopping_follower_declines_the_leadership() {
 
 #[test]
 fn stopping_leader_does_not_wait_for_followers_that_stop_too() {
-    run_seeds(2, 1_000, |seed| {
+    run_seeds(2, |seed| {
         run_service(seed, || {
             let _clients = [1, 2].map(stop_follower_slowly);
             send_command(0, &["SHUTDOWN", "NOSAVE", "FAILOVER"]);
@@ -456,7 +458,7 @@ fn stopping_leader_does_not_wait_for_followers_that_stop_too() {
 
 #[test]
 fn follower_that_has_accepted_before_its_shutdown_hands_over_again() {
-    run_seeds(2, 1_000, |seed| {
+    run_seeds(2, |seed| {
         run_service(seed, || {
             let mut clients = [1, 2].map(|idx| Connection::with(idx, "MULTI"));
             sleep_ms(500);
@@ -478,7 +480,7 @@ fn follower_that_has_accepted_before_its_shutdown_hands_over_again() {
 
 #[test]
 fn failover_command_that_has_ended_is_not_completed_by_a_slow_follower() {
-    run_seeds(2, 1_000, |seed| {
+    run_seeds(2, |seed| {
         run_service(seed, || {
             sleep_ms(1_000);
             call(0, &["CONFIG", "SET", "cluster-manual-failover-timeout", "200"])?;
@@ -497,7 +499,7 @@ fn failover_command_that_has_ended_is_not_completed_by_a_slow_follower() {
 
 #[test]
 fn new_leader_reports_a_follower_as_unreachable_only_after_it_had_time_to_respond() {
-    run_seeds(2, 1_000, |seed| {
+    run_seeds(2, |seed| {
         run_service(seed, || {
             let (successor, late) = ((leader() + 1) % 3, (leader() + 2) % 3);
             let unreachable = || {
@@ -566,7 +568,7 @@ fn hand_over_slowly(successor: usize, delay: Delay) -> Result<RespReply, String>
 #[test]
 fn slow_handover_closes_no_connection_and_pauses_once() {
     use Delay::*;
-    run_for_minutes(10, |seed| {
+    run_seeds(10, |seed| {
         run_service(seed, || {
             let mut counters: Vec<_> =
                 (0..30).map(|n| Connection::with(n % 3, &format!("INCR n{n}"))).collect();
@@ -598,7 +600,7 @@ fn slow_handover_closes_no_connection_and_pauses_once() {
 
 #[test]
 fn failover_reports_a_failed_transfer_before_its_timeout() {
-    run_seeds(2, 10_000, |seed| {
+    run_seeds(2, |seed| {
         run_service(seed, || {
             call(1, &["CONFIG", "SET", "cluster-manual-failover-timeout", "11000"])?;
             let mut client = Connection::with(2, "INCR n");
@@ -619,7 +621,7 @@ fn failover_reports_a_failed_transfer_before_its_timeout() {
 /// The main thread finds two pauses in its queue, with a resume between them.
 #[test]
 fn failover_that_times_out_behind_a_command_changes_nothing_and_can_be_repeated() {
-    run_seeds(2, 10_000, |seed| {
+    run_seeds(2, |seed| {
         run_service(seed, || {
             call(0, &["CONFIG", "SET", "cluster-stuck-timeout", "60000"])?;
             let mut client = Connection::with(2, "INCR n");
@@ -641,7 +643,7 @@ fn failover_that_times_out_behind_a_command_changes_nothing_and_can_be_repeated(
 
 #[test]
 fn blocked_command_keeps_its_deadline_across_handovers() {
-    run_seeds(1, 10_000, |seed| {
+    run_seeds(1, |seed| {
         run_service(seed, || {
             let (start, mut client) = (world(|world| world.now), Connection::with(0, "BLPOP jobs 3"));
             for _ in 0..3 {
@@ -658,7 +660,7 @@ fn blocked_command_keeps_its_deadline_across_handovers() {
 
 #[test]
 fn waits_for_copies_keep_their_deadline_across_handovers() {
-    run_seeds(2, 10_000, |seed| {
+    run_seeds(2, |seed| {
         run_service(seed, || {
             let mut wait = Connection::with(0, "SET a 1, WAIT 3 3000, PING");
             let mut wait_aof = Connection::with(1, "SET b 1, WAITAOF 0 3 3000");
@@ -681,7 +683,7 @@ fn waits_for_copies_keep_their_deadline_across_handovers() {
 
 #[test]
 fn moved_wait_counts_a_follower_only_when_it_has_applied_the_write() {
-    run_seeds(2, 10_000, |seed| {
+    run_seeds(2, |seed| {
         run_service(seed, || {
             begin_outage(2, Outage::StuckMainThread);
             let mut client = Connection::with(0, "SET key 1, WAIT 2 0");
@@ -697,7 +699,7 @@ fn moved_wait_counts_a_follower_only_when_it_has_applied_the_write() {
 
 #[test]
 fn blocked_client_that_disconnects_during_a_handover_pops_nothing() {
-    run_seeds(2, 10_000, |seed| {
+    run_seeds(2, |seed| {
         run_service(seed, || {
             let workers: Vec<_> =
                 (0..30).map(|n| Connection::with(n % 3, &format!("BRPOP jobs{n} 0"))).collect();
@@ -724,7 +726,7 @@ fn blocked_client_that_disconnects_during_a_handover_pops_nothing() {
 
 #[test]
 fn worker_that_gives_up_during_an_election_pops_nothing() {
-    run_seeds(2, 10_000, |seed| {
+    run_seeds(2, |seed| {
         run_service(seed, || {
             Connection::with(0, "RPUSH jobs 1 2").expect(&["Int(2)"]);
             world(|world| world.kill(0));
@@ -748,7 +750,7 @@ fn expect_no_session_pause(successor: usize, client: &mut Connection) -> Result<
 
 #[test]
 fn subscribers_that_disconnect_during_a_handover_delay_no_client() {
-    run_seeds(4, 10_000, |seed| {
+    run_seeds(4, |seed| {
         run_service(seed, || {
             let mut staying = [0, 1, 2].map(|idx| Connection::with(idx, "SUBSCRIBE other"));
             for successor in [1, 2, 0] {
@@ -787,7 +789,7 @@ fn subscribe_on_stopped_follower() -> (Connection, usize) {
 
 #[test]
 fn subscriber_that_leaves_with_a_backlog_delays_no_client() {
-    run_seeds(2, 10_000, |seed| {
+    run_seeds(2, |seed| {
         run_service(seed, || {
             let (subscriber, successor) = subscribe_on_stopped_follower();
             call(0, &["PUBLISH", "news", &"x".repeat(600_000)])?;
@@ -800,7 +802,7 @@ fn subscriber_that_leaves_with_a_backlog_delays_no_client() {
 
 #[test]
 fn second_handover_waits_for_the_subscribers_of_the_first() {
-    run_seeds(2, 10_000, |seed| {
+    run_seeds(2, |seed| {
         run_service(seed, || {
             let (mut subscriber, successor) = subscribe_on_stopped_follower();
             send_command(successor, &["CLUSTER", "FAILOVER"]);
@@ -816,7 +818,7 @@ fn second_handover_waits_for_the_subscribers_of_the_first() {
 
 #[test]
 fn subscribers_beyond_maxclients_of_the_next_leader_delay_no_client() {
-    run_seeds(2, 10_000, |seed| {
+    run_seeds(2, |seed| {
         run_service(seed, || {
             let subscribers: Vec<_> = (0..30).map(|_| Connection::with(2, "SUBSCRIBE news")).collect();
             call(1, &["CONFIG", "SET", "maxclients", "20"])?;
@@ -832,7 +834,7 @@ fn subscribers_beyond_maxclients_of_the_next_leader_delay_no_client() {
 
 #[test]
 fn unfinished_large_read_continues_on_the_next_leader() {
-    run_seeds(1, 10_000, |seed| {
+    run_seeds(1, |seed| {
         run_service(seed, || {
             call(0, &["RPUSH", "list", "3", "1", "2"])?;
             for idx in 0..3 {
@@ -859,7 +861,7 @@ fn unfinished_large_read_continues_on_the_next_leader() {
 
 #[test]
 fn only_sessions_whose_scripts_or_record_are_too_large_are_closed() {
-    run_seeds(1, 10, |seed| {
+    run_seeds(1, |seed| {
         run_service(seed, || {
             let mut clients = ["INCR n", "EVAL return(1) 0", "INCR m"].map(|line| Connection::with(0, line));
             for client in &mut clients {
@@ -882,7 +884,7 @@ fn only_sessions_whose_scripts_or_record_are_too_large_are_closed() {
 
 #[test]
 fn costly_writes_cause_a_snapshot_while_running_but_delay_no_shutdown() {
-    run_seeds(2, 10_000, |seed| {
+    run_seeds(2, |seed| {
         run_service(seed, || {
             let write_for = |seconds: u64| {
                 call(0, &["INCR", "n"])?;
@@ -908,7 +910,7 @@ fn costly_writes_cause_a_snapshot_while_running_but_delay_no_shutdown() {
 
 #[test]
 fn followers_are_listed_only_on_the_node_port_but_count_for_wait() {
-    run_seeds(1, 10, |seed| {
+    run_seeds(1, |seed| {
         run_service(seed, || {
             let mut client = Connection::with(1, "SET key 1, WAIT 2 0, INFO replication, ROLE");
             client.expect(&["OK", "Int(2)"]);

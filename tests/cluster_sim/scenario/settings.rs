@@ -5,22 +5,20 @@ use super::failures::start_workers_and_faults;
 use super::liveness::{expect_within, sleep_ms};
 use super::operator::{CLOSED, Conn, call, make_cluster, send_command, wait_for_reply};
 use super::promises::expect_error;
-use super::{REPLY_TIMEOUT, ScenarioConfig, run_in_world};
+use super::{ScenarioConfig, run_in_world};
 use crate::node::{PORT, host};
 use crate::run_seeds;
 use crate::world::faults::Direction;
-use crate::world::{World, step_until, world};
+use crate::world::{SimStats, World, world};
 use aikv_clients::client::PortKind;
-use std::cell::RefCell;
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 /// The size of the cluster in the directed scenarios. Nodes 0 and 1 are the primaries.
 const SIZE: usize = 4;
 
 /// Runs a scenario on two shards. The node with the index [`SIZE`] runs too, as a cluster of one.
 fn run_with(options: &[(&'static str, &'static str)], scenario: impl Fn()) {
-    run_seeds(2, 50, |seed| {
+    run_seeds(2, |seed| {
         let layout = |shards, members| ScenarioConfig {
             merges: false,
             shards,
@@ -92,6 +90,17 @@ fn change_on_a_replica_is_in_effect_everywhere_at_its_reply_and_survives_restart
             ["OK", "Int(1)"]
         );
         assert!((0..SIZE).all(|idx| max_len(idx) == 128 && !can_log_in(idx, "app secret")));
+    });
+}
+
+#[test]
+fn deleted_user_cannot_log_in_on_a_lagging_node_after_the_reply() {
+    run(|| {
+        assert_eq!(ask(1, "ACL SETUSER app on >secret"), "OK");
+        sleep_ms(200);
+        world(|world| world.network.slow_link = Some((0, 3)));
+        assert_eq!(ask(1, "ACL DELUSER app"), "Int(1)");
+        assert!(!can_log_in(3, "app secret"));
     });
 }
 
@@ -288,6 +297,14 @@ struct Observer {
 }
 
 impl Observer {
+    /// Checks every 10 ms. A check after each event would take most of the scenario's CPU time.
+    fn watch(&mut self, ms: u64) {
+        for _ in 0..ms.div_ceil(10) {
+            sleep_ms(10);
+            self.check();
+        }
+    }
+
     fn check(&mut self) {
         for (idx, seen) in self.patterns.iter_mut().enumerate() {
             let Some((app, old)) = rules(idx, "app").zip(rules(idx, "old")) else { continue };
@@ -337,55 +354,46 @@ fn check_outcomes(commands: Vec<Sent>) -> Result<(), String> {
 /// Each of these options is set once, so that its final value shows whether that command took effect.
 const OPTIONS: [&str; 4] = ["slowlog-max-len", "acllog-max-len", "hash-max-listpack-value", "lfu-decay-time"];
 
+pub fn run_under_faults(seed: u64) -> Result<SimStats, String> {
+    let config = ScenarioConfig { merges: false, members: 2, shards: 3, ..ScenarioConfig::from_seed(seed) };
+    run_in_world(seed, &config, &|config, size| {
+        let (joiner, random) =
+            (size - 1, |below: usize| world(|world| world.rng.below(below as u64)) as usize);
+        world(|world| world.options.push(("cluster-wide-settings", "yes")));
+        world(|world| world.boot(joiner));
+        make_cluster(config, joiner)?;
+        call(0, &["ACL", "SETUSER", "old", "on"])?;
+        let mut observer =
+            Observer { patterns: vec![BTreeSet::new(); size], has_lost_old: vec![false; size] };
+        start_workers_and_faults();
+        let (mut commands, join_round) = (Vec::new(), random(30));
+        for round in 0..40 {
+            commands.push(send(random(joiner), &format!("ACL SETUSER app ~{round}")));
+            match round % 10 {
+                5 => commands.push(send(random(joiner), &format!("CONFIG SET {} 777", OPTIONS[round / 10]))),
+                _ if round == 17 => commands.push(send(random(joiner), "ACL DELUSER old")),
+                _ => {}
+            }
+            if round == join_round {
+                send(joiner, &format!("CLUSTER MEET {} {PORT}", host(random(joiner))));
+            }
+            observer.watch(random(250) as u64);
+        }
+        world(World::heal);
+        observer.watch(3_000);
+        expect_within(30_000, "join", || meet(joiner, 0).is_ok())?;
+        final_check(size)?;
+        sleep_ms(1_000);
+        observer.check();
+        let state = |idx| (ask(idx, "ACL LIST"), OPTIONS.map(|name| ask(idx, &format!("CONFIG GET {name}"))));
+        match (1..size).find(|idx| state(*idx) != state(0)) {
+            Some(idx) => Err(format!("node {idx} has {:?}, and node 0 has {:?}", state(idx), state(0))),
+            None => check_outcomes(commands),
+        }
+    })
+}
+
 #[test]
 fn nodes_agree_on_settings_under_faults_and_never_go_back() {
-    run_seeds(6, 10_000, |seed| {
-        let config =
-            ScenarioConfig { merges: false, members: 2, shards: 3, ..ScenarioConfig::from_seed(seed) };
-        run_in_world(seed, &config, &|config, size| {
-            let (joiner, random) =
-                (size - 1, |below: usize| world(|world| world.rng.below(below as u64)) as usize);
-            world(|world| world.options.push(("cluster-wide-settings", "yes")));
-            world(|world| world.boot(joiner));
-            make_cluster(config, joiner)?;
-            call(0, &["ACL", "SETUSER", "old", "on"])?;
-            let observer = RefCell::new(Observer {
-                patterns: vec![BTreeSet::new(); size],
-                has_lost_old: vec![false; size],
-            });
-            let observe = |duration| {
-                step_until(duration, || {
-                    observer.borrow_mut().check();
-                    false
-                })
-            };
-            start_workers_and_faults();
-            let (mut commands, join_round) = (Vec::new(), random(30));
-            for round in 0..40 {
-                commands.push(send(random(joiner), &format!("ACL SETUSER app ~{round}")));
-                match round % 10 {
-                    5 => commands
-                        .push(send(random(joiner), &format!("CONFIG SET {} 777", OPTIONS[round / 10]))),
-                    _ if round == 17 => commands.push(send(random(joiner), "ACL DELUSER old")),
-                    _ => {}
-                }
-                if round == join_round {
-                    send(joiner, &format!("CLUSTER MEET {} {PORT}", host(random(joiner))));
-                }
-                observe(Duration::from_millis(random(250) as u64));
-            }
-            world(World::heal);
-            observe(REPLY_TIMEOUT / 4);
-            expect_within(30_000, "join", || meet(joiner, 0).is_ok())?;
-            final_check(size)?;
-            sleep_ms(1_000);
-            observer.borrow_mut().check();
-            let state =
-                |idx| (ask(idx, "ACL LIST"), OPTIONS.map(|name| ask(idx, &format!("CONFIG GET {name}"))));
-            match (1..size).find(|idx| state(*idx) != state(0)) {
-                Some(idx) => Err(format!("node {idx} has {:?}, and node 0 has {:?}", state(idx), state(0))),
-                None => check_outcomes(commands),
-            }
-        })
-    });
+    run_seeds(6, run_under_faults);
 }

@@ -79,5 +79,5 @@ fn measure(config: &ScenarioConfig, size: usize) -> Result<(), String> {
 fn idle_cluster_is_quiet_and_survives_the_loss_of_a_zone() {
     let shards = env_or("AIKV_NODES", 18) as usize / 2;
     let config = ScenarioConfig { shards, members: 2, ..ScenarioConfig::from_seed(0) };
-    run_seeds(1, 10, |seed| run_in_world(seed, &config, &measure));
+    run_seeds(1, |seed| run_in_world(seed, &config, &measure));
 }

@@ -3,7 +3,7 @@
 use super::checks::final_check;
 use super::disasters::{layout, pause, random};
 use super::failures::start_workers_and_faults;
-use super::liveness::{begin_outage, expect_within, run_for_minutes, run_in_trio, sleep_ms, start_cluster};
+use super::liveness::{begin_outage, expect_within, run_in_trio, sleep_ms, start_cluster};
 use super::operator::{call, node_id_of, owner_of, send_command, shard_primary_of, wait_for_reply};
 use super::promises::expect_error;
 use super::run_in_world;
@@ -35,7 +35,7 @@ fn expect_writes_within(bound_ms: u64) -> Result<(), String> {
 
 #[test]
 fn leader_is_elected_at_any_disk_speed() {
-    run_seeds(4, 1000, |seed| {
+    run_seeds(4, |seed| {
         let (fsync_ms, bound_ms) = [(6_000, 300_000), (200, 5_000), (1_000, 20_000)][seed as usize % 3];
         run_in_world(seed, &layout(1, 3, true), &|config, size| {
             start_cluster(seed, config, size)?;
@@ -63,18 +63,18 @@ fn fail_over_during_a_slow_election(seed: u64) -> Result<SimStats, String> {
 
 #[test]
 fn failover_during_a_slow_election_does_not_abort_it_or_suggest_a_takeover() {
-    run_seeds(2, 100, fail_over_during_a_slow_election);
+    run_seeds(2, fail_over_during_a_slow_election);
 }
 
 /// With this seed, the other node wins first, and sends heartbeats while its successor persists its vote.
 #[test]
 fn handover_on_slow_disks_takes_one_election() {
-    run_seeds(1, 1, |_| fail_over_during_a_slow_election(1003));
+    run_seeds(1, |_| fail_over_during_a_slow_election(1003));
 }
 
 #[test]
 fn primary_regains_its_lease_once_after_a_handover_to_a_hanging_disk() {
-    run_seeds(2, 100, |seed| {
+    run_seeds(2, |seed| {
         run_in_trio(seed, || {
             let elections = world(|world| world.stats.elections);
             world(|world| world.stall_disk(1));
@@ -97,7 +97,7 @@ fn set_timeout(idx: usize, ms: u64) -> Result<(), String> {
 
 #[test]
 fn timeout_can_be_raised_on_one_node_while_there_is_no_leader() {
-    run_seeds(2, 100, |seed| {
+    run_seeds(2, |seed| {
         run_in_trio(seed, || {
             world(|world| world.distance_us = 500_000);
             sleep_ms(3_000);
@@ -115,7 +115,7 @@ fn timeout_can_be_raised_on_one_node_while_there_is_no_leader() {
 /// The two survivors time out within a round trip of each other in many runs.
 #[test]
 fn election_at_the_longest_supported_round_trip_does_not_split_the_vote() {
-    run_seeds(20, 10_000, |seed| {
+    run_seeds(20, |seed| {
         run_in_trio(seed, || {
             (0..3).try_for_each(|idx| set_timeout(idx, 4_000))?;
             sleep_ms(1_000);
@@ -142,7 +142,7 @@ fn start_migration(key: &str, shards: usize) -> Result<usize, String> {
 
 #[test]
 fn migration_ends_although_writes_outrun_it() {
-    run_seeds(1, u64::MAX, |seed| {
+    run_seeds(1, |seed| {
         run_in_world(seed, &layout(2, 1, true), &|config, size| {
             start_cluster(seed, config, size)?;
             // The snapshots of these values would not fit on the default disk.
@@ -170,7 +170,7 @@ fn migration_ends_although_writes_outrun_it() {
 /// The writes arrive while a thread serializes the hash, or soon after.
 #[test]
 fn large_key_moves_with_the_writes_that_follow_its_serialization() {
-    run_seeds(1, u64::MAX, |seed| {
+    run_seeds(1, |seed| {
         run_in_world(seed, &layout(2, 1, true), &|config, size| {
             start_cluster(seed, config, size)?;
             let (source, key) = (owner_of_key("h").ok_or("no owner")?, "h");
@@ -247,7 +247,7 @@ fn run_round(shards: usize, size: usize) -> Result<(), String> {
     Ok(())
 }
 
-fn run(seed: u64) -> Result<SimStats, String> {
+pub fn run(seed: u64) -> Result<SimStats, String> {
     let (shards, members) = [(1, 3), (1, 3), (2, 2), (1, 5), (2, 3)][seed as usize % 5];
     run_in_world(seed, &layout(shards, members, seed % 4 < 2), &|config, size| {
         start_cluster(seed, config, size)?;
@@ -263,23 +263,23 @@ fn run(seed: u64) -> Result<SimStats, String> {
 
 #[test]
 fn cluster_serves_at_changing_speeds_and_timeouts() {
-    run_for_minutes(10, run);
+    run_seeds(10, run);
 }
 
 /// With this seed, a voter with an outdated log keeps losing PreVote rounds after a failed election.
 #[test]
 fn outdated_voter_votes_again_after_a_failed_election() {
-    run_seeds(1, 1, |_| run(221));
+    run_seeds(1, |_| run(221));
 }
 
 /// With this seed, a recovering member needs every vote, and its rival's disk is slower.
 #[test]
 fn slow_disks_do_not_split_the_vote_in_every_term() {
-    run_seeds(1, 1, |_| run(512));
+    run_seeds(1, |_| run(512));
 }
 
 /// With this seed, the two remaining voters split several votes.
 #[test]
 fn backoff_does_not_multiply_the_time_for_the_disk() {
-    run_seeds(1, 1, |_| run(460));
+    run_seeds(1, |_| run(460));
 }

@@ -66,7 +66,7 @@ fn run_upgrade(seed: u64, upgrade: &dyn Fn() -> Result<(), String>) -> Result<Si
 
 #[test]
 fn new_command_waits_for_the_last_node_in_every_order() {
-    run_seeds(2, 100, |seed| {
+    run_seeds(2, |seed| {
         let mut total = SimStats::default();
         let orders = [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]];
         for (seed, order) in (seed * 7..).zip(orders) {
@@ -85,7 +85,7 @@ fn new_command_waits_for_the_last_node_in_every_order() {
 
 #[test]
 fn node_that_was_rolled_back_keeps_the_old_version() {
-    run_seeds(4, 200, |seed| {
+    run_seeds(4, |seed| {
         run_upgrade(seed, &|| {
             restart(0, NEW);
             sleep_ms(1_500);
@@ -103,7 +103,7 @@ fn node_that_was_rolled_back_keeps_the_old_version() {
 
 #[test]
 fn last_report_of_a_stopped_node_confirms_no_version() {
-    run_seeds(4, 200, |seed| {
+    run_seeds(4, |seed| {
         run_upgrade(seed, &|| {
             restart(0, NEW);
             restart(1, NEW);

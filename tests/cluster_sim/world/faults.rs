@@ -14,6 +14,34 @@ pub enum Direction {
     Both,
 }
 
+/// A short fault, or the end of the partitions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Fault {
+    Isolate(Direction),
+    Partition,
+    Reconnect,
+    Kill,
+    PowerLoss,
+    /// Needs `appendfsync always`, or acknowledged writes would be lost.
+    PowerLossOfMajority,
+    Pause,
+    SlowCommand,
+    SlowDisk,
+    LossyNetwork,
+    ClockJump,
+}
+
+/// The faults of most scenarios. Those that are listed several times are more likely.
+#[rustfmt::skip]
+pub const COMMON_FAULTS: [Fault; 20] = {
+    use {Direction::*, Fault::*};
+    [
+        Isolate(Both), Isolate(Both), Isolate(Incoming), Isolate(Outgoing), Partition,
+        Reconnect, Reconnect, Reconnect, Reconnect,
+        Kill, Kill, Kill, PowerLoss, Pause, Pause, SlowCommand, SlowCommand, SlowDisk, LossyNetwork, ClockJump,
+    ]
+};
+
 impl World {
     /// Returns the newest topology that any running node has.
     pub fn newest_topology(&self) -> Option<Arc<Topology>> {
@@ -47,13 +75,12 @@ impl World {
         }
         let size = self.nodes.len();
         let victim = self.rng.below(size as u64) as usize;
-        let kind = self.rng.below(20);
-        self.log_trace(|| format!("fault {kind} for node {victim}"));
-        match kind {
-            0 | 1 => self.isolate(victim, Direction::Both),
-            2 => self.isolate(victim, Direction::Incoming),
-            3 => self.isolate(victim, Direction::Outgoing),
-            4 => {
+        let fault = self.faults[self.rng.below(self.faults.len() as u64) as usize];
+        self.log_trace(|| format!("fault {fault:?} for node {victim}"));
+        self.stats.faults += u64::from(fault != Fault::Reconnect);
+        match fault {
+            Fault::Isolate(direction) => self.isolate(victim, direction),
+            Fault::Partition => {
                 let side = self.rng.next_u64();
                 for (a, b) in (0..size).flat_map(|a| (0..size).map(move |b| (a, b))) {
                     if (side >> a) & 1 != (side >> b) & 1 {
@@ -61,26 +88,37 @@ impl World {
                     }
                 }
             }
-            5..=8 => self.network.cut_links.clear(),
-            9..=11 => {
+            Fault::Reconnect => self.network.cut_links.clear(),
+            Fault::Kill => {
                 self.kill(victim);
                 self.boot_after(victim, 700_000);
             }
-            12 if !self.any_lost_tail() && self.nodes[victim].up && !self.holds_only_copy(victim) => {
+            Fault::PowerLoss
+                if !self.any_lost_tail() && self.nodes[victim].up && !self.holds_only_copy(victim) =>
+            {
                 self.cut_power(victim);
                 self.boot_after(victim, 300_000);
             }
-            13 | 14 => {
+            Fault::PowerLossOfMajority => {
+                assert!(!self.everysec, "the scenario uses appendfsync always");
+                let count = size / 2 + 1 + self.rng.below(size.div_ceil(2) as u64) as usize;
+                for idx in (victim..victim + count).map(|idx| idx % size) {
+                    self.cut_power(idx);
+                    self.boot_after(idx, 700_000);
+                }
+            }
+            Fault::Pause => {
                 let max_us = [100_000, 500_000, 2_000_000][self.rng.below(3) as usize];
                 self.nodes[victim].paused_until = self.now + self.rng.below(max_us);
             }
-            15 | 16 => self.nodes[victim].busy_until = self.now + self.rng.below(2_000_000),
-            17 => self.nodes[victim].slow_disk_until = self.now + 800_000,
-            18 => {
+            Fault::SlowCommand => self.nodes[victim].busy_until = self.now + self.rng.below(2_000_000),
+            Fault::SlowDisk => self.nodes[victim].slow_disk_until = self.now + 800_000,
+            Fault::LossyNetwork => {
                 self.network.loss_rate = [0, 20, 150][self.rng.below(3) as usize];
                 self.network.delay_rate = [0, 20, 150][self.rng.below(3) as usize];
             }
-            _ => {
+            // The clock jump also replaces a power loss that could destroy acknowledged writes.
+            Fault::ClockJump | Fault::PowerLoss => {
                 let ms = self.rng.below(7_200_000) as i64 - 3_600_000;
                 self.nodes[victim].jump_clock(ms);
             }

@@ -17,6 +17,7 @@ pub mod tcp;
 
 use crate::client::{WORKERS, Worker};
 use crate::node::{LoopInput, SimServer};
+use aikv::testing::net::Ticker;
 use aikv::testing::server::Server;
 use aikv::testing::server::cluster::MeetId;
 use aikv_clients::client::PortKind;
@@ -32,6 +33,7 @@ use aikv_db::keyspace::HashedKey;
 use aikv_db::value::{Direction, ListpackValue, list};
 use aikv_sys::clock::Clock;
 use aikv_sys::util::rng::{Rng, random_hex};
+use faults::{COMMON_FAULTS, Fault};
 use links::Links;
 use relay::{ServiceNetwork, SimRelay};
 use replica::SimReplica;
@@ -44,6 +46,8 @@ use std::time::Duration;
 
 /// Initial value of all wall clocks, as Unix time in milliseconds.
 const START_MS: i64 = 1_767_225_600_000;
+/// Initial value of the simulated time.
+const START_US: u64 = 1_000_000;
 /// Raft tick duration. Longer than in production, which reduces the number of events.
 pub const TICK_US: u64 = 20_000;
 
@@ -157,7 +161,7 @@ pub struct SimNode {
     pub exits: u32,
     clock: Clock,
     /// Clock speed in thousandths of real time.
-    clock_rate: u64,
+    pub clock_rate: u64,
     /// `None` while the server runs an iteration or is down.
     // Both are large, and every event moves one of them out of the node and back. Boxing avoids the copies.
     server: Option<Box<SimServer>>,
@@ -171,6 +175,10 @@ pub struct SimNode {
     /// The inputs that the other threads have sent to the Raft thread.
     local_inputs: Vec<LocalInput>,
     tick_due: bool,
+    /// Replaces `tick_due` if the node skips ticks.
+    ticker: Option<Ticker>,
+    /// When the sleep that `ticker` has planned ends.
+    sleep_end_at: u64,
     raft_scheduled: bool,
     /// When the main thread's next iteration is scheduled.
     main_due_at: u64,
@@ -218,6 +226,10 @@ pub struct Network {
 /// Counters of one run.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SimStats {
+    pub seeds: u64,
+    pub simulated_us: u64,
+    /// The faults and outages that were chosen at random.
+    pub faults: u64,
     /// The elections in shards, without those in the metadata group.
     pub elections: u64,
     pub succeeded: u64,
@@ -236,10 +248,15 @@ pub struct SimStats {
     pub partial_resyncs: u64,
     /// The reads that a follower has served after a read round.
     pub reader_replies: u64,
+    /// The checked operations that have succeeded through a relay.
+    pub relayed_replies: u64,
 }
 
 impl SimStats {
     pub fn add(&mut self, other: &SimStats) {
+        self.seeds += other.seeds;
+        self.simulated_us += other.simulated_us;
+        self.faults += other.faults;
         self.elections += other.elections;
         self.succeeded += other.succeeded;
         self.unknown += other.unknown;
@@ -254,6 +271,7 @@ impl SimStats {
         self.full_resyncs += other.full_resyncs;
         self.partial_resyncs += other.partial_resyncs;
         self.reader_replies += other.reader_replies;
+        self.relayed_replies += other.relayed_replies;
     }
 }
 
@@ -281,6 +299,8 @@ pub struct World {
     pub network: Network,
     /// The one-way delay of all messages between nodes. [`World::heal`] does not change it.
     pub distance_us: u64,
+    /// A further delay for each direction of a link, which [`World::heal`] does not change either.
+    pub link_us: BTreeMap<(usize, usize), u64>,
     pub connections: BTreeMap<u64, Connection>,
     last_connection: u64,
     /// Arrival time of the last request bytes between each pair of nodes, which keeps them in order.
@@ -292,6 +312,10 @@ pub struct World {
     pub ops: Vec<Op>,
     /// Reads from replicas: key, node, time and list.
     pub replica_reads: Vec<(u8, usize, u64, Vec<u32>)>,
+    /// The choices of [`World::inject_fault`].
+    pub faults: Vec<Fault>,
+    /// The nodes that start from now on sleep through idle ticks, as a real Raft thread does.
+    pub skips_ticks: bool,
     pub healed: bool,
     /// The scenario writes entries that some nodes cannot apply. Otherwise a halt is a failure.
     pub expects_halts: bool,
@@ -374,7 +398,7 @@ fn read_list(server: &Server, db: usize, key: &str) -> Vec<u32> {
 impl World {
     pub fn new(seed: u64, size: usize, everysec: bool, dir: PathBuf) -> World {
         let mut world = World {
-            now: 1_000_000,
+            now: START_US,
             event_seq: 0,
             queue: BinaryHeap::new(),
             events: BTreeMap::new(),
@@ -391,6 +415,7 @@ impl World {
             nodes: Vec::new(),
             network: Network::default(),
             distance_us: 0,
+            link_us: BTreeMap::new(),
             connections: BTreeMap::new(),
             last_connection: 0,
             last_request_at: BTreeMap::new(),
@@ -400,6 +425,8 @@ impl World {
             last_value: 0,
             ops: Vec::new(),
             replica_reads: Vec::new(),
+            faults: COMMON_FAULTS.to_vec(),
+            skips_ticks: false,
             healed: false,
             expects_halts: false,
             failure: None,
@@ -417,6 +444,10 @@ impl World {
         self.event_seq += 1;
         self.queue.push(Reverse((self.now + after_us, self.event_seq)));
         self.events.insert(self.event_seq, event);
+    }
+
+    pub fn final_stats(&self) -> SimStats {
+        SimStats { seeds: 1, simulated_us: self.now - START_US, ..self.stats }
     }
 
     pub fn log_trace(&self, line: impl FnOnce() -> String) {
@@ -495,14 +526,7 @@ impl World {
     fn handle_event(&mut self, event: SimEvent) {
         match event {
             SimEvent::RaftThread(idx, _) => self.run_raft_thread(idx),
-            SimEvent::Tick(idx, incarnation) => {
-                self.nodes[idx].tick_due = true;
-                self.reconcile_addresses(idx);
-                self.wake_raft_thread(idx, 0);
-                let tick_us = self.raft_config.as_ref().map_or(TICK_US, |config| config.tick_us);
-                let after = tick_us * 1000 / self.nodes[idx].clock_rate;
-                self.schedule(after, SimEvent::Tick(idx, incarnation));
-            }
+            SimEvent::Tick(idx, _) => self.on_tick(idx),
             SimEvent::DiskDone(idx, _) => {
                 self.complete_disk_job(idx);
                 self.wake_raft_thread(idx, 0);
@@ -568,6 +592,8 @@ impl SimNode {
             inbox: Vec::new(),
             local_inputs: Vec::new(),
             tick_due: false,
+            ticker: None,
+            sleep_end_at: 0,
             raft_scheduled: false,
             main_due_at: u64::MAX,
             paused_until: 0,

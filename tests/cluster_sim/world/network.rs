@@ -15,6 +15,14 @@ impl World {
         !self.network.cut_links.contains(&(from, to)) && !self.network.cut_links.contains(&(to, from))
     }
 
+    /// Gives each link its own one-way delay of up to 20 ms, as between zones.
+    pub fn randomize_link_delays(&mut self) {
+        for (a, b) in (0..self.nodes.len()).flat_map(|a| (0..a).map(move |b| (a, b))) {
+            let delay_us = self.rng.below(20_000);
+            self.link_us.extend([((a, b), delay_us), ((b, a), delay_us)]);
+        }
+    }
+
     pub(super) fn send(&mut self, idx: usize, node_id: &NodeId, mut message: ClusterMessage) {
         if let Some(sent) = &mut self.nodes[idx].sent {
             sent.messages += 1;
@@ -23,6 +31,7 @@ impl World {
         let to = self.link_to(idx, node_id).filter(|to| !self.network.cut_links.contains(&(idx, *to)));
         let to = to.filter(|_| self.rng.below(1000) >= self.network.loss_rate);
         let mut after = self.distance_us + 80 + self.rng.below(150);
+        after += to.and_then(|to| self.link_us.get(&(idx, to))).unwrap_or(&0);
         if to.is_some_and(|to| self.network.slow_link == Some((idx, to))) {
             after += 20_000;
         }

@@ -21,6 +21,7 @@ pub enum Outage {
 
 impl World {
     pub fn random_outage(&mut self) -> Outage {
+        self.stats.faults += 1;
         match self.rng.below(12) {
             0..=2 => Outage::Absent,
             3 => Outage::Paused,

@@ -6,6 +6,7 @@ use super::{
     ConnOwner, Connection, DiskJob, MAX_BUSY_ITERATIONS, MemberDisk, SimEvent, SimNode, TICK_US, World,
 };
 use crate::node::{LoopInput, LoopOutput, SimServer};
+use aikv::testing::net::Ticker;
 use aikv::testing::server::cluster::NodeBootstrap;
 use aikv::testing::server::environment::NetOp;
 use aikv_cluster::message::ClusterMessage;
@@ -25,6 +26,7 @@ impl SimNode {
     fn has_only_progress_reports(&self) -> bool {
         self.inbox.is_empty()
             && !self.tick_due
+            && self.ticker.is_none()
             && self.local_inputs.iter().all(LocalInput::is_progress_report)
     }
 }
@@ -311,6 +313,8 @@ impl World {
                 }
                 node.raft = Some(Box::new(params.multi_raft));
                 let incarnation = node.incarnation;
+                let ticker = self.skips_ticks.then(|| Ticker::new(self.tick_us(), self.local_us(idx)));
+                (self.nodes[idx].ticker, self.nodes[idx].sleep_end_at) = (ticker, 0);
                 self.schedule(TICK_US, SimEvent::Tick(idx, incarnation));
                 if self.everysec {
                     self.schedule(50_000, SimEvent::Fsync(idx, incarnation));
@@ -326,6 +330,33 @@ impl World {
     }
 
     // ---- Raft thread ----
+
+    fn tick_us(&self) -> u64 {
+        self.raft_config.as_ref().map_or(TICK_US, |config| config.tick_us)
+    }
+
+    pub(super) fn on_tick(&mut self, idx: usize) {
+        self.reconcile_addresses(idx);
+        self.wake_raft_thread(idx, 0);
+        if self.nodes[idx].ticker.is_none() {
+            self.nodes[idx].tick_due = true;
+            let after = self.tick_us() * 1000 / self.nodes[idx].clock_rate;
+            self.schedule(after, SimEvent::Tick(idx, self.nodes[idx].incarnation));
+        }
+    }
+
+    /// Lets a node that skips ticks sleep until its next tick that must be on time.
+    fn plan_sleep(&mut self, idx: usize) {
+        let (now, now_us) = (self.now, self.local_us(idx));
+        let node = &mut self.nodes[idx];
+        let (Some(ticker), Some(raft)) = (&mut node.ticker, &node.raft) else { return };
+        let after = (ticker.plan_sleep(raft.ticks_until_due(), now_us) * 1000).div_ceil(node.clock_rate) + 2;
+        if node.sleep_end_at <= now || now + after + 10 < node.sleep_end_at {
+            node.sleep_end_at = now + after;
+            let incarnation = node.incarnation;
+            self.schedule(after, SimEvent::Tick(idx, incarnation));
+        }
+    }
 
     pub(super) fn wake_raft_thread(&mut self, idx: usize, after_us: u64) {
         let now = self.now;
@@ -355,6 +386,7 @@ impl World {
             self.deliver(idx, &mut ready);
         }
         run_pass(&mut SimDriver { world: self, idx, could_skip }, &mut ready);
+        self.plan_sleep(idx);
         let node = &self.nodes[idx];
         if let Some(due_us) = node.raft.as_ref().and_then(|raft| raft.appends_due_us()) {
             self.schedule(due_us.saturating_sub(now_us), SimEvent::RaftThread(idx, node.incarnation));
@@ -378,7 +410,7 @@ impl World {
     }
 }
 
-/// The Raft thread of a node during one pass. The clock stands still, and each tick is an event of its own.
+/// The Raft thread of a node during one pass. The clock stands still.
 struct SimDriver<'a> {
     world: &'a mut World,
     idx: usize,
@@ -402,12 +434,15 @@ impl RaftDriver for SimDriver<'_> {
         self.world.local_us(self.idx)
     }
 
-    fn take_skipped_tick(&mut self, _now_us: u64) -> Option<u64> {
-        None
+    fn take_skipped_tick(&mut self, now_us: u64) -> Option<u64> {
+        self.node().ticker.as_mut()?.take_skipped(now_us)
     }
 
-    fn take_due_tick(&mut self, _now_us: u64) -> bool {
-        std::mem::take(&mut self.node().tick_due)
+    fn take_due_tick(&mut self, now_us: u64) -> bool {
+        match &mut self.node().ticker {
+            Some(ticker) => ticker.take_due(now_us).is_some(),
+            None => std::mem::take(&mut self.node().tick_due),
+        }
     }
 
     fn on_tick(&mut self, _now_us: u64) {

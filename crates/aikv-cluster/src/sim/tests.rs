@@ -657,7 +657,7 @@ const RULE_PROFILES: &[(SafetyRule, FaultProfile)] = &[
 #[ignore = "takes ten seconds; run with make sim"]
 fn every_rule_is_needed() {
     super::rule_tests::directed_scenarios_fail_only_without_their_rule();
-    let max_seeds = env_or("AIKV_SEEDS", 2000);
+    let max_seeds = 2000;
     let mut unproven = Vec::new();
     let only = std::env::var("AIKV_RULE").ok();
     for (rule, faults) in
