@@ -1,5 +1,6 @@
 //! Scenarios of the cluster simulation, one file for each subject. `operator` and `checks` are shared by all.
 
+mod busy_members;
 mod checks;
 mod disasters;
 pub mod failures;
@@ -46,6 +47,7 @@ pub const RANDOM_SCENARIOS: &[RandomScenario] = &[
     RandomScenario { name: "sessions", share: 2, run: sessions::run_under_faults },
     RandomScenario { name: "liveness", share: 2, run: liveness::run },
     RandomScenario { name: "slowness", share: 1, run: slowness::run },
+    RandomScenario { name: "busy-members", share: 1, run: busy_members::run_with_random_links },
     RandomScenario { name: "halts", share: 1, run: halts::run_under_faults },
     RandomScenario { name: "settings", share: 1, run: settings::run_under_faults },
     RandomScenario { name: "forming", share: 1, run: forming::run_meets_under_faults },

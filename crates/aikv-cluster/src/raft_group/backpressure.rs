@@ -176,9 +176,8 @@ impl RaftGroup {
     /// date, because writes are paused while it catches up. A last choice qualifies only without
     /// alternatives.
     pub(crate) fn caught_up_successors(&self) -> Vec<MemberId> {
-        let mut successors = self.successors();
-        successors
-            .retain(|successor| successor.match_index >= self.commit_index() && self.is_close(successor));
+        let mut successors = self.most_current(self.successors());
+        successors.retain(|successor| self.is_close(successor));
         if successors.iter().any(|successor| successor.rank == Rank::LastChoice) {
             let fit = self.close_fit_successors();
             if !fit.is_empty() {
@@ -195,7 +194,7 @@ impl RaftGroup {
         fit.filter(|successor| self.is_close(successor)).map(|successor| successor.id).collect()
     }
 
-    fn is_close(&self, successor: &Successor) -> bool {
+    pub(super) fn is_close(&self, successor: &Successor) -> bool {
         self.log().bytes_after(successor.match_index) <= self.config.max_pending_bytes / 32
     }
 

@@ -18,7 +18,7 @@ use super::{GroupEvent, GroupReady, MemberKind, RaftGroup};
 use crate::ids::{LogIndex, MemberId, Term};
 use raft::StateRole;
 use raft::eraftpb::{Message, MessageType};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use transfer::LeaderTransfer;
 pub use transfer::ManualFailover;
 
@@ -50,10 +50,8 @@ pub(crate) struct LeaderState {
     /// Members outside the configuration that may need a removal notice. The value is `round_sent_us` at the
     /// time when the member contacted this leader.
     pub(crate) unknown_members: BTreeMap<MemberId, u64>,
-    /// The commit index at the latest heartbeat. `None` until an entry of this term is committed.
-    latest_heartbeat_commit: Option<LogIndex>,
-    /// The value of `latest_heartbeat_commit` one heartbeat earlier.
-    pub(crate) previous_heartbeat_commit: Option<LogIndex>,
+    /// The commit index at each recent heartbeat, oldest first. See [`RaftGroup::keeps_pace`].
+    recent_commits: VecDeque<CommitSample>,
     /// The leadership transfer in progress.
     transfer: Option<LeaderTransfer>,
     /// The members that this leader has invited to take over.
@@ -70,6 +68,11 @@ pub(crate) struct LeaderState {
     pub(super) requested_snapshots: BTreeMap<MemberId, RequestedSnapshot>,
     /// The last index that this leader committed alone. See [`RaftGroup::commit_for_repair`].
     pub(crate) repair_commit: LogIndex,
+}
+
+struct CommitSample {
+    tick: u64,
+    index: LogIndex,
 }
 
 /// Whether the thread that runs a data member's state machine makes progress.
@@ -126,8 +129,7 @@ impl RaftGroup {
                 read_requests: BTreeMap::new(),
                 pacer: pacing::Pacer::default(),
                 unknown_members: BTreeMap::new(),
-                latest_heartbeat_commit: None,
-                previous_heartbeat_commit: None,
+                recent_commits: VecDeque::new(),
                 transfer: None,
                 invited: BTreeSet::new(),
                 next_pause_tick: 0,
@@ -168,10 +170,8 @@ impl RaftGroup {
         let Some(leader_state) = &mut self.leader_state else { return };
         leader_state.notices.start_tick(committed);
         if is_heartbeat_due {
-            leader_state.previous_heartbeat_commit = leader_state.latest_heartbeat_commit;
-            leader_state.latest_heartbeat_commit =
-                (committed >= leader_state.first_index).then_some(committed);
             leader_state.promises.retain(|id, _| self.membership.contains(*id));
+            self.sample_commit_index();
             self.start_lease_round(now_us);
             self.min_snapshot_index = self
                 .min_snapshot_index
@@ -191,6 +191,29 @@ impl RaftGroup {
         if self.ticks.is_multiple_of(MEMBERSHIP_CHECK_TICKS) {
             self.reconcile_membership(out);
         }
+    }
+
+    /// Records the commit index, and keeps only one sample that is half an election timeout old.
+    fn sample_commit_index(&mut self) {
+        let (tick, index, age_ticks) = (self.ticks, self.commit_index(), self.election_ticks() / 2);
+        // Until a leader has committed an entry, its commit index can be below that of its predecessor.
+        let Some(state) = self.leader_state.as_mut().filter(|state| index >= state.first_index) else {
+            return;
+        };
+        state.recent_commits.push_back(CommitSample { tick, index });
+        while state.recent_commits.get(1).is_some_and(|next| next.tick + age_ticks <= tick) {
+            state.recent_commits.pop_front();
+        }
+    }
+
+    /// Returns true if a log that ends at `matched` has what this leader had committed half an election
+    /// timeout ago, or at its first heartbeat if it is newer. A busy group always has entries in flight, so a
+    /// distant member is never current. But a round trip takes at most a third of the timeout.
+    ///
+    /// Such a member may lack committed entries, so no safety rule may rely on this.
+    pub(super) fn keeps_pace(&self, matched: LogIndex) -> bool {
+        let oldest = self.leader_state.as_ref().and_then(|state| state.recent_commits.front());
+        oldest.is_some_and(|sample| matched >= sample.index)
     }
 
     /// Returns true once per election timeout.
@@ -306,6 +329,18 @@ impl RaftGroup {
         let mut candidates: Vec<Successor> = members.filter(|member| is_eligible(member.id)).collect();
         candidates.sort_by(|a, b| b.cmp(a));
         candidates
+    }
+
+    /// Returns those of `successors` that have every committed entry. If none has, returns those that keep
+    /// pace and are close, because a nearer witness may complete every commit.
+    pub(super) fn most_current(&self, mut successors: Vec<Successor>) -> Vec<Successor> {
+        let is_current = |successor: &Successor| successor.match_index >= self.commit_index();
+        if successors.iter().any(is_current) {
+            successors.retain(is_current);
+        } else {
+            successors.retain(|successor| self.keeps_pace(successor.match_index) && self.is_close(successor));
+        }
+        successors
     }
 
     /// Turns a data member into a witness, after its node has moved to another shard. The member keeps voting

@@ -12,19 +12,13 @@ use raft::eraftpb::{ConfChangeSingle, ConfChangeTransition, ConfChangeType, Conf
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-/// Maximum number of entries by which a learner may lag when it is promoted to voter.
-const MAX_PROMOTION_LAG: u64 = 5;
+/// A member that lags by at most this many entries is up to date, however old they are.
+const MAX_LAG_ENTRIES: u64 = 5;
 
 /// How long the leader ignores a decrease in the applied index that a member reports. Reports can arrive out
 /// of order, because an append response waits for the WAL while other messages do not. A decrease that is
 /// reported after this many ticks means that the member has restarted.
 const REORDER_TICKS: u64 = 5;
-
-/// Returns true if `matched` is within [`MAX_PROMOTION_LAG`] of `last`. A member with an empty log never
-/// qualifies, however short the leader's log is, because it still needs a snapshot.
-fn is_caught_up(matched: LogIndex, last: LogIndex) -> bool {
-    matched > LogIndex::ZERO && matched + MAX_PROMOTION_LAG >= last
-}
 
 /// Converts the raw IDs in one of the lists of a `ConfState`.
 fn member_ids(ids: &[u64]) -> impl Iterator<Item = MemberId> + '_ {
@@ -279,18 +273,11 @@ impl RaftGroup {
         if !self.is_leader() {
             return Vec::new();
         }
-        // Under load, a healthy follower may lag by thousands of entries. Count it as caught up if it has
-        // everything that was committed at the previous heartbeat.
-        let recent_commit =
-            self.leader_state.as_ref().and_then(|leader_state| leader_state.previous_heartbeat_commit);
-        let is_up_to_date = |matched| {
-            is_caught_up(matched, self.applied_index) || recent_commit.is_some_and(|commit| matched >= commit)
-        };
         let follower = |id: MemberId| {
             let matched = self.match_index(id)?;
             let last_seen = self.membership.last_seen.get(&id)?;
             let is_online =
-                self.membership.is_voter(id) && is_up_to_date(matched) && !self.is_member_halted(id);
+                self.membership.is_voter(id) && self.is_up_to_date(id) && !self.is_member_halted(id);
             let idle_us = (self.ticks - last_seen) * self.config.tick_us;
             let applied = self.membership.statuses.get(&id)?.applied_index;
             // A WAIT that has moved here concerns a write of an earlier term.
@@ -320,8 +307,7 @@ impl RaftGroup {
             return;
         }
         let is_new = |id: &&MemberId| !self.membership.is_voter(**id) && !self.membership.is_learner(**id);
-        let since = self.ticks.saturating_sub(self.election_ticks());
-        let responds = |id: &&MemberId| **id == self.id || self.membership.last_seen_tick(**id) > since;
+        let responds = |id: &&MemberId| self.is_responding(**id);
         let mut change = ConfChangeV2::default();
         let mut add = |kind: ConfChangeType, id: MemberId| {
             let mut single = ConfChangeSingle::default();
@@ -381,26 +367,56 @@ impl RaftGroup {
         let _ignored = self.raft.propose_conf_change(Vec::new(), change);
     }
 
+    /// Returns true if a member lags by only a few entries, or keeps pace. A member with an empty log never
+    /// qualifies, however short the leader's log is, because it still needs a snapshot.
+    fn is_up_to_date(&self, id: MemberId) -> bool {
+        self.match_index(id).is_some_and(|matched| {
+            matched > LogIndex::ZERO
+                && (matched + MAX_LAG_ENTRIES >= self.commit_index() || self.keeps_pace(matched))
+        })
+    }
+
     /// Returns true if a learner has caught up enough to become a voter.
     ///
     /// A new witness does not have the entries from before it joined, so it cannot send them to a lagging
     /// data member. A witness is therefore promoted only if every desired data voter is up to date and
     /// already votes. A group with a sole voter is the exception: it promotes a data member and a witness
-    /// together. That data member must first have all entries that precede the start of the witness's log.
+    /// together. Whichever of the two is new, the data member must have all entries that precede the
+    /// witness's log.
     fn can_promote(&self, id: MemberId) -> bool {
-        let committed = self.commit_index();
-        let matched = |id: MemberId| self.match_index(id).unwrap_or_default();
-        let is_up_to_date = |id: MemberId| is_caught_up(matched(id), committed);
-        let desired = &self.membership.desired;
-
-        let witness_start = self.membership.statuses.get(&id).map(|status| status.snapshot_index);
+        if !self.is_up_to_date(id) {
+            return false;
+        }
+        if !self.membership.is_witness(id) {
+            let is_responding_witness = |other: &MemberId| {
+                self.membership.status_of(*other).is_some_and(|status| status.witness_base.is_some())
+                    && self.is_responding(*other)
+            };
+            let mut witnesses = self.membership.all_ids().into_iter().filter(is_responding_witness);
+            return witnesses.all(|witness| self.can_catch_up_from(id, witness));
+        }
         let is_sole_voter = self.membership.current().voters.len() == 1;
-        let is_independent = |id: &MemberId| {
-            let is_past_start = witness_start.is_some_and(|start| matched(*id) >= start);
-            is_up_to_date(*id) && (self.membership.is_voter(*id) || (is_sole_voter && is_past_start))
-        };
-        is_up_to_date(id)
-            && (!desired.witnesses.contains(&id) || desired.data_voters.iter().all(is_independent))
+        self.membership.desired.data_voters.iter().all(|&data_voter| {
+            (self.membership.is_voter(data_voter) || is_sole_voter)
+                && self.is_up_to_date(data_voter)
+                && self.can_catch_up_from(data_voter, id)
+        })
+    }
+
+    /// Returns true if the log of `data_member` reaches the start of the log of `witness`. Otherwise the two
+    /// could not recover the entries in between after the loss of this leader.
+    fn can_catch_up_from(&self, data_member: MemberId, witness: MemberId) -> bool {
+        // A status from before the witness's snapshot can arrive after the acknowledgment of that snapshot.
+        let is_recent = |status: &&SenderStatus| Some(status.last_id.index) >= self.match_index(witness);
+        let base =
+            self.membership.status_of(witness).filter(is_recent).and_then(|status| status.witness_base);
+        base.is_some_and(|base| self.match_index(data_member) >= Some(base.index))
+            || !self.rules.is_enabled(SafetyRule::NoGapBeforeWitness)
+    }
+
+    /// Returns true for this leader, and for a member that has sent a message within the election timeout.
+    fn is_responding(&self, id: MemberId) -> bool {
+        id == self.id || self.membership.last_seen_tick(id) > self.ticks.saturating_sub(self.election_ticks())
     }
 
     /// Records that a member outside the configuration has contacted this leader. This leader cannot yet

@@ -31,6 +31,8 @@ pub enum SafetyRule {
     SnapshotMembership,
     /// A witness retains the entries that a data member may still need.
     WitnessKeepsLog,
+    /// A promotion waits until the data voters have all entries that precede the log of a witness.
+    NoGapBeforeWitness,
     /// A leader that cannot serve, such as a witness, transfers leadership.
     WitnessTransfers,
     /// Configuration changes are fsynced before they are acknowledged.

@@ -5,18 +5,20 @@ use super::faults::Traffic;
 use super::repair_tests::has_pending_promotion;
 use super::tests::sim_config;
 use super::{FaultProfile, MemberKind, Network, RaftConfig, RaftGroup, SafetyRule, Sim, SimConfig};
-use crate::ids::LogIndex;
+use crate::ids::{LogIndex, MemberId};
 use raft::eraftpb::EntryType;
 
 /// Runs with the given rule disabled. The error describes the violated property.
 type Scenario = fn(Option<SafetyRule>) -> Result<(), String>;
 
-const SCENARIOS: [(SafetyRule, Scenario); 5] = [
+const SCENARIOS: [(SafetyRule, Scenario); 7] = [
     (SafetyRule::CommitIndexWithLog, power_loss_revives_overwritten_entries),
     (SafetyRule::RecoverLostTail, power_loss_revives_overwritten_entries),
     (SafetyRule::SyncConfChanges, power_loss_follows_a_promotion),
     (SafetyRule::DelayRemoval, voters_crash_after_a_removal),
     (SafetyRule::NoLeaseAfterTransfer, leader_misses_the_election_of_its_successor),
+    (SafetyRule::NoGapBeforeWitness, witness_joins_while_a_replica_lags),
+    (SafetyRule::NoGapBeforeWitness, lagging_replica_joins_after_a_witness),
 ];
 
 #[test]
@@ -139,6 +141,42 @@ fn leader_misses_the_election_of_its_successor(disabled: Option<SafetyRule>) -> 
     sim.run_until(|sim| sim.group(1).is_leader());
     if sim.group(0).lease_expiry_us().is_some_and(|expiry_us| sim.local_time_us(0) < expiry_us) {
         return Err("a deposed leader has a lease".to_owned());
+    }
+    sim.finish()
+}
+
+/// A group is to replace a data member with a witness, just after another data member has stopped receiving
+/// the log. That member still keeps pace for half an election timeout. The leader then fails for good.
+fn witness_joins_while_a_replica_lags(disabled: Option<SafetyRule>) -> Result<(), String> {
+    let mut sim = start(3, disabled);
+    sim.run_for(500_000);
+    sim.network.no_log_to = Some(1);
+    sim.desired.data_voters.pop_last();
+    sim.add_member(MemberKind::Witness);
+    sim.run_for(1_000_000);
+    sim.dead = Some(0);
+    sim.kill(0);
+    sim.finish()
+}
+
+/// A witness starts its log at a snapshot, while a learner that keeps pace lacks the entries before it.
+fn lagging_replica_joins_after_a_witness(disabled: Option<SafetyRule>) -> Result<(), String> {
+    let mut sim = start(3, disabled);
+    let learner = MemberId(sim.next_id);
+    sim.add_member(MemberKind::Data);
+    sim.desired.data_voters.remove(&learner);
+    sim.desired.learners.insert(learner);
+    sim.publish_desired_membership();
+    sim.run_for(1_000_000);
+    sim.network.no_log_to = Some(3);
+    sim.add_member(MemberKind::Witness);
+    sim.run_until(|sim| sim.group(4).last_index() > LogIndex::ZERO);
+    sim.run_for(10_000);
+    sim.desired.data_voters.append(&mut sim.desired.learners);
+    sim.publish_desired_membership();
+    sim.run_for(1_000_000);
+    if sim.group(0).conf_state().voters.contains(&learner.0) {
+        return Err("a voter cannot catch up from the witness".to_owned());
     }
     sim.finish()
 }

@@ -126,10 +126,9 @@ impl RaftGroup {
     pub(crate) fn successors_to_invite(&mut self) -> Vec<MemberId> {
         let mut ids = self.apply_priorities(self.caught_up_successors());
         if self.record_invitation_round() >= self.handover_timeout_ticks() {
-            let is_current = |successor: &&Successor| successor.match_index >= self.commit_index();
-            let successors = self.successors();
-            let last_choices = successors.iter().filter(is_current).filter(|it| !ids.contains(&it.id));
-            ids.extend(last_choices.map(|successor| successor.id).collect::<Vec<_>>());
+            let mut others = self.successors();
+            others.retain(|successor| !ids.contains(&successor.id));
+            ids.extend(self.most_current(others).into_iter().map(|successor| successor.id));
         }
         ids
     }
