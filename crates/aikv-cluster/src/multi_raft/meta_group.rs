@@ -56,6 +56,11 @@ impl MetaGroup {
         self.recovered_index.take_if(|_| is_caught_up).is_some()
     }
 
+    /// Returns true if the topology includes every change on which this node has acted before its restart.
+    pub(super) fn has_replayed_log(&self) -> bool {
+        self.recovered_index.is_none()
+    }
+
     pub(super) fn member(&self) -> GroupMember {
         GroupMember { group_id: self.id, member_id: self.group.id() }
     }

@@ -340,6 +340,7 @@ impl MultiRaft {
         let cutoff_us = now_us.saturating_sub(self.extend_timeout_us(proposals::PROPOSAL_TIMEOUT_US));
         self.proposals.expire(applied_seq, cutoff_us, ready);
         if self.groups.meta_mut().take_caught_up() {
+            self.reconcile_with_topology(ready);
             ready.events.push(ClusterEvent::TopologyCaughtUp);
         }
         self.send_merge_request(ready);

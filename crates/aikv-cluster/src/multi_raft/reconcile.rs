@@ -102,12 +102,8 @@ impl MultiRaft {
         }
         if let Some((shard_id, member_id)) = data_member
             && self.groups.data().id() != member_id
-            // A crash during a shard change leaves both the old and the new data member on disk, and the
-            // topology may no longer list the old one.
-            && (self.groups.was_assigned(self.groups.data().id())
-                || (topology_is_current && self.groups.has_other(member_id)))
         {
-            self.switch_shard(shard_id, member_id, ready);
+            self.replace_data_member(shard_id, member_id, ready);
         }
         if topology.shards.contains_key(&self.groups.shard_id()) {
             self.may_have_keys = topology.may_have_keys(self.groups.shard_id());
@@ -135,6 +131,21 @@ impl MultiRaft {
                     group.conf_state().voters.len() > 1 && topology.lacks_witness(shard);
                 group.set_desired_membership(desired);
             }
+        }
+    }
+
+    /// Switches to the data member that the topology assigns, unless the present one may be newer.
+    fn replace_data_member(&mut self, shard_id: ShardId, member_id: MemberId, ready: &mut MultiRaftReady) {
+        // A crash during a shard change leaves the old data member on disk, with or without the new one, and
+        // the topology may no longer list the old one.
+        let is_outdated = self.groups.was_assigned(self.groups.data().id())
+            || (self.topology_is_current && self.groups.has_other(member_id));
+        if is_outdated {
+            self.switch_shard(shard_id, member_id, ready);
+        } else if self.groups.meta().has_replayed_log() {
+            // Nothing shows where the member came from, or that other nodes have its data.
+            self.keep_data_member(ready);
+            self.switch_shard(shard_id, member_id, ready);
         }
     }
 

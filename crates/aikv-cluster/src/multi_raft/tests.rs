@@ -213,6 +213,21 @@ fn restart_with_outdated_topology_keeps_newer_data_member() {
     assert_eq!(node.dropped, [GroupMember { group_id: GroupId(11), member_id: MemberId(13) }]);
 }
 
+/// The node has crashed before it created the data member that the topology assigns to it.
+#[test]
+fn restart_during_a_shard_change_replaces_the_unlisted_member_and_keeps_its_data() {
+    let mut members = bootstrap_members(&"a".into(), &TestNode::topology());
+    let old = GroupMember { group_id: GroupId(31), member_id: MemberId(33) };
+    let mut log = MemberLog::bootstrap(&[old.member_id]);
+    log.append(&[Entry { term: 1, index: 2, data: "SET a 1".into(), ..Entry::default() }]);
+    members[1] =
+        RecoveredMember { group_id: old.group_id, member_id: old.member_id, kind: MemberKind::Data, log };
+    let mut node = TestNode::recover(members);
+    let mut kept: Vec<_> = (0..50).flat_map(|_| node.tick().kept_members).collect();
+    kept.dedup();
+    assert_eq!((node.raft.data_member_id(), kept), (MemberId(13), vec![old]));
+}
+
 fn proposal_results(ready: MultiRaftReady) -> Vec<Result<(), TopologyError>> {
     let result_of = |event| match event {
         ClusterEvent::ProposalResult { result, .. } => Some(result),
