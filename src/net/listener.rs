@@ -277,7 +277,7 @@ fn bind_unix(path: &Path, config: &Config) -> io::Result<UnixListener> {
     if std::os::unix::net::UnixStream::connect(path).is_ok() {
         return Err(io::ErrorKind::AddrInUse.into());
     }
-    if path.exists() {
+    if aikv_sys::file::exists(path)? {
         std::fs::remove_file(path)?;
     }
     // A connection that was made before the mode was set would outlast it (CVE-2023-45145). The kernel caps

@@ -41,7 +41,8 @@ fn dir_error(config: &Config, error: &io::Error) -> StartupError {
 /// `dbfilename`; see [`lock_rdb`].
 pub(super) fn lock_for_server(config: &mut Config) -> Result<DataLocks, StartupError> {
     config.appendonly |= config.storage_engine == Engine::Aidb;
-    let (mut locks, must_choose) = (DataLocks::default(), detect_aof::applies(config));
+    let must_choose = detect_aof::applies(config).map_err(|error| dir_error(config, &error))?;
+    let mut locks = DataLocks::default();
     let locked = lock_dir(&mut locks, config, config.storage_engine)
         .and_then(|()| if config.appendonly || must_choose { lock_aof(&mut locks, config) } else { Ok(()) })
         .and_then(
@@ -72,7 +73,7 @@ pub(super) fn lock_for_server(config: &mut Config) -> Result<DataLocks, StartupE
 /// # Errors
 /// Fails if a running server uses one of them.
 pub fn lock_for_restore(config: &mut Config) -> Result<DataLocks, StartupError> {
-    use_port_rdb_if_present(config);
+    use_port_rdb_if_present(config)?;
     let mut locks = DataLocks::default();
     let is_free = lock_dir(&mut locks, config, Engine::Memory).is_ok()
         && lock_aof(&mut locks, config).is_ok()
@@ -114,7 +115,7 @@ fn lock_aof(locks: &mut DataLocks, config: &Config) -> Result<(), StartupError> 
 /// Protects an existing AOF while it is loaded. A new AOF is locked when its directory is created.
 fn lock_aof_file(locks: &mut DataLocks, config: &Config) -> Result<(), StartupError> {
     let aof_dir = aof_dir_in(config.dir.clone(), config);
-    if !aof_dir.path().is_dir() {
+    if !file::is_dir(&aof_dir.path()).map_err(|error| dir_error(config, &error))? {
         return Ok(());
     }
     retry(LOCK_ATTEMPTS, || locks.claim_aof_dir(&aof_dir)).map_err(aof_in_use)
@@ -128,7 +129,7 @@ fn aof_in_use(error: impl Display) -> StartupError {
 /// The server shares the file with a predecessor, which has the same port. Otherwise it switches to a file of
 /// its own, because some tools start several Redis servers in one directory.
 fn lock_rdb(locks: &mut DataLocks, config: &mut Config) -> Result<(), StartupError> {
-    use_port_rdb_if_present(config);
+    use_port_rdb_if_present(config)?;
     let dir = Path::new(".");
     if locks.lock_rdb(dir, config) == LockHolder::ThisServer {
         return Ok(());
@@ -170,9 +171,11 @@ fn follow_predecessor(locks: &mut DataLocks, config: &Config) -> Result<(), Star
 
 /// If [`lock_rdb`] switched this server to a file of its own in an earlier run, uses that file again. The
 /// order in which servers start then does not matter.
-fn use_port_rdb_if_present(config: &mut Config) {
+fn use_port_rdb_if_present(config: &mut Config) -> Result<(), StartupError> {
     let name = port_rdb_name(config);
-    if config.storage_engine != Engine::Aidb && Path::new(&name).is_file() {
+    if config.storage_engine != Engine::Aidb
+        && file::is_file(Path::new(&name)).map_err(|error| dir_error(config, &error))?
+    {
         log::warn!(
             "Using {name} instead of {}, because this server once shared {} with another server.",
             config.dbfilename,
@@ -180,6 +183,7 @@ fn use_port_rdb_if_present(config: &mut Config) {
         );
         config.dbfilename = name;
     }
+    Ok(())
 }
 
 /// Returns a name such as `dump-port6380.rdb`.

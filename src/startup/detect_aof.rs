@@ -9,20 +9,21 @@ use aikv_persistence::manager::aof_dir_in;
 use aikv_persistence::manager::choice::{Candidates, Choice, Purpose, RdbKind};
 use aikv_persistence::manager::kept::{KeptDir, restore_command};
 use aikv_sys::clock::Clock;
-use aikv_sys::log;
 use aikv_sys::util::text::error_with_hint;
+use aikv_sys::{file, log};
+use std::io;
 use std::path::Path;
 
 /// Returns true if the server must choose between an AOF of AiKv and the RDB file.
-pub(super) fn applies(config: &Config) -> bool {
+pub(super) fn applies(config: &Config) -> io::Result<bool> {
     let aof = aof_dir_in(config.dir.clone(), config);
-    config.aof_autodetect
+    Ok(config.aof_autodetect
         && !config.appendonly
         && config.storage_engine != Engine::Aidb
         && !config.cluster_enabled
-        && aof.manifest_path().is_file()
-        && aof.rdb_list_path().is_file()
-        && AofRecord::load(&aof.rdb_list_path()).usage() != AofUsage::TurnedOff
+        && file::is_file(&aof.manifest_path())?
+        && file::read_text(&aof.rdb_list_path())?.is_some()
+        && AofRecord::load(&aof.rdb_list_path()).usage() != AofUsage::TurnedOff)
 }
 
 /// Enables the AOF, or moves it aside. The caller must hold the lock on the AOF.

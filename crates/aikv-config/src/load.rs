@@ -353,6 +353,13 @@ pub(super) fn read_error(location: &Location, error: &std::io::Error) -> ConfigE
     ConfigError::at(location, format!("can't open config file: {reason}"))
 }
 
+/// After a failed read, the file is assumed to exist, so that reading it reports the error. The exception is
+/// a working directory that this user may not enter, as after `sudo -u`, where Redis starts too.
+fn may_have_default_file(cwd: &Path) -> bool {
+    let found = aikv_sys::file::is_file(&cwd.join(DEFAULT_FILE));
+    found.unwrap_or_else(|error| error.kind() != std::io::ErrorKind::PermissionDenied)
+}
+
 impl Config {
     /// Loads the configuration selected by the command line. `cwd` must be absolute.
     ///
@@ -373,7 +380,7 @@ impl Config {
         variables.read(&mut loader, Precedence::BelowFile)?;
         match &line.config {
             Some(path) => loader.read_file(path, cwd)?,
-            None if !line.stdin && cwd.join(DEFAULT_FILE).is_file() => loader.read_default_file(line, cwd)?,
+            None if !line.stdin && may_have_default_file(cwd) => loader.read_default_file(line, cwd)?,
             None => {}
         }
         if line.stdin {

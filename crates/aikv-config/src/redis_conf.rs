@@ -227,6 +227,7 @@ fn expand_glob(pattern: &Path) -> Vec<PathBuf> {
         next.sort();
         found = next;
     }
-    found.retain(|path| path.exists());
+    // A file that cannot be examined stays in the list, so that reading it reports the error.
+    found.retain(|path| aikv_sys::file::exists(path).unwrap_or(true));
     found
 }

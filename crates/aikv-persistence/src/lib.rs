@@ -7,6 +7,7 @@
 //! Every file is untrusted input, and data that was not loaded is never overwritten. This crate knows no
 //! command handler, client or socket: the server executes the commands of an AOF, and moves replication data.
 #![forbid(unsafe_code)]
+#![cfg_attr(test, allow(clippy::disallowed_methods))] // Tests may use `Path::exists`.
 
 pub mod aof;
 pub mod history;

@@ -4,6 +4,7 @@
 mod capability;
 pub mod direct;
 mod error;
+mod inspect;
 mod lock;
 
 pub use crate::platform::is_on_tmpfs;
@@ -12,6 +13,7 @@ pub use capability::{
     set_mode,
 };
 pub use error::{cause_of, error_at, error_in, is_space_error, record_space_error, take_space_error};
+pub use inspect::{exists, if_present, is_dir, is_file, list, metadata, read_text};
 pub use lock::{LockAttempt, LockProbe, NameLock, lock_until_exit, try_lock};
 
 use crate::log;
@@ -26,6 +28,8 @@ use std::time::UNIX_EPOCH;
 
 /// The mode of an ordinary new file, before the umask.
 const DEFAULT_MODE: u32 = 0o666;
+/// No supported system has a higher process ID (`PID_MAX_LIMIT` of Linux). A date such as 20270104 is higher.
+const MAX_PID: u32 = 1 << 22;
 
 /// Replaces the file at `path` so that a crash leaves either the complete old or the complete new contents.
 /// The steps are: write a temporary file, fsync it, rename it, and fsync the directory. An error before the
@@ -114,6 +118,16 @@ pub fn temp_path_for_pid(path: &Path, pid: u32) -> PathBuf {
     path.with_file_name(format!(".{name}.{pid}.tmp"))
 }
 
+/// Returns the file name of `path`. For a [`temp_path`], returns the name of the file that it was to replace.
+pub fn final_name(path: &Path) -> &str {
+    let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
+    let parts = name.strip_prefix('.').and_then(|rest| rest.strip_suffix(".tmp")?.rsplit_once('.'));
+    match parts {
+        Some((replaced, pid)) if pid.parse().is_ok_and(|pid: u32| pid <= MAX_PID) => replaced,
+        _ => name,
+    }
+}
+
 /// Deletes the temporary files in `directory` that were left behind by killed processes. `path_for_pid`
 /// returns the file that a given process writes. Files of other running processes are kept. Files with this
 /// process's PID are deleted. This function runs at startup, so such files must come from an earlier run with
@@ -123,7 +137,10 @@ pub fn remove_stale_temp_files(directory: &Path, path_for_pid: impl Fn(u32) -> P
         let name = entry.file_name();
         let text = name.to_string_lossy();
         let mut numbers = text.split(|c: char| !c.is_ascii_digit()).filter_map(|digits| digits.parse().ok());
-        let Some(pid) = numbers.find(|pid| path_for_pid(*pid).file_name() == Some(&name)) else { continue };
+        let Some(pid) = numbers.find(|pid| *pid <= MAX_PID && path_for_pid(*pid).file_name() == Some(&name))
+        else {
+            continue;
+        };
         if pid != std::process::id() && crate::fork::is_running(pid) {
             continue;
         }
@@ -379,7 +396,7 @@ pub fn create_private_dirs(path: &Path) -> io::Result<()> {
 }
 
 fn create_dirs_with_mode(path: &Path, mode: u32) -> io::Result<()> {
-    let is_missing = |dir: &&Path| !dir.as_os_str().is_empty() && !dir.exists();
+    let is_missing = |dir: &&Path| !dir.as_os_str().is_empty() && matches!(exists(dir), Ok(false));
     let missing: Vec<&Path> = path.ancestors().take_while(is_missing).collect();
     DirBuilder::new().recursive(true).mode(mode).create(path).map_err(error_at("mkdir", path))?;
     let synced = missing.iter().try_for_each(|dir| fsync_dir(directory_of(dir)));
@@ -657,7 +674,7 @@ mod tests {
     fn try_lock_is_exclusive() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("lock");
-        assert!(!LockProbe::of(&path).is_busy() && !path.exists());
+        assert!(!LockProbe::of(&path).is_busy() && !exists(&path).unwrap());
         let held = try_lock(&path).unwrap();
         assert!(held.is_some() && LockProbe::of(&path).is_busy());
         assert!(try_lock(&path).unwrap().is_none());

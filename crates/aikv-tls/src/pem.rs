@@ -117,7 +117,7 @@ pub(super) fn load_directory(
         error_message(&io_error_text(&error), "check that the server can read the directory")
     })?;
     let mut found: Vec<CertificateDer<'static>> = Vec::new();
-    for file in files.flatten().filter(|file| file.path().is_file()) {
+    for file in files.flatten().filter(|file| aikv_sys::file::is_file(&file.path()).unwrap_or(false)) {
         let text = std::fs::read(file.path()).unwrap_or_default();
         for certificate in certificates(&text).unwrap_or_default() {
             if !found.contains(&certificate) {

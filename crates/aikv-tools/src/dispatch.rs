@@ -180,7 +180,8 @@ fn check_not_command(line: &CommandLine, first: &str) -> Result<(), String> {
         }
     }
     let is_file_name = line.config.as_deref() == Some(Path::new(first));
-    if !is_file_name || first.contains(['.', '/']) || Path::new(first).exists() {
+    if !is_file_name || first.contains(['.', '/']) || aikv_sys::file::exists(Path::new(first)).unwrap_or(true)
+    {
         return Ok(());
     }
     let intended = intended_command(first).or_else(|| nearest(first, command_names(), MAX_TYPO_EDITS));

@@ -109,7 +109,10 @@ fn parse_part(name: &str) -> Result<Part, &'static str> {
 
 fn parse_source(name: &OsString, matches: &ArgMatches) -> CommandResult<SourceName> {
     let text = name.to_string_lossy();
-    let is_stored = Path::new(name).exists() || text.contains('/') || text.ends_with(".rdb") || text == "-";
+    let is_stored = aikv_sys::file::exists(Path::new(name)).unwrap_or(false)
+        || text.contains('/')
+        || text.ends_with(".rdb")
+        || text == "-";
     if is_stored && !command_line::is_server_url(&text) {
         return Ok(SourceName::Stored(name.into()));
     }

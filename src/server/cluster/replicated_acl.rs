@@ -126,7 +126,7 @@ impl UserAdmin<'_> {
         }
         self.acl.stored = StoredUsers::Current;
         let (path, lines) = (node.dir().join(USERS_FILE), self.acl.replicated.encode());
-        if lines.is_empty() && !path.exists() {
+        if lines.is_empty() && matches!(file::exists(&path), Ok(false)) {
             return;
         }
         if let Err(error) = file::write_atomically(&path, lines.join("\n").as_bytes()) {

@@ -87,7 +87,8 @@ impl<'a> StartupChecks<'a> {
         let choice = candidates.choose(Purpose::Start(engine, self.loaded_aof()));
         // This check precedes all changes, because a start that is refused must change nothing.
         let legacy_aof = &self.config.appendfilename;
-        if matches!(choice, Choice::Aof(_)) && Path::new(legacy_aof).is_file() {
+        if matches!(choice, Choice::Aof(_)) && aikv_sys::file::is_file(Path::new(legacy_aof)).unwrap_or(true)
+        {
             if engine == Engine::Aidb {
                 return Err(self.two_datasets_error(legacy_aof, RdbKind::Foreign));
             }
@@ -184,7 +185,7 @@ impl<'a> StartupChecks<'a> {
         let config = self.config;
         let aof_dir = aof_dir_in(config.dir.clone(), config);
         for path in [aof_dir.manifest_path(), aof_dir.legacy_file()] {
-            if !config.appendonly && path.is_file() {
+            if !config.appendonly && aikv_sys::file::is_file(&path).unwrap_or(false) {
                 log::warn!(
                     "Not loading the AOF {}, because appendonly is no. The AOF will not be overwritten. To \
                      load it, restart with --appendonly yes.",
@@ -210,7 +211,7 @@ impl<'a> StartupChecks<'a> {
         }
         let outcome = if is_empty { "starts empty" } else { "has loaded its own data" };
         for path in unloaded_data(config, is_empty, self.now_ms).into_iter().take(MAX_REPORTED_DIRS) {
-            let content = if path.is_dir() { "has data files" } else { "is a data file" };
+            let content = if is_known_dir(&path) { "has data files" } else { "is a data file" };
             log::warn!(
                 "This server {outcome}, but {} {content}. To load that data instead, stop the server and \
                  run: {}",
@@ -249,7 +250,7 @@ impl<'a> StartupChecks<'a> {
 /// server usually gets a new `port`, and if `dir` contains `{port}`, its data directory changes too.
 pub(crate) fn log_standalone_data_of_other_ports(config: &Config) {
     let dirs = other_ports_with_data(config).into_iter().filter_map(|port| config.dir_for_port(port));
-    for dir in dirs.filter(|dir| !dir.join("cluster").is_dir()).take(MAX_REPORTED_DIRS) {
+    for dir in dirs.filter(|dir| !is_known_dir(&dir.join("cluster"))).take(MAX_REPORTED_DIRS) {
         log::warn!(
             "This node starts empty, without the data of the standalone server in {}. To found the \
              cluster with that data, run SAVE on that server and copy its RDB file to {} before the \
@@ -298,10 +299,15 @@ fn other_ports_with_data(config: &Config) -> BTreeSet<u16> {
         ports.extend(name.split(|c: char| !c.is_ascii_digit()).filter_map(|part| part.parse::<u16>().ok()));
     }
     ports.retain(|port| {
-        let has_data = |dir: PathBuf| has_data_files(&dir, config) || dir.join("cluster").is_dir();
+        let has_data = |dir: PathBuf| has_data_files(&dir, config) || is_known_dir(&dir.join("cluster"));
         *port != config.identifying_port() && config.dir_for_port(*port).is_some_and(has_data)
     });
     ports
+}
+
+/// Only warnings depend on the result, so a failed read can count as false.
+fn is_known_dir(path: &Path) -> bool {
+    aikv_sys::file::is_dir(path).unwrap_or(false)
 }
 
 /// Returns the unused AOF manifests in the data directory. Such manifests come from an extracted backup, or
@@ -311,7 +317,9 @@ fn other_manifests(config: &Config) -> Vec<PathBuf> {
     let dirs = subdirectories(&config.dir).filter(|dir| !dir.ends_with(&config.backupdirname));
     let paths = std::iter::once(config.dir.clone()).chain(dirs).flat_map(|dir| entries(&dir));
     let is_manifest = |path: &Path| {
-        path.extension() == Some("manifest".as_ref()) && path.is_file() && Manifest::load(path).is_ok()
+        path.extension() == Some("manifest".as_ref())
+            && aikv_sys::file::is_file(path).unwrap_or(false)
+            && Manifest::load(path).is_ok()
     };
     paths.take(MAX_SEARCHED_ENTRIES).filter(|path| *path != own && is_manifest(path)).collect()
 }

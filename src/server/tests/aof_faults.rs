@@ -161,13 +161,13 @@ fn startup_removes_only_files_left_by_crashed_servers() {
     let dir = "appendonlydir";
     // No process has such a high PID.
     let garbage = [
-        "temp-99999999.rdb".to_owned(),
-        "temp-rewriteaof-bg-99999999.aof".to_owned(),
+        "temp-4194304.rdb".to_owned(),
+        "temp-rewriteaof-bg-4194304.aof".to_owned(),
         format!("{dir}/temp-appendonly.aof.incr.aof"),
         format!("{dir}/appendonly.aof.7.base.rdb"),
         format!("{dir}/appendonly.aof.3.base.aof"),
         format!("{dir}/appendonly.aof.9.incr.aof"),
-        format!("{dir}/.appendonly.aof.manifest.99999999.tmp"),
+        format!("{dir}/.appendonly.aof.manifest.4194304.tmp"),
     ];
     // Files that belong to the user or to other processes.
     let foreign = [

@@ -405,6 +405,26 @@ fn time_after_a_flush_is_warned_about() {
 }
 
 #[test]
+fn unreadable_history_is_refused_instead_of_choosing_another_flush() {
+    let shell = Shell::new();
+    write_timed_aof(&shell, &[(0, "SET a 1"), (30, "FLUSHALL")]);
+    assert!(restore_until(&shell, "flush").contains("Restored 1 key"));
+    // A link to itself is unreadable even for root.
+    for hide in [
+        "ln -s history history",
+        "rm history; mkdir -p history/1; ln -s aikv-generation history/1/aikv-generation",
+    ] {
+        shell.run(hide);
+        let output = restore_until(&shell, "flush");
+        assert!(output.contains("symbolic links") && output.ends_with("failed\n"), "{output}");
+    }
+    shell.run("rm history/1/*");
+    assert!(restore_until(&shell, "flush").contains("history/1 has no valid file"));
+    shell.run("mv history/1 history/1.copy");
+    assert!(restore_until(&shell, "flush").contains("Restored 1 key"));
+}
+
+#[test]
 fn time_that_occurs_twice_is_an_error() {
     let shell = Shell::new();
     write_timed_aof(

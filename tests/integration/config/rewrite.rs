@@ -118,7 +118,7 @@ fn acl_save_rejects_users_that_would_not_load() {
 #[test]
 fn startup_removes_files_of_interrupted_rewrites() {
     // No process has this ID, because it is above the kernel's limit.
-    let stale = [".a.conf.99999999.tmp", ".users.acl.99999999.tmp"];
+    let stale = [".a.conf.4194304.tmp", ".users.acl.4194304.tmp"];
     let dir = dir_with(&[("a.conf", "aclfile users.acl"), ("users.acl", ""), (stale[0], ""), (stale[1], "")]);
     let _server = start_command(dir.path(), aikv(&["a.conf"], &[]));
     assert_eq!(stale.map(|name| dir.path().join(name).exists()), [false, false]);

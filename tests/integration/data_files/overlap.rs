@@ -68,7 +68,7 @@ fn successor_leaves_temporary_files_alone_until_it_has_the_lock() {
     let dir = TempDir::new().unwrap();
     let mut old = ServerProcess::aikv(dir.path(), MEMORY);
     // The process of another container is not visible, and may have the same ID.
-    let invisible = dir.path().join("temp-99999999.rdb");
+    let invisible = dir.path().join("temp-4194304.rdb");
     fs::write(&invisible, "in progress").unwrap();
     let (new, mut client) = start_successor(&old);
     let same_id = ["temp", "temp-bg"].map(|name| dir.path().join(format!("{name}-{}.rdb", new.child.id())));

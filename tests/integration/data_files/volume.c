@@ -7,6 +7,7 @@
 #include <stdarg.h>
 #include <stdio.h>
 #include <stdlib.h>
+#include <string.h>
 #include <sys/stat.h>
 #include <unistd.h>
 
@@ -53,6 +54,34 @@ int fcntl(int fd, int command, ...) {
 #endif
     return REAL(fcntl)(fd, command, argument);
 }
+
+#ifdef FAILING_READS
+// The faults last while the working directory has the file `fault`.
+static _Atomic int has_new_manifest;
+
+// Fails to read an incr file, apart from its signature.
+ssize_t read(int fd, void *bytes, size_t count) {
+    char link[32], path[PATH_MAX] = {0};
+    sprintf(link, "/proc/self/fd/%d", fd);
+    int is_incr = count > 64 && readlink(link, path, PATH_MAX - 1) > 0 && strstr(path, ".incr.aof");
+    return is_incr && access("fault", F_OK) == 0 ? FAIL(EIO) : REAL(read)(fd, bytes, count);
+}
+
+int rename(const char *from, const char *to) {
+    if (strstr(to, ".manifest") && access("fault", F_OK) == 0) has_new_manifest = 1;
+    return REAL(rename)(from, to);
+}
+
+// Fails to open anything of the AOF once its manifest has been replaced.
+int open64(const char *path, int flags, ...) {
+    va_list rest;
+    va_start(rest, flags);
+    mode_t mode = va_arg(rest, mode_t);
+    va_end(rest);
+    if (has_new_manifest && strstr(path, "appendonlydir") && access("fault", F_OK) == 0) return FAIL(ENFILE);
+    return REAL(open64)(path, flags, mode);
+}
+#endif
 
 #ifdef TRACE
 // Logs a successful call as `TRACE <thread> <call> <absolute path>`.

@@ -349,6 +349,7 @@ impl<'a> AofChecker<'a> {
             let (at, line) = (reader.position(), reader.line());
             let item = match reader.read(&mut args) {
                 Ok(item) => item,
+                Err(AofError { kind: AofErrorKind::Io(error), .. }) => return Err(error),
                 Err(error) => {
                     let valid_end = reader.repair_point(file::open(path)?, &error)?;
                     let end = multi.map_or(valid_end, |start| start.min(valid_end));
@@ -398,7 +399,7 @@ impl<'a> AofChecker<'a> {
 /// If `path` is a directory, returns the manifest in that directory or in its `appendonlydir` subdirectory.
 /// Any other path is returned unchanged.
 fn resolve_path(path: &Path) -> io::Result<PathBuf> {
-    if !path.is_dir() {
+    if !file::is_dir(path)? {
         return Ok(path.to_owned());
     }
     for dir in [path.to_owned(), path.join("appendonlydir")] {

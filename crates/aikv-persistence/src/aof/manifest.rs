@@ -252,8 +252,11 @@ impl Manifest {
 
     /// Returns true if the file at `path` contains this manifest. That can be the case even after
     /// [`Manifest::store`] failed, although the new file might then not survive a power failure.
-    pub(crate) fn is_stored_at(&self, path: &Path) -> bool {
-        std::fs::read(path).is_ok_and(|text| text == self.to_bytes())
+    ///
+    /// # Errors
+    /// Fails if the file cannot be read. The files of both the old and the new manifest must then be kept.
+    pub(crate) fn is_stored_at(&self, path: &Path) -> io::Result<bool> {
+        Ok(file::if_present(file::read(path))?.is_some_and(|text| text == self.to_bytes()))
     }
 
     /// Returns the base and incr files in load order.
@@ -329,7 +332,7 @@ impl Manifest {
         let data_dir = file::directory_of(path).to_owned();
         let aof_dir = AofDir { data_dir, dir_name: String::new(), aof_name: aof_name.to_owned() };
         let listed = Manifest::load(&aof_dir.manifest_path()).ok().flatten().unwrap_or_default();
-        let mut others = aof_dir.orphans(&listed);
+        let mut others = aof_dir.orphans(&listed).ok()?;
         others.swap_remove(others.iter().position(|other| other == name)?);
         let incr = |name: String| {
             let seq = name.strip_suffix(".incr.aof")?.rsplit_once('.')?.1.parse().ok()?;
@@ -472,10 +475,19 @@ impl AofDir {
     }
 
     /// Returns the names of this AOF's base and incr files that exist but are not in the manifest.
-    pub(crate) fn orphans(&self, manifest: &Manifest) -> Vec<String> {
-        let entries = std::fs::read_dir(self.path()).into_iter().flatten().flatten();
-        let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
-        names.filter(|name| is_aof_file_name(&self.aof_name, name) && !manifest.contains(name)).collect()
+    pub(crate) fn orphans(&self, manifest: &Manifest) -> io::Result<Vec<String>> {
+        let paths = file::list(&self.path())?;
+        let names = paths.iter().filter_map(|path| Some(path.file_name()?.to_str()?.to_owned()));
+        Ok(names.filter(|name| is_aof_file_name(&self.aof_name, name) && !manifest.contains(name)).collect())
+    }
+
+    /// Returns true if `path` has a name that AiKv gives to a file of this AOF, other than its lock.
+    pub(crate) fn has_generated_name(&self, path: &Path) -> bool {
+        let name = file::final_name(path);
+        let temporary = [self.temporary_incr(), self.temporary_base()];
+        let fixed = [self.manifest_path(), self.rdb_list_path(), self.broken_marker()];
+        is_aof_file_name(&self.aof_name, name)
+            || fixed.iter().chain(&temporary).any(|own| own.ends_with(name))
     }
 
     /// Returns true if `manifest` lists a base or incr file that does not exist.
@@ -488,7 +500,10 @@ impl AofDir {
         for path in [self.manifest_path(), self.rdb_list_path()] {
             file::remove_stale_temp_files(&self.path(), |pid| file::temp_path_for_pid(&path, pid));
         }
-        for path in [self.temporary_incr(), self.temporary_base()].into_iter().filter(|path| path.exists()) {
+        for path in [self.temporary_incr(), self.temporary_base()]
+            .into_iter()
+            .filter(|path| file::exists(path).unwrap_or(false))
+        {
             log::info!("Removing {}, which is not listed in the AOF manifest", path.display());
             file::remove_if_exists(&path);
         }
@@ -505,7 +520,8 @@ impl AofDir {
         let Ok(Some(old)) = Manifest::load(&self.archived_manifest()) else { return };
         let files = old.files().chain(&old.history).map(|entry| self.file(&archived_name(&entry.name)));
         // A file that does not exist was never archived.
-        for path in files.chain([self.archived_manifest()]).filter(|path| path.exists()) {
+        for path in files.chain([self.archived_manifest()]).filter(|path| file::exists(path).unwrap_or(false))
+        {
             log::info!("Removing {}, which the RDB file has superseded", path.display());
             file::remove_if_exists(&path);
         }
@@ -518,9 +534,11 @@ impl AofDir {
         let old = Manifest::load(&self.archived_manifest()).ok().flatten().unwrap_or_default();
         // If `old-<name>` exists, the original file is already archived. The file now called `name` is then a
         // different one, created by an interrupted startup.
-        let is_archived = |name: &String| old.contains(name) && !self.file(&archived_name(name)).exists();
+        let is_archived = |name: &String| {
+            old.contains(name) && matches!(file::exists(&self.file(&archived_name(name))), Ok(false))
+        };
         let (old, lost): (Vec<_>, Vec<_>) =
-            self.orphans(&Manifest::default()).into_iter().partition(is_archived);
+            self.orphans(&Manifest::default())?.into_iter().partition(is_archived);
         for name in old {
             file::rename(&self.file(&name), &self.file(&archived_name(&name)))?;
             log::info!("Archived AOF file {name}, which the RDB file has superseded");
@@ -606,7 +624,7 @@ mod tests {
         manifest.retire_incrs(0);
         manifest.history.clear();
         manifest.store(&path).unwrap();
-        assert!(manifest.is_stored_at(&path));
+        assert!(manifest.is_stored_at(&path).unwrap());
     }
 
     #[test]

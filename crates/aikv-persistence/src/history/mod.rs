@@ -44,10 +44,25 @@ pub struct KeptGeneration {
     has_flush: bool,
 }
 
+/// The generations in a directory.
+#[derive(Default)]
+pub struct GenerationList {
+    /// Oldest first, including the partial ones.
+    pub readable: Vec<KeptGeneration>,
+    /// The reason why the list may be incomplete.
+    pub error: Option<io::Error>,
+}
+
 impl KeptGeneration {
     /// Returns `None` unless the directory `path` has a valid marker.
-    pub fn read(path: &Path) -> Option<KeptGeneration> {
-        let text = fs::read_to_string(path.join(MARKER_FILE)).ok()?;
+    ///
+    /// # Errors
+    /// Fails if the marker cannot be read.
+    pub fn read(path: &Path) -> io::Result<Option<KeptGeneration>> {
+        Ok(file::read_text(&path.join(MARKER_FILE))?.and_then(|text| KeptGeneration::parse(path, &text)))
+    }
+
+    fn parse(path: &Path, text: &str) -> Option<KeptGeneration> {
         let field = |name: &str| text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
         Some(KeptGeneration {
             path: path.to_owned(),
@@ -59,21 +74,42 @@ impl KeptGeneration {
         })
     }
 
-    /// Returns the generations directly in `dir`, oldest first, including the partial ones.
-    pub fn list(dir: &Path) -> Vec<KeptGeneration> {
-        let entries = fs::read_dir(dir).into_iter().flatten().flatten();
-        let dirs = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
-        let mut found: Vec<_> = dirs.filter_map(|entry| KeptGeneration::read(&entry.path())).collect();
-        found.sort_by_key(|generation| generation.replaced_at);
-        found
+    /// Returns the generations directly in `dir`.
+    pub fn list(dir: &Path) -> GenerationList {
+        let mut list = GenerationList::default();
+        let paths = file::list(dir).map_err(|error| list.error = Some(error)).unwrap_or_default();
+        for path in paths.iter().filter(|path| !path.is_symlink()) {
+            match KeptGeneration::read_listed(path) {
+                Ok(generation) => list.readable.extend(generation),
+                Err(error) => list.error = Some(error),
+            }
+        }
+        list.readable.sort_by_key(|generation| generation.replaced_at);
+        list
+    }
+
+    /// Returns `None` unless `path` is named after a time. Only a partial generation may lack its marker.
+    fn read_listed(path: &Path) -> io::Result<Option<KeptGeneration>> {
+        let is_partial = path.extension().is_some_and(|end| end == PARTIAL_EXTENSION);
+        let time = if is_partial { path.file_stem() } else { path.file_name() };
+        if time.and_then(|time| time.to_str()?.parse::<i64>().ok()).is_none() {
+            return Ok(None);
+        }
+        let generation = KeptGeneration::read(path)?;
+        if generation.is_none() && !is_partial && file::is_dir(path)? {
+            let reason = format!("has no valid file {MARKER_FILE}. Put it back, or move the directory away");
+            return Err(io::Error::other(format!("{} {reason}", path.display())));
+        }
+        Ok(generation)
     }
 
     /// Like [`KeptGeneration::list`], for one server. Includes the generations whose owner no longer exists,
     /// because a node directory can be renamed.
-    pub fn list_of(data_dir: &Path, owner: &Path) -> Vec<KeptGeneration> {
-        let mut found = KeptGeneration::list(&data_dir.join(HISTORY_DIR));
-        found.retain(|generation| generation.owner == owner || !data_dir.join(&generation.owner).exists());
-        found
+    pub fn list_of(data_dir: &Path, owner: &Path) -> GenerationList {
+        let mut list = KeptGeneration::list(&data_dir.join(HISTORY_DIR));
+        let is_gone = |owner: &Path| matches!(file::exists(&data_dir.join(owner)), Ok(false));
+        list.readable.retain(|generation| generation.owner == owner || is_gone(&generation.owner));
+        list
     }
 
     /// Returns true if files may be missing.
@@ -319,7 +355,8 @@ impl Settings {
     fn next_generation(&self, successor: Option<u64>, has_flush: bool) -> KeptGeneration {
         let dir = self.data_dir.join(HISTORY_DIR);
         // The times must be unique and ascending, even if the clock is not.
-        let newest_ms = KeptGeneration::list(&dir).last().map_or(0, |newest| newest.replaced_at.as_ms());
+        let newest_ms =
+            KeptGeneration::list(&dir).readable.last().map_or(0, |newest| newest.replaced_at.as_ms());
         let replaced_ms = self.now.as_ms().max(newest_ms.saturating_add(1));
         KeptGeneration {
             path: dir.join(replaced_ms.to_string()),
@@ -359,7 +396,7 @@ mod tests {
             }
             history.keep(Some(successor), |_| Ok(()));
         }
-        let kept = KeptGeneration::list(&dir.path().join(HISTORY_DIR));
+        let kept = KeptGeneration::list(&dir.path().join(HISTORY_DIR)).readable;
         assert_eq!(Vec::from_iter(kept.iter().map(|generation| generation.has_flush)), [false, true, false]);
     }
 
@@ -379,7 +416,7 @@ mod tests {
         history.record_flush();
         assert_eq!(fill_at_minute(0), 8);
         assert_eq!([(); 3].map(|()| history.halve(limits).generations), [4, 2, 1]);
-        assert!(KeptGeneration::list(&dir.path().join(HISTORY_DIR))[0].has_flush);
+        assert!(KeptGeneration::list(&dir.path().join(HISTORY_DIR)).readable[0].has_flush);
         assert_eq!([59, 60, 120, 100 * 60].map(fill_at_minute), [1, 2, 4, 8]);
     }
 
@@ -403,6 +440,6 @@ mod tests {
         assert_eq!(history.prune(DiskLimits::default()).generations, 1);
         history.prune(DiskLimits { reserve_bytes: 0, is_charged_as_memory: true });
         history.keep(None, |_| Ok(()));
-        assert!(KeptGeneration::list(&dir.path().join(HISTORY_DIR)).is_empty());
+        assert!(KeptGeneration::list(&dir.path().join(HISTORY_DIR)).readable.is_empty());
     }
 }

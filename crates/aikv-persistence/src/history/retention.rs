@@ -159,7 +159,7 @@ fn delete(generation: &KeptGeneration) {
 
 /// Deletes the generations that go whatever their size. Returns the others, newest first.
 fn delete_unwanted(settings: &Settings, disk: DiskLimits) -> Vec<KeptGeneration> {
-    let mut generations = KeptGeneration::list_of(&settings.data_dir, &settings.owner);
+    let mut generations = KeptGeneration::list_of(&settings.data_dir, &settings.owner).readable;
     let is_too_old = |kept: &KeptGeneration| settings.now.ms_since(kept.replaced_at) > settings.max_age_ms;
     let reason_to_keep_none = if settings.max_bytes == Some(0) {
         Some("history-max-size is 0")

@@ -121,22 +121,22 @@ fn mark_temp_aof(aof_dir: &AofDir) -> io::Result<()> {
 /// aside instead of being deleted, because an operator may have restored a backup into that directory since
 /// the crash.
 pub(super) fn remove_stale_temp_aof(aof_dir: &AofDir, ctx: &PersistCtx<'_>) -> io::Result<()> {
-    if aof_dir.path().join(TEMP_AOF_MARKER).exists() {
+    if file::exists(&aof_dir.file(TEMP_AOF_MARKER))? {
         keep_aof(aof_dir, ctx, "An interrupted BACKUP left a temporary AOF")?;
     }
     remove_temp_aof(aof_dir)
 }
 
-/// Empties the AOF directory, except for its lock file, if it is marked as temporary.
+/// Deletes the AOF, except for its lock file, if its directory is marked as temporary.
 fn remove_temp_aof(aof_dir: &AofDir) -> io::Result<()> {
-    if !aof_dir.path().join(TEMP_AOF_MARKER).exists() {
+    if !file::exists(&aof_dir.file(TEMP_AOF_MARKER))? {
         return Ok(());
     }
     // Delete the marker last, so that after a crash the remaining files are still recognized as a temporary
     // AOF.
     for entry in file::read_dir(&aof_dir.path())? {
         let path = entry?.path();
-        if !path.ends_with(TEMP_AOF_MARKER) && path != aof_dir.lock_path() {
+        if aof_dir.has_generated_name(&path) {
             file::remove(&path)?;
         }
     }

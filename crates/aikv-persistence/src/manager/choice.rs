@@ -4,6 +4,7 @@
 use super::aof::record::{AofRecord, AofUsage};
 use super::rdb::ownership::OwnRdbFiles;
 use crate::aof::manifest::{Manifest, RDB_LIST_EXTENSION};
+use crate::manager::rdb::ownership::may_have_content;
 use crate::rdb::check::{RdbCheckResult, check, has_live_key, is_from_aikv};
 use crate::rdb::read::{ChecksumMode, RejectReason};
 use crate::rdb::{AccessInfo, RdbLoadStatus, RdbLoader, RdbVisitor};
@@ -155,11 +156,11 @@ impl Candidates<'_> {
     fn has_aof_commands(&self) -> bool {
         let manifest = Manifest::load(self.aof).ok().flatten().unwrap_or_default();
         let mut incrs = manifest.incrs.iter().map(|file| self.aof.with_file_name(&file.name));
-        incrs.any(|path| path.metadata().is_ok_and(|file| file.len() > 0))
+        incrs.any(|path| may_have_content(&path))
     }
 
     fn classify_rdb(&self, loaded: Option<LoadedAof<'_>>) -> RdbKind {
-        if !self.rdb.metadata().is_ok_and(|file| file.is_file() && file.len() > 0) {
+        if !may_have_content(self.rdb) {
             return RdbKind::Missing;
         }
         let list = self.aof.with_extension(RDB_LIST_EXTENSION);
@@ -171,7 +172,7 @@ impl Candidates<'_> {
             return if is_later { RdbKind::CopiedLater } else { RdbKind::Own };
         }
         // Only AiKv writes the list. Redis saves an RDB file at shutdown, which is newer than its AOF.
-        if !list.exists()
+        if matches!(aikv_sys::file::exists(&list), Ok(false))
             && (aof_time > modified(self.rdb)
                 || loaded.is_some_and(|aof| self.has_same_keys_as(aof.keyspace)))
         {

@@ -181,14 +181,19 @@ pub fn has_data_files(dir: &Path, config: &Config) -> bool {
     let aof_dir = aof_dir_in(dir.to_owned(), config);
     let manifest = aof_dir.manifest_path();
     let flat_manifest = dir.join(manifest.file_name().unwrap_or_default());
-    [dir.join(&config.dbfilename), aof_dir.legacy_file(), manifest, flat_manifest].iter().any(|p| p.is_file())
+    [dir.join(&config.dbfilename), aof_dir.legacy_file(), manifest, flat_manifest]
+        .iter()
+        .any(|path| file::is_file(path).unwrap_or(false))
 }
 
 /// Returns true if `path` exists and is anything other than an RDB file.
 fn is_other_than_rdb(path: &Path) -> bool {
     let mut head = Vec::new();
     let read = |file: File| file.take(MAGIC_MAX_LEN as u64).read_to_end(&mut head);
-    path.exists() && !(path.is_file() && File::open(path).and_then(read).is_ok() && has_rdb_signature(&head))
+    file::exists(path).unwrap_or(true)
+        && !(file::is_file(path).unwrap_or(false)
+            && File::open(path).and_then(read).is_ok()
+            && has_rdb_signature(&head))
 }
 
 /// Returns true if `dir` is the working directory, or if that cannot be determined.

@@ -40,7 +40,7 @@ impl KeptDir {
     /// Fails if the directory cannot be created or the file cannot be moved.
     pub fn keep_file(&mut self, relative: &Path) -> io::Result<()> {
         let from = self.data_dir.join(relative);
-        if !from.is_file() {
+        if !file::is_file(&from)? {
             return Ok(());
         }
         let to = self.target(relative)?;
@@ -80,7 +80,7 @@ impl KeptDir {
     /// Does nothing if there is no file at `relative`.
     fn link_or_copy(&mut self, relative: &Path) -> io::Result<()> {
         let from = self.data_dir.join(relative);
-        if !from.is_file() {
+        if !file::is_file(&from)? {
             return Ok(());
         }
         let to = self.target(relative)?;
@@ -98,7 +98,7 @@ impl KeptDir {
         let manifest = Manifest::load(&aof_dir.manifest_path()).ok().flatten().unwrap_or_default();
         let dir = Path::new(&aof_dir.dir_name);
         let listed = manifest.files().chain(&manifest.history).map(|entry| entry.name.clone());
-        let paths = listed.chain(aof_dir.orphans(&manifest)).map(|name| dir.join(name));
+        let paths = listed.chain(aof_dir.orphans(&manifest)?).map(|name| dir.join(name));
         let (linked, others): (Vec<_>, Vec<_>) = paths.partition(|path| self.link_file(path).is_ok());
         let manifest_path = dir.join(Manifest::file_name(&aof_dir.aof_name));
         if !manifest.is_empty() {
@@ -114,7 +114,7 @@ impl KeptDir {
     /// links.
     fn link_file(&mut self, relative: &Path) -> io::Result<()> {
         let from = self.data_dir.join(relative);
-        if !from.is_file() {
+        if !file::is_file(&from)? {
             return Err(io::ErrorKind::NotFound.into());
         }
         let to = self.target(relative)?;
@@ -172,9 +172,13 @@ impl KeptRdb {
 
     /// Returns the place of a file that appeared while the server ran. A cron job or a second server can
     /// write one before every save, so only the first and the newest have a place.
-    pub(super) fn appeared(data_dir: &Path, name: &str) -> KeptRdb {
+    pub(super) fn appeared(data_dir: &Path, name: &str) -> io::Result<KeptRdb> {
         let first = KeptRdb::new(data_dir, name, "first");
-        if first.to.exists() && !first.is_kept() { KeptRdb::new(data_dir, name, "newest") } else { first }
+        Ok(if file::exists(&first.to)? && !first.is_kept() {
+            KeptRdb::new(data_dir, name, "newest")
+        } else {
+            first
+        })
     }
 
     fn is_kept(&self) -> bool {

@@ -87,7 +87,7 @@ pub fn hard_link(from: &Path, to: &Path) -> io::Result<()> {
 /// Fails if `to` exists, or if the copy fails too.
 pub fn link_or_copy(from: &Path, to: &Path) -> io::Result<()> {
     match hard_link(from, to) {
-        Err(error) if !to.exists() => {
+        Err(error) if !super::exists(to)? => {
             copy_durably(from, to).inspect(|()| Capability::HardLinks.warn_missing(error))
         }
         linked => linked,

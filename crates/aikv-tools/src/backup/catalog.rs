@@ -219,7 +219,7 @@ impl Backup {
     /// that `aikv backup` has not written to.
     pub(crate) fn find(location: &Path) -> ToolResult<Option<Backup>> {
         let text = location.to_string_lossy();
-        if !is_remote(&text) && !Path::new(&*text).is_dir() {
+        if !is_remote(&text) && !aikv_sys::file::is_dir(location).map_err(|error| error.to_string())? {
             return Ok(None);
         }
         let store = store::open(&text)?;

@@ -52,11 +52,14 @@ impl Store for Directory {
 
     fn read(&self, path: &str) -> io::Result<Box<dyn Read + '_>> {
         let (path, first) = (path.to_owned(), self.root.join(part_name(path, 0)));
-        if !first.exists() {
+        if !file::exists(&first)? {
             return Ok(Box::new(file::open(&self.root.join(path))?));
         }
         let rest = (1..).map(move |index| self.root.join(part_name(&path, index)));
-        Ok(Box::new(Parts { current: file::open(&first)?, rest: rest.take_while(|path| path.exists()) }))
+        Ok(Box::new(Parts {
+            current: file::open(&first)?,
+            rest: rest.take_while(|path| file::exists(path).unwrap_or(true)),
+        }))
     }
 
     fn delete(&self, path: &str) -> io::Result<()> {

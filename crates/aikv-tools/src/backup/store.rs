@@ -68,7 +68,7 @@ pub(super) fn open(location: &str) -> ToolResult<Arc<dyn Store>> {
         Some(path) => Ok(Arc::new(S3::from_environment(path)?)),
         None if location.is_empty()
             || is_remote(location)
-            || (names_host && !Path::new(location).is_dir()) =>
+            || (names_host && !aikv_sys::file::is_dir(Path::new(location)).unwrap_or(false)) =>
         {
             Err(format!("'{}' is neither a directory nor s3://BUCKET/PREFIX", without_secrets(location)))
         }

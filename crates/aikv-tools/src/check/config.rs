@@ -9,7 +9,7 @@ use aikv::print;
 use aikv_config::{Config, LOCK_FILE};
 use aikv_sys::background::Background;
 use aikv_sys::clock::Clock;
-use aikv_sys::file::{Access, check_access, directory_of};
+use aikv_sys::file::{self, Access, check_access, directory_of};
 use aikv_sys::util::text::error_with_hint;
 use aikv_tls::TlsContext;
 use std::io::{self, ErrorKind};
@@ -37,7 +37,7 @@ pub(crate) fn check(mut config: Config) -> ToolResult<()> {
         TlsContext::load(&config).err().map(|error| error.to_string()),
     ];
     let rdb_file = dir.join(&config.dbfilename);
-    if rdb_file.exists() {
+    if file::exists(&rdb_file).unwrap_or(true) {
         problems.push(check_path("RDB file", &rdb_file, check_access(&rdb_file, Access::Read)));
     }
     if config.tier_max_size > 0 && !config.tier_dir.is_empty() {
@@ -67,11 +67,11 @@ fn check_directory(dir: &Path) -> io::Result<()> {
 /// and its parents.
 fn check_output_file(path: &Path, data_dir: &Path) -> io::Result<()> {
     let parent = directory_of(path);
-    if path.is_dir() {
+    if file::is_dir(path)? {
         Err(ErrorKind::IsADirectory.into())
-    } else if path.exists() {
+    } else if file::exists(path)? {
         check_access(path, Access::Write)
-    } else if data_dir.starts_with(parent) && !parent.exists() {
+    } else if data_dir.starts_with(parent) && !file::exists(parent)? {
         Ok(())
     } else {
         check_directory(parent)
@@ -83,7 +83,7 @@ fn check_output_file(path: &Path, data_dir: &Path) -> io::Result<()> {
 fn check_server_files(dir: &Path, config: &Config) -> Option<String> {
     let is_own = |path: &Path| {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
-        let is_node_dir = path.is_dir() && name.starts_with("cluster");
+        let is_node_dir = name.starts_with("cluster") && file::is_dir(path).unwrap_or(true);
         is_node_dir || name == LOCK_FILE || name == config.appenddirname
     };
     entries(dir).filter(|path| is_own(path)).find_map(|path| first_unwritable(&path))
@@ -95,7 +95,7 @@ fn entries(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
 
 /// Describes the first file or directory at or below `path` that cannot be written.
 fn first_unwritable(path: &Path) -> Option<String> {
-    let access = if path.is_dir() { Access::CreateFiles } else { Access::Write };
+    let access = if file::is_dir(path).unwrap_or(false) { Access::CreateFiles } else { Access::Write };
     match check_access(path, access) {
         Ok(()) => entries(path).find_map(|entry| first_unwritable(&entry)),
         // A running server may have deleted the file in the meantime.

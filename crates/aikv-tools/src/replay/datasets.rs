@@ -68,7 +68,7 @@ pub(crate) fn find_datasets(backup: &Path, scratch: &Path, config: &Config) -> i
     if extract_if_archive(backup, scratch)? {
         return search(scratch, scratch, config);
     }
-    if backup.is_dir() || !is_local(backup) {
+    if !is_local(backup) || file::is_dir(backup)? {
         return search(backup, scratch, config);
     }
     if has_suffix(backup, ".manifest") {
@@ -95,7 +95,8 @@ pub(crate) fn find_datasets(backup: &Path, scratch: &Path, config: &Config) -> i
 pub(crate) fn is_archive(path: &Path) -> bool {
     // A value in a data file can have the magic number of an archive.
     let is_archive = |head: Vec<u8>| is_tar(&head) && !is_data_file(&head);
-    path == STANDARD_INPUT || (path.is_file() && open(path).and_then(read_head).is_ok_and(is_archive))
+    path == STANDARD_INPUT
+        || (file::is_file(path).unwrap_or(false) && open(path).and_then(read_head).is_ok_and(is_archive))
 }
 
 fn is_data_file(head: &[u8]) -> bool {
@@ -119,21 +120,21 @@ pub(crate) fn extract_if_archive(source: &Path, target: &Path) -> io::Result<boo
 /// manifest, or a directory with a live log, a history or both.
 pub(crate) fn find_logs(source: &Path, config: &Config) -> io::Result<Vec<PathBuf>> {
     let source = source.canonicalize()?;
-    let live = if source.is_dir() {
+    let live = if file::is_dir(&source)? {
         Listing::new(&source, config)?.log(&source, config)?
     } else {
         has_suffix(&source, ".manifest").then(|| source.clone())
     };
     let mut kept = match &live {
-        Some(live) => history_of(live),
-        None if source.is_dir() => Listing::new(&source, config)?.history(&source)?,
+        Some(live) => history_of(live)?,
+        None if file::is_dir(&source)? => Listing::new(&source, config)?.history(&source)?,
         None => Vec::new(),
     };
     kept.retain(|generation| !generation.is_partial());
     let mut logs = Vec::new();
     for KeptGeneration { path, .. } in kept {
         match Listing::new(&path, config).and_then(|listing| listing.log(&path, config)) {
-            Err(_pruned) if !path.exists() => {}
+            Err(_pruned) if !file::exists(&path)? => {}
             log => logs.extend(log?),
         }
     }
@@ -141,10 +142,12 @@ pub(crate) fn find_logs(source: &Path, config: &Config) -> io::Result<Vec<PathBu
 }
 
 /// Returns the history of the server that has this manifest or member directory.
-fn history_of(live: &Path) -> Vec<KeptGeneration> {
+fn history_of(live: &Path) -> io::Result<Vec<KeptGeneration>> {
     let log_dir = file::directory_of(live);
-    let (data_dir, owner) = (file::directory_of(log_dir), if live.is_dir() { log_dir } else { live });
-    KeptGeneration::list_of(data_dir, owner.strip_prefix(data_dir).unwrap_or(owner))
+    let (data_dir, owner) = (file::directory_of(log_dir), if file::is_dir(live)? { log_dir } else { live });
+    let list = KeptGeneration::list_of(data_dir, owner.strip_prefix(data_dir).unwrap_or(owner));
+    // With an incomplete history, an undo could choose another flush than the one that was meant.
+    list.error.map_or(Ok(list.readable), Err)
 }
 
 /// Opens a file, and decompresses it if it is in gzip format.
@@ -238,7 +241,7 @@ fn find_newest_generation(root: &Path, config: &Config) -> io::Result<Vec<Datase
     let log = find_logs(root, config)?.pop();
     let log = log.ok_or_else(|| io::Error::other("the backup contains no RDB file and no AOF"))?;
     warn("the backup is only a history, so it lacks the writes since the server last replaced its log");
-    Ok(vec![if log.is_dir() { Dataset::Member(log) } else { Dataset::Manifest(log) }])
+    Ok(vec![if file::is_dir(&log)? { Dataset::Member(log) } else { Dataset::Manifest(log) }])
 }
 
 /// Returns the directories below `dir` to which `aikv backup` has written. Skips unreadable ones, because
@@ -266,7 +269,7 @@ fn has_node(dir: &Path) -> bool {
 }
 
 fn is_node_dir(dir: &Path) -> bool {
-    dir.join("node").is_file() && dir.join("format").is_file()
+    ["node", "format"].iter().all(|name| file::is_file(&dir.join(name)).unwrap_or(false))
 }
 
 /// The contents of a directory tree that can belong to a dataset.
@@ -317,13 +320,13 @@ impl Listing {
         }
         for (entry, path) in entries.iter().zip(paths) {
             let name = entry.file_name().to_string_lossy().into_owned();
-            if path.is_file() {
+            if file::is_file(&path)? {
                 if ![".", "temp-", KEPT_DIR_PREFIX].iter().any(|prefix| name.starts_with(prefix)) {
                     self.files.push(path);
                 }
-            } else if let Some(generation) = KeptGeneration::read(&path) {
+            } else if let Some(generation) = read_generation(&path)? {
                 self.generations.push(generation);
-            } else if entry.file_type()?.is_dir() && depth > 0 && path.exists() {
+            } else if entry.file_type()?.is_dir() && depth > 0 && file::exists(&path)? {
                 // A `kept-*` directory holds data files that were set aside earlier, so it is normally
                 // skipped. If it is the only entry in `dir`, it is the backup to restore.
                 let is_aside = name.starts_with(KEPT_DIR_PREFIX) && entries.len() > 1;
@@ -360,8 +363,10 @@ impl Listing {
     /// Returns the only AOF manifest or data member.
     fn log(&self, root: &Path, config: &Config) -> io::Result<Option<PathBuf>> {
         let manifests = self.files.iter().filter(|path| has_suffix(path, ".manifest"));
-        let is_live =
-            |path: &Path| path.is_dir() || !file::directory_of(path).ends_with(&config.backupdirname);
+        let is_live = |path: &Path| {
+            self.members.iter().any(|member| member == path)
+                || !file::directory_of(path).ends_with(&config.backupdirname)
+        };
         let log = choose(manifests.chain(&self.members).cloned().collect(), root, is_live)?;
         if log.as_deref().and_then(member_kind).is_some_and(|kind| kind != MemberKind::Data) {
             return Err(io::Error::other("a witness or metadata member has no dataset; use another node"));
@@ -381,10 +386,19 @@ impl Listing {
     }
 }
 
+/// Outside a history, an unreadable directory such as `lost+found` is not taken for a generation.
+fn read_generation(path: &Path) -> io::Result<Option<KeptGeneration>> {
+    match KeptGeneration::read(path) {
+        Err(_) if !file::directory_of(path).ends_with(HISTORY_DIR) => Ok(None),
+        generation => generation,
+    }
+}
+
 fn is_member_dir(dir: &Path) -> bool {
     let is_segment = |entry: fs::DirEntry| entry.file_name().as_encoded_bytes().starts_with(b"log.");
     member_kind(dir).is_some()
-        || (dir.join("state").is_file() && fs::read_dir(dir).into_iter().flatten().flatten().any(is_segment))
+        || (file::is_file(&dir.join("state")).unwrap_or(true)
+            && fs::read_dir(dir).into_iter().flatten().flatten().any(is_segment))
 }
 
 /// Returns the log and the RDB file under `root`, apart from those of `aikv backup`.
@@ -395,7 +409,7 @@ fn find_data_files(root: &Path, config: &Config) -> io::Result<Vec<Dataset>> {
         files.iter().filter(|path| matches(path)).cloned().collect()
     };
     let log = listing.log(root, config)?;
-    if let Some(member) = log.as_ref().filter(|path| path.is_dir()) {
+    if let Some(member) = log.as_ref().filter(|path| listing.members.contains(path)) {
         let others = matching(&|path| has_suffix(path, ".rdb") || has_suffix(path, ".aof"));
         let only = choose([member.clone()].into_iter().chain(others).collect(), root, |_| false)?;
         return Ok(only.map(Dataset::Member).into_iter().collect());

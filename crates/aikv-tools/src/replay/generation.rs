@@ -76,8 +76,8 @@ pub(crate) struct Generation {
 impl Generation {
     /// Opens an AOF by its manifest, or a Raft member by its directory.
     pub(crate) fn open(path: &Path) -> io::Result<Generation> {
-        let successor = KeptGeneration::read(file::directory_of(path)).and_then(|kept| kept.successor);
-        let log = if path.is_dir() {
+        let successor = KeptGeneration::read(file::directory_of(path))?.and_then(|kept| kept.successor);
+        let log = if file::is_dir(path)? {
             Log::Raft(open_with_retries(|| OpenedMember::open(path, successor.map(LogIndex)))?)
         } else {
             Log::Aof(open_with_retries(|| OpenedAof::open(path))?)
@@ -217,7 +217,7 @@ impl Generation {
     fn report_other_shards(&self) {
         let Log::Raft(_) = &self.log else { return };
         let mut node_dir = file::directory_of(&self.path).to_owned();
-        if let Some(kept) = KeptGeneration::read(&node_dir) {
+        if let Ok(Some(kept)) = KeptGeneration::read(&node_dir) {
             node_dir = file::directory_of(&node_dir).with_file_name(kept.owner);
         }
         if wal::is_sharded_node(&node_dir) {

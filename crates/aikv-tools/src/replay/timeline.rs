@@ -309,7 +309,7 @@ impl Timeline {
             };
             // A generation that no longer exists has been pruned.
             if let Err(error) = Generation::open(path).and_then(&mut add)
-                && path.exists()
+                && aikv_sys::file::exists(path).unwrap_or(true)
             {
                 timeline.errors.push(format!("Cannot read {}: {}", path.display(), io_error_text(&error)));
             }

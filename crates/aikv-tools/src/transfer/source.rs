@@ -332,7 +332,7 @@ fn find_files(path: &Path, mode: ImportMode, backups: &mut Vec<Backup>) -> ToolR
             backups.push(backup);
             shards
         }
-        None if path.is_file() => vec![RdbFile::local(path)?],
+        None if aikv_sys::file::is_file(path).unwrap_or(true) => vec![RdbFile::local(path)?],
         None => {
             let shown = without_secrets(&path.to_string_lossy());
             return Err(format!("The source {shown} is not a backup from aikv backup, or an RDB file"));

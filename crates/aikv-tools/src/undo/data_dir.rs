@@ -51,10 +51,11 @@ impl DataDir {
             datasets::find_logs(&dir.path, config).map_err(|error| dir.explain(&io_error_text(&error)))?;
         // The replay reports a directory without a log.
         let Some(log) = logs.last() else { return Ok(dir) };
-        let section: &[u8] = if log.is_dir() { b"raft" } else { b"server" };
+        let is_member = file::is_dir(log).map_err(|error| io_error_text(&error))?;
+        let section: &[u8] = if is_member { b"raft" } else { b"server" };
         let info = Info::from(server.call(&[b"INFO", section])?.into_text());
         if !is_log_of(log, &info) {
-            let owner = if log.is_dir() { "the cluster and shard of" } else { "the running server" };
+            let owner = if is_member { "the cluster and shard of" } else { "the running server" };
             let mismatch = format!("the log in {} does not belong to {owner} {address}", dir.path.display());
             if named.is_none() {
                 return Err(format!(
@@ -63,7 +64,7 @@ impl DataDir {
                 ));
             }
             dir.doubt = Some(mismatch);
-        } else if log.is_dir() {
+        } else if is_member {
             dir.doubt = find_lag(log, &info).map(|lag| {
                 format!("the node of {} {lag}, so its log may end before the mistake", dir.path.display())
             });
@@ -92,7 +93,7 @@ impl DataDir {
 /// `log` is the manifest of an AOF, or the directory `GROUP-MEMBER` of a Raft member. The ID of a shard is
 /// random, and so identifies the cluster too.
 fn is_log_of(log: &Path, server: &Info) -> bool {
-    if !log.is_dir() {
+    if log.extension().is_some_and(|end| end == "manifest") {
         return AofRecord::is_opened_by(log, server.field("run_id"));
     }
     let name = log.file_name().unwrap_or_default().to_string_lossy();

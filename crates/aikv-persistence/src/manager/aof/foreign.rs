@@ -84,7 +84,10 @@ impl Persistence {
     pub(crate) fn has_own_aof_files(&self) -> bool {
         let files = &self.aof.files;
         StoredManifest::compare(files.dir(), files.manifest()) == StoredManifest::Own
-            && files.manifest().files().all(|entry| files.dir().file(&entry.name).is_file())
+            && files
+                .manifest()
+                .files()
+                .all(|entry| file::is_file(&files.dir().file(&entry.name)).unwrap_or(false))
             && !files.writer().is_some_and(|writer| writer.is_replaced())
     }
 
@@ -115,7 +118,7 @@ impl Persistence {
     pub(super) fn keep_orphans(&self, ctx: &PersistCtx<'_>) -> io::Result<()> {
         let aof_dir = self.aof.files.dir();
         let mut kept = KeptDir::new(&aof_dir.data_dir, ctx.now.wall_ms / 1000);
-        for name in aof_dir.orphans(self.aof.files.manifest()) {
+        for name in aof_dir.orphans(self.aof.files.manifest())? {
             let path = aof_dir.file(&name);
             if std::fs::metadata(&path).map_err(file::error_at("stat", &path))?.len() == 0 {
                 file::remove_if_exists(&path);

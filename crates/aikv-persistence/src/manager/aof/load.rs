@@ -326,7 +326,8 @@ impl Persistence {
             if in_transaction { loader.multi_offset.min(error.valid_up_to) } else { error.valid_up_to };
         let path = source.path.display();
         let tail = File::open(&source.path).and_then(|file| classify_tail(file, error));
-        let truncated = matches!(tail, Ok(TailState::Truncated));
+        let truncated =
+            tail.map_err(|e| LoadError::Io(format!("reading {path}"), e))? == TailState::Truncated;
         if truncated && source.may_be_truncated && ctx.config.aof_load_truncated {
             let (cut, whole) = (source.length - offset, offset);
             log::warn!("!!! Warning: short read while loading the AOF file {path}!!!");
@@ -344,9 +345,11 @@ impl Persistence {
         let manifest = self.aof.files.dir().manifest_path();
         let repair =
             format!("Make a backup of the AOF, then run aikv check aof --fix {}", manifest.display());
-        match error.kind {
-            AofErrorKind::Io(_) => {
+        match &error.kind {
+            AofErrorKind::Io(cause) => {
                 log::error!("Unrecoverable error reading the AOF file {path}: {error}");
+                let cause = io::Error::new(cause.kind(), cause.to_string());
+                return Err(LoadError::Io(format!("reading {path}"), cause));
             }
             AofErrorKind::Checksum => {
                 log::error!(

@@ -70,7 +70,10 @@ impl Persistence {
     fn check_base_not_emptied(&self) -> Result<(), LoadError> {
         let aof_dir = self.aof.files.dir();
         match self.empty_base() {
-            Some(path) if path.extension() == Some("rdb".as_ref()) || aof_dir.rdb_list_path().exists() => {
+            Some(path)
+                if path.extension() == Some("rdb".as_ref())
+                    || file::exists(&aof_dir.rdb_list_path()).unwrap_or(true) =>
+            {
                 let damage = format!(
                     "the AOF base file is empty. Restore a backup with aikv restore FILE. To start without \
                      the keys of that file, remove its line from {}",
@@ -132,8 +135,9 @@ impl Persistence {
     pub fn archive_incomplete_aof(&mut self, ctx: &mut PersistCtx<'_>) -> bool {
         let archived = self.configured_aof_dir(ctx).map_err(|error| error.to_string()).and_then(|aof_dir| {
             let all = [aof_dir.manifest_path(), aof_dir.legacy_file()];
-            let mut existing = all.into_iter().filter(|path| path.is_file());
-            let renamed = existing.try_for_each(|path| archive_file(&path));
+            let renamed = all
+                .iter()
+                .try_for_each(|path| if file::is_file(path)? { archive_file(path) } else { Ok(()) });
             renamed.map_err(|error| io_error_text(&error))
         });
         if let Err(error) = &archived {
@@ -146,11 +150,11 @@ impl Persistence {
     /// The manifest is written first, so that `finish_upgrade` can resume after a crash.
     fn upgrade_legacy_aof(&mut self) -> Result<(), LoadError> {
         let aof_dir = self.aof.files.dir();
-        if !aof_dir.legacy_file().is_file() {
+        let failed = |e| LoadError::Io(format!("upgrading {}", aof_dir.aof_name), e);
+        if !file::is_file(&aof_dir.legacy_file()).map_err(failed)? {
             return Ok(());
         }
         let manifest = Manifest::for_legacy_file(&aof_dir.aof_name);
-        let failed = |e| LoadError::Io(format!("upgrading {}", aof_dir.aof_name), e);
         self.locks.claim_aof_dir(aof_dir).map_err(failed)?;
         manifest.store(&aof_dir.manifest_path()).map_err(failed)?;
         self.aof.files.set_manifest(manifest);
@@ -162,11 +166,14 @@ impl Persistence {
         let aof_dir = self.aof.files.dir();
         let is_legacy = |entry: &crate::aof::manifest::AofFile| entry.name == aof_dir.aof_name;
         let (old, new) = (aof_dir.legacy_file(), aof_dir.file(&aof_dir.aof_name));
-        if !self.aof.files.manifest().base.as_ref().is_some_and(is_legacy) || new.exists() || !old.is_file() {
+        let failed = |e| LoadError::Io(format!("moving {} to {}", old.display(), new.display()), e);
+        if !self.aof.files.manifest().base.as_ref().is_some_and(is_legacy)
+            || file::exists(&new).map_err(failed)?
+            || !file::is_file(&old).map_err(failed)?
+        {
             return Ok(());
         }
-        file::rename_durably(&old, &new)
-            .map_err(|e| LoadError::Io(format!("moving {} to {}", old.display(), new.display()), e))?;
+        file::rename_durably(&old, &new).map_err(failed)?;
         log::info!(
             "Successfully migrated an old-style AOF configuration ({}) into the AOF \
             directory ({}).",
@@ -221,7 +228,7 @@ impl Persistence {
         if !ctx.config.aof_disable_auto_gc {
             self.aof.files.dir().remove_temp_files();
         }
-        if loaded.is_empty() && Path::new(&ctx.config.dbfilename).is_file() {
+        if loaded.is_empty() && file::is_file(Path::new(&ctx.config.dbfilename)).map_err(failed)? {
             self.aof.files.dir().remove_archived();
         }
         self.aof.files.reset_rewrite_base_size();
@@ -240,7 +247,7 @@ impl Persistence {
     /// succeeds.
     fn make_loaded_aof_durable(&mut self, ctx: &mut PersistCtx<'_>) {
         let Some(writer) = self.aof.files.writer() else { return };
-        let synced = if self.aof.files.dir().broken_marker().exists() {
+        let synced = if file::exists(&self.aof.files.dir().broken_marker()).unwrap_or(true) {
             writer.mark_broken();
             Err(std::io::Error::other("an fsync failed before the restart"))
         } else {

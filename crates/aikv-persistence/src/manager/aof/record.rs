@@ -144,7 +144,7 @@ impl Persistence {
     /// Records `CONFIG SET appendonly no`, once the AOF is closed.
     pub(super) fn record_aof_turned_off(&mut self) {
         let list_path = self.aof.files.dir().rdb_list_path();
-        if self.aof.record.usage == AofUsage::Closed && list_path.is_file() {
+        if self.aof.record.usage == AofUsage::Closed && aikv_sys::file::is_file(&list_path).unwrap_or(true) {
             self.aof.record.usage = AofUsage::TurnedOff;
             self.store_aof_record(self.aof.record, list_path);
         }

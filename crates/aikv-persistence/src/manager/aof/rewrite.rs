@@ -287,7 +287,7 @@ impl Persistence {
             self.aof.files.set_manifest(Manifest::default());
             self.aof.record = Default::default();
         }
-        if self.aof.files.dir().manifest_path().exists() {
+        if file::exists(&self.aof.files.dir().manifest_path()).map_err(|e| io_error_text(&e))? {
             self.keep_foreign_aof_files(ctx)?;
         }
         self.aof.files.set_manifest(self.load_or_init_manifest(ctx).map_err(|e| e.to_string())?);
@@ -306,12 +306,12 @@ impl Persistence {
         let work = move || {
             let file = AofWriter::create(&path)?;
             if let Err(error) = new_manifest.store(&manifest_path) {
-                if !new_manifest.is_stored_at(&manifest_path) {
+                if matches!(new_manifest.is_stored_at(&manifest_path), Ok(false)) {
                     drop(file::remove(&path));
                     return Err(error);
                 }
-                // The manifest lists the file but may not be durable, so writes to the file cannot be
-                // acknowledged.
+                // The manifest may list the file but is not known to be durable, so writes to the file cannot
+                // be acknowledged.
                 file.mark_broken();
             }
             *shared_writer.lock().unwrap_or_else(PoisonError::into_inner) = Some(file);
@@ -369,7 +369,7 @@ impl Persistence {
                 match result {
                     Ok(()) => self.rewrite_succeeded(ctx, manifest, fork_offset, size),
                     Err(error) => {
-                        if manifest.is_stored_at(&self.aof.files.dir().manifest_path()) {
+                        if manifest.is_stored_at(&self.aof.files.dir().manifest_path()).unwrap_or(false) {
                             self.aof.files.set_manifest(manifest);
                         }
                         self.rewrite_failed(ctx, &format!("installing the new files: {error}"));
@@ -523,9 +523,9 @@ impl Persistence {
             let renamed = file::rename(&pending.temp_path, &base)
                 .and_then(|()| incr.iter().try_for_each(|(file, _, to)| file.rename(to)))
                 .and_then(|()| manifest.store(&aof_dir.manifest_path()));
-            if renamed.is_err() && manifest.is_stored_at(&aof_dir.manifest_path()) {
-                // The new manifest is in place but may not be durable. A power failure could bring back the
-                // old manifest, so keep the files that either one lists.
+            if renamed.is_err() && manifest.is_stored_at(&aof_dir.manifest_path()).unwrap_or(true) {
+                // The new manifest may be in place without being durable. A power failure could bring back
+                // the old manifest, so keep the files that either one lists.
                 return renamed;
             }
             if renamed.is_err() {

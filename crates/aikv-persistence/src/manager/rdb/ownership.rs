@@ -87,6 +87,11 @@ pub struct OwnRdbFiles {
     files: Vec<OwnFile>,
 }
 
+/// Returns false only if `path` is known to be no file, or an empty one.
+pub(in crate::manager) fn may_have_content(path: &Path) -> bool {
+    file::metadata(path).map_or(true, |found| found.is_some_and(|found| found.is_file() && found.len() > 0))
+}
+
 impl OwnRdbFiles {
     /// Reads the list that was stored with an AOF. Without a readable list, every RDB file is foreign.
     pub fn load(path: &Path) -> OwnRdbFiles {
@@ -103,7 +108,7 @@ impl OwnRdbFiles {
     pub(crate) fn store_with(&self, record: AofRecord, path: &Path) -> io::Result<()> {
         let line = |file: &OwnFile| format!("{} {}\n", file.fingerprint, file.name);
         let text: String = self.files.iter().map(line).chain([record.to_string()]).collect();
-        if !file::directory_of(path).is_dir() || fs::read_to_string(path).is_ok_and(|old| old == text) {
+        if !file::is_dir(file::directory_of(path))? || fs::read_to_string(path).is_ok_and(|old| old == text) {
             return Ok(());
         }
         file::write_atomically(path, text.as_bytes())
@@ -116,7 +121,7 @@ impl OwnRdbFiles {
 
     pub(crate) fn is_own_at(&self, path: &Path, name: &str) -> bool {
         let is_listed = |found| self.files.contains(&OwnFile::new(name, found));
-        path.is_file() && Fingerprint::of(path).is_ok_and(is_listed)
+        file::is_file(path).unwrap_or(false) && Fingerprint::of(path).is_ok_and(is_listed)
     }
 
     /// Returns true if the file `name` in the working directory has content that the server did not load or
@@ -131,7 +136,7 @@ impl OwnRdbFiles {
     }
 
     fn is_foreign_at(&self, path: &Path, name: &str) -> bool {
-        fs::metadata(path).is_ok_and(|file| file.is_file() && file.len() > 0) && !self.is_own_at(path, name)
+        may_have_content(path) && !self.is_own_at(path, name)
     }
 
     /// Makes `fingerprint` the only version of the file `name` that counts as the server's own. From now on,
@@ -184,7 +189,7 @@ impl RdbInstaller {
         if self.own_files.is_foreign_at(&target, &self.name) {
             let place = match self.declined.filter(|declined| declined.matches(&target)) {
                 Some(declined) => KeptRdb::declined(&self.dir, &self.name, declined),
-                None => KeptRdb::appeared(&self.dir, &self.name),
+                None => KeptRdb::appeared(&self.dir, &self.name)?,
             };
             let kept = place.keep()?;
             log::warn!(
@@ -311,7 +316,7 @@ impl Persistence {
         // but the list in memory gets that entry only when the child exits. Storing the in-memory list now
         // would remove the entry from disk.
         if let Some(path) = self.rdb_list_path(ctx)
-            && !(self.is_saving_rdb() && path.exists())
+            && !(self.is_saving_rdb() && file::exists(&path).unwrap_or(true))
             && let Err(error) = self.store_rdb_list(&path)
         {
             log::warn!("Failed to write {}: {}", path.display(), io_error_text(&error));
@@ -342,7 +347,7 @@ impl Persistence {
         // An empty AOF must not supersede the received file.
         let is_resync = self.rdb.is_reloading()
             && ctx.keyspace.total_keys() > 0
-            && self.aof.files().dir().manifest_path().exists();
+            && file::exists(&self.aof.files().dir().manifest_path()).unwrap_or(false);
         let is_current =
             self.aof.state() == AofState::On || is_resync || ctx.config.storage_engine == Engine::Aidb;
         let in_aof_dir =
