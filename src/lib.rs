@@ -4,6 +4,7 @@
 //! module `X` owns its state and never refers to the `Server` type. The module `server::X` connects the
 //! subsystem to the others.
 #![forbid(unsafe_code)]
+#![cfg_attr(test, allow(clippy::disallowed_methods))] // Tests may use `Path::exists`.
 #![warn(unreachable_pub)]
 
 mod cluster;

@@ -95,7 +95,7 @@ impl ServerKind {
 
     /// Returns true if Redis 8 and this server's modules are installed as references.
     pub fn is_installed(&self) -> bool {
-        self.modules().iter().chain(&["redis-8"]).all(|name| reference_path(name).exists())
+        self.modules().iter().chain(&["redis-8"]).all(|name| reference_path(name).metadata().is_ok())
     }
 }
 

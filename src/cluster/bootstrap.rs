@@ -10,29 +10,25 @@ use aikv_cluster::ids::{ClusterVersion, MemberId, NodeId, ShardId};
 use aikv_cluster::multi_raft::{
     ClusterRequest, MultiRaft, MultiRaftParams, RecoveredMember, bootstrap_members, recover_topology,
 };
-use aikv_cluster::node_file::{self, DiskIntegrity, NodeIdentity};
+use aikv_cluster::node_file::{self, DiskIntegrity, INITIAL_SNAPSHOT, NodeIdentity};
 use aikv_cluster::raft_group::safety_rules::SafetyRules;
-use aikv_cluster::raft_group::{self, ApplyResult, RaftConfig};
+use aikv_cluster::raft_group::{ApplyResult, RaftConfig};
 use aikv_cluster::timing::Timing;
 use aikv_cluster::topology::merge::NodeSecret;
 use aikv_cluster::topology::{JoiningNode, Topology};
-use aikv_cluster::version::{NodeVersions, claim_node_dir, write_format};
-use aikv_cluster::wal::{self, ResetMode};
+use aikv_cluster::version::{NodeVersions, check_format, claim_node_dir, write_format};
+use aikv_cluster::wal;
 use aikv_config::Config;
 use aikv_db::budget::scale_buffer;
 use aikv_sys::clock::Clock;
-use aikv_sys::log;
 use aikv_sys::process::{os_random, os_random_u64};
 use aikv_sys::util::digest::hex;
 use aikv_sys::util::rng::Rng;
+use aikv_sys::{file, log};
 use bytes::Bytes;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-
-/// Name of the file in the node directory that holds a new node's first Raft snapshot. Only a node that
-/// starts with functions or initial data has one.
-pub(crate) const INITIAL_SNAPSHOT: &str = "initial.rdb";
 
 /// Returns `length` random bytes from the OS, in hex.
 pub(crate) fn random_hex(length: usize) -> String {
@@ -45,7 +41,9 @@ pub(crate) fn random_hex(length: usize) -> String {
 fn first_members(node_id: &NodeId, topology: &Topology, dir: &Path) -> Vec<RecoveredMember> {
     let mut members = bootstrap_members(node_id, topology);
     let path = dir.join(INITIAL_SNAPSHOT);
-    for member in members.iter_mut().filter(|member| !member.group_id.is_meta() && path.exists()) {
+    // If the answer is unknown, the load of the snapshot reports the error.
+    let has_snapshot = file::exists(&path).unwrap_or(true);
+    for member in members.iter_mut().filter(|member| !member.group_id.is_meta() && has_snapshot) {
         Arc::make_mut(&mut member.log.snapshot).data = path.as_os_str().as_encoded_bytes().to_vec().into();
     }
     members
@@ -84,40 +82,35 @@ impl NodeBootstrap {
 /// Returns true if the server must start in cluster mode: either because `cluster-enabled` is set, or
 /// because the server was a cluster node when it last ran. The second reason does not apply if
 /// `replicaof` is set.
-pub(crate) fn should_start_in_cluster_mode(config: &Config, process: &ProcessInfo) -> bool {
-    config.cluster_enabled
-        || (config.replicaof.is_none() && node_file::has_node_file(identifying_port(config, process)))
+pub(crate) fn should_start_in_cluster_mode(config: &Config, process: &ProcessInfo) -> io::Result<bool> {
+    Ok(config.cluster_enabled
+        || (config.replicaof.is_none() && node_file::has_node(identifying_port(config, process))?))
 }
 
-/// Reads the identity and the Raft members in `dir`. The result has either two members (the metadata
-/// member and the data member) or none.
+/// Reads the identity and the Raft members in `dir`. The result has either no members, or at least a
+/// metadata member and a data member.
 pub(crate) fn load_node_dir(
     config: &Config,
     clock: &Clock,
     dir: PathBuf,
 ) -> io::Result<(NodeBootstrap, DiskIntegrity)> {
     let release = release_version(config);
-    let mut format = claim_node_dir(&dir, release)?;
-    let new_credentials = || (random_hex(20).into(), random_hex(32));
-    let (identity, integrity) = NodeIdentity::open(&dir, clock.wall_ms(), new_credentials)?;
-    let mut recovered = wal::load_members(&dir, integrity)?;
-    if let Some(topology) = recover_topology(&recovered) {
+    check_format(&dir, release)?;
+    let inspected = wal::inspect_node_dir(&dir)?;
+    if let Some(topology) = inspected.topology() {
         check_topology_mode(config, &topology).map_err(io::Error::other)?;
         check_release(config, &topology).map_err(io::Error::other)?;
     }
-    let has = |kind: raft_group::MemberKind| recovered.iter().any(|member| member.kind == kind);
-    let is_complete = has(raft_group::MemberKind::Meta) && has(raft_group::MemberKind::Data);
-    if !recovered.is_empty() && !is_complete {
-        log::warn!("Discarding cluster state of an interrupted first start or reset");
-        wal::reset_cluster_state(&dir, ResetMode::Soft)?;
-        recovered.clear();
-    }
+    // Nothing has been written up to here.
+    let recovered = inspected.repair()?;
+    let mut format = claim_node_dir(&dir, release)?;
+    let new_credentials = || (random_hex(20).into(), random_hex(32));
+    let (identity, integrity) = NodeIdentity::open(&dir, clock.wall_ms(), new_credentials)?;
     if recovered.is_empty() && format < release {
         // An empty node starts with a cluster of its own, which has the version of its release.
         write_format(&dir, release)?;
         format = release;
     }
-    wal::remove_orphan_snapshots(&dir, &recovered)?;
     if integrity.may_have_lost_writes() && recovered.iter().any(|member| member.log.lost_tail) {
         log::warn!(
             "Detected a power loss, a disk error or a copied data directory. This node will recover \
@@ -194,8 +187,8 @@ impl Cluster {
         let secret = NodeSecret { value: identity.cluster_secret.clone(), incarnation: identity.incarnation };
         single_node.set_secret(my_id, secret);
         single_node.mode = configured_topology_mode(ctx.config);
-        let recovered =
-            if recovered.is_empty() { first_members(my_id, &single_node, &dir) } else { recovered };
+        let is_new = recovered.is_empty();
+        let recovered = if is_new { first_members(my_id, &single_node, &dir) } else { recovered };
         let multi_raft = MultiRaft::new(MultiRaftParams {
             node_id: my_id.clone(),
             incarnation: identity.incarnation,
@@ -227,6 +220,7 @@ impl Cluster {
             multi_raft,
             identity,
             recovered,
+            is_new,
             dir,
             cluster_port,
             raft_status,

@@ -125,7 +125,7 @@ pub(crate) fn check_files_of_standalone_server(config: &Config) -> Result<(), St
     if files.is_empty() {
         return Ok(());
     }
-    if node_file::find_node_dirs().is_empty() {
+    if node_file::find_node_dirs().map_err(|error| format!("{}: {error}", config.dir.display()))?.is_empty() {
         return Err(unloadable_files_error(config, &files));
     }
     let (dir, files) = (config.dir.display(), list_files(&files));
@@ -152,7 +152,7 @@ pub(super) fn unloadable_files_error(config: &Config, files: &[PathBuf]) -> Stri
 /// Fails if a node with `cluster-enabled yes` has run here, on any port. A directory that is named after
 /// a port is logged but is not an error, because it shows that several servers share the data directory.
 pub(crate) fn check_node_dirs(config: &Config) -> Result<(), String> {
-    for node in node_file::find_node_dirs() {
+    for node in node_file::find_node_dirs().map_err(|error| format!("{}: {error}", config.dir.display()))? {
         let path = config.dir.join(&node.path);
         let path = path.display();
         let Some(port) = node.port else {

@@ -8,7 +8,7 @@ use super::data_files::standalone_data_files;
 use super::state::ClusterState;
 use crate::environment::NetOp;
 use aikv_cluster::health::{Departure, DepartureError, GroupHealth, LeaveError};
-use aikv_cluster::ids::{NodeId, ProposalId, ShardId};
+use aikv_cluster::ids::{MemberId, NodeId, ProposalId, ShardId};
 use aikv_cluster::multi_raft::GroupMember;
 use aikv_cluster::node_file::FORGOTTEN_FILE;
 use aikv_cluster::topology::TopologyChange;
@@ -125,12 +125,13 @@ impl ClusterState {
 
     /// Returns the data member if a reset must keep its files, because they may be the last copy of its keys.
     ///
-    /// Among several nodes, only a serving primary or a removed node can rule that out. After a restart, any
-    /// other may have an outdated topology, keys in an unapplied log, and no news of the nodes that are down.
+    /// Only a serving primary or a removed node can rule that out. After a restart, any other may have an
+    /// outdated topology, keys in an unapplied log, and no news of the nodes that are down.
     pub(crate) fn member_to_keep(&self, keyspace: &Keyspace) -> Option<GroupMember> {
-        let is_certain = self.other_node_count() == 0 || self.is_primary() || self.is_forgotten();
+        let is_certain = self.is_primary() || self.is_forgotten();
         let may_be_last_copy = !is_certain || (self.has_primary_copy() && keyspace.has_keys());
-        may_be_last_copy.then(|| GroupMember {
+        let has_member = self.shard.member_id() != MemberId::default();
+        (has_member && may_be_last_copy).then(|| GroupMember {
             group_id: ShardId::new(self.raft_status.shard_id.load(Ordering::Relaxed)).group_id(),
             member_id: self.shard.member_id(),
         })

@@ -103,6 +103,8 @@ pub struct RaftStartParams {
     pub identity: NodeIdentity,
     /// The group members recovered from disk.
     pub recovered: Vec<RecoveredMember>,
+    /// The members in `recovered` are the first ones of the node, and are not on disk yet.
+    pub is_new: bool,
     /// The directory of the cluster files.
     pub dir: PathBuf,
     /// The port for node-to-node connections.

@@ -158,7 +158,7 @@ fn link_error(from: &str, link: &str) -> Option<String> {
     let (file, anchor) = link.split_once('#').unwrap_or((link, ""));
     let from = Path::new(env!("CARGO_MANIFEST_DIR")).join(from);
     let path = if file.is_empty() { from } else { from.with_file_name(file) };
-    if !path.exists() {
+    if path.metadata().is_err() {
         return Some(format!("{link}: no such file"));
     }
     let has_anchor = |page: String| anchors(&page).iter().any(|known| known == anchor);

@@ -284,7 +284,7 @@ pub(crate) fn read_files(roots: &[&str], extensions: &[&str]) -> Vec<File> {
         if SKIPPED.iter().any(|skipped| path == repository.join(skipped)) {
             continue;
         }
-        if path.is_dir() {
+        if aikv_sys::file::is_dir(&path).unwrap() {
             pending.extend(fs::read_dir(&path).unwrap().map(|entry| entry.unwrap().path()));
         } else if extensions.iter().any(|extension| path.extension().unwrap_or_default() == *extension) {
             let relative = path.strip_prefix(repository).unwrap().to_string_lossy();

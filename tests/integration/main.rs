@@ -1,6 +1,7 @@
 //! Tests that start real server processes and connect to them over sockets.
 //!
 //! Select the tests of one module with a filter, for example `cargo test --test integration tls::`.
+#![allow(clippy::disallowed_methods)] // Tests may use `Path::exists`.
 #![allow(clippy::disallowed_types)] // These tests run in real time.
 #![allow(clippy::unwrap_used)] // Test helpers fail by panicking.
 

@@ -22,6 +22,7 @@
 //! - `version`: the protocol and format versions.
 //! - `sim`: a deterministic simulator for `raft_group`, built only for tests.
 #![forbid(unsafe_code)]
+#![cfg_attr(test, allow(clippy::disallowed_methods))] // Tests may use `Path::exists`.
 
 pub mod address_book;
 pub mod byte_string;

@@ -2,6 +2,8 @@
 //! shows whether the Raft logs in the directory may have lost data.
 
 use crate::ids::{ClusterVersion, NodeId};
+use crate::version::FORMAT_FILE;
+use crate::wal::list_member_dirs;
 use aikv_sys::{file, log};
 use std::fs::{self, File, Permissions};
 use std::io;
@@ -12,7 +14,7 @@ use std::time::Duration;
 /// Default node directory, relative to the data directory.
 const DEFAULT_DIR: &str = "cluster";
 /// Lock file that keeps other processes out of the node directory.
-pub(crate) const LOCK_FILE: &str = "lock";
+const LOCK_FILE: &str = "lock";
 /// Replaces the boot ID in the node file when unsynced WAL data may have been lost. The marker stays until
 /// every Raft member on this node has persisted its lost-tail flag. That flag records that the end of the
 /// member's log may be missing.
@@ -20,11 +22,15 @@ const LOST_MARKER: &str = "lost";
 /// Like [`LOST_MARKER`], for a node directory that was copied or restored from a backup.
 const COPIED_MARKER: &str = "copied";
 /// An empty file that records a failed fsync, or `EIO` from a write, until the next start.
-const FAILED_FSYNC_FILE: &str = "fsync-failed";
+pub(crate) const FAILED_FSYNC_FILE: &str = "fsync-failed";
 /// File in the default directory. Holds the client port of the server that owns the directory.
-pub(crate) const PORT_FILE: &str = "port";
+const PORT_FILE: &str = "port";
 /// File that holds the cluster port on which the node last listened.
-const CLUSTER_PORT_FILE: &str = "link-port";
+pub(crate) const CLUSTER_PORT_FILE: &str = "link-port";
+/// Lists the end of each member's log, from a clean stop until the next start.
+pub(crate) const CLEAN_STOP_FILE: &str = "clean-stop";
+/// Holds a new node's first Raft snapshot. Only a node that starts with functions or initial data has one.
+pub const INITIAL_SNAPSHOT: &str = "initial.rdb";
 /// See [`crate::formation::plan_file`].
 pub(crate) const PLAN_FILE: &str = "plans";
 /// Lists the RDB files that this server has saved. A reset of the node does not delete the RDB files, because
@@ -48,11 +54,16 @@ fn dir_for_port(port: u16) -> PathBuf {
     PathBuf::from(format!("{DEFAULT_DIR}-{port}"))
 }
 
-/// Returns true if the port-specific directory has a node file. A server can become a cluster node at run
-/// time, without `cluster-enabled yes`. When such a server restarts, it uses this check to find out that it
-/// is a cluster node.
-pub fn has_node_file(port: u16) -> bool {
-    dir_for_port(port).join("node").exists()
+/// Returns true if the port-specific directory has a node file or members. A server can become a cluster node
+/// at run time, without `cluster-enabled yes`. When such a server restarts, it uses this check to find out
+/// that it is a cluster node.
+///
+/// # Errors
+/// Fails if the directory cannot be read.
+pub fn has_node(port: u16) -> io::Result<bool> {
+    let dir = dir_for_port(port);
+    let check = || Ok(file::exists(&dir.join("node"))? || !list_member_dirs(&dir)?.is_empty());
+    check().map_err(advise_put_back)
 }
 
 /// Returns true if it is certain that no process uses the node directory.
@@ -69,35 +80,40 @@ pub struct FoundNodeDir {
     pub port: Option<u16>,
 }
 
-/// Searches the data directory and returns each node directory that has both a node file and Raft members.
-/// Directories without members are omitted, because they hold no data. A server leaves such a directory
-/// behind if it fails to start or never reaches its cluster.
-pub fn find_node_dirs() -> Vec<FoundNodeDir> {
-    let inspect = |entry: fs::DirEntry| {
-        let path = PathBuf::from(entry.file_name());
+/// Returns each node directory in the data directory that has Raft members, or cannot be read. Directories
+/// without members are omitted, because they hold no data. A server leaves such a directory behind if it
+/// fails to start or never reaches its cluster.
+///
+/// # Errors
+/// Fails if the data directory cannot be listed for another reason than its mode.
+pub fn find_node_dirs() -> io::Result<Vec<FoundNodeDir>> {
+    let inspect = |path: &PathBuf| {
+        let path = PathBuf::from(path.file_name()?);
         let port = match path.to_str()?.strip_prefix(DEFAULT_DIR)? {
             "" => None,
             suffix => Some(suffix.strip_prefix('-')?.parse().ok()?),
         };
-        let is_node = path.join("node").exists() && may_have_members(&path);
-        is_node.then_some(FoundNodeDir { path, port })
+        may_have_members(&path).then_some(FoundNodeDir { path, port })
     };
-    fs::read_dir(".").into_iter().flatten().flatten().filter_map(inspect).collect()
+    let paths = match file::list(Path::new(".")) {
+        // Redis runs in a directory that it may only enter.
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => vec![DEFAULT_DIR.into()],
+        paths => paths?,
+    };
+    Ok(paths.iter().filter_map(inspect).collect())
 }
 
-/// Returns true if a node directory has the subdirectory of a Raft member, or cannot be read.
 fn may_have_members(dir: &Path) -> bool {
-    fs::read_dir(dir).map_or(true, |entries| entries.flatten().any(|entry| entry.path().is_dir()))
+    !list_member_dirs(dir).is_ok_and(|member_dirs| member_dirs.is_empty())
 }
 
-/// Undoes a failed attempt to become a cluster node, so that the next start is standalone. The directory is
-/// kept if it holds Raft members. The failed attempt cannot have created those members, so they belong to an
-/// earlier node.
+/// Undoes a failed attempt to become a cluster node, so that the next start is standalone. The directory must
+/// have had no node before the attempt.
 pub fn abandon_node_dir(dir: &Path) {
-    file::remove_if_exists(&dir.join("node"));
-    if !may_have_members(dir) {
-        let _harmless = fs::remove_dir_all(dir);
+    for name in ["node", INITIAL_SNAPSHOT, FORMAT_FILE, LOCK_FILE] {
+        file::remove_if_exists(&dir.join(name));
     }
+    let _has_other_files = fs::remove_dir(dir);
 }
 
 /// Checks that the data directory has room for the files of a new node. A server that runs out of space
@@ -143,10 +159,11 @@ pub fn lock_node_dir(port: u16, cluster_enabled: bool, release: ClusterVersion) 
         }
         Err(io::Error::other(format!("{} is in use by another server", dir.display())))
     };
-    if !cluster_enabled || port_dir.exists() {
+    if !cluster_enabled || file::exists(&port_dir)? {
         return lock_own(&port_dir);
     }
-    let last_port = fs::read_to_string(default_dir.join(PORT_FILE)).unwrap_or_default();
+    let last_port =
+        file::read_text(&default_dir.join(PORT_FILE)).map_err(advise_put_back)?.unwrap_or_default();
     // A node must not start empty in another directory because its previous process has not exited yet.
     if last_port == port.to_string() {
         return lock_own(default_dir);
@@ -161,8 +178,7 @@ pub fn lock_node_dir(port: u16, cluster_enabled: bool, release: ClusterVersion) 
 /// Without a port-specific directory, there is presumably only one server, whose port may have changed.
 fn has_port_dirs() -> io::Result<bool> {
     let prefix = format!("{DEFAULT_DIR}-");
-    let is_other = |entry: fs::DirEntry| entry.file_name().to_string_lossy().starts_with(&prefix);
-    Ok(file::read_dir(Path::new("."))?.flatten().any(is_other))
+    Ok(file::list(Path::new("."))?.iter().any(|path| file::final_name(path).starts_with(&prefix)))
 }
 
 /// Returns the cluster port on which this node last listened, or `None` if none is recorded.
@@ -243,16 +259,36 @@ impl NodeIdentity {
         // Restrict access, because the metadata log contains the secrets of all nodes. Ignore a failure,
         // because some volumes do not support permissions.
         let _best_effort = fs::set_permissions(dir, Permissions::from_mode(0o700));
-        let path = dir.join("node");
-        let text = match fs::read_to_string(&path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                let (node_id, cluster_secret) = generate_ids();
-                let identity = NodeIdentity { node_id, cluster_secret, incarnation: 1, boot_id };
-                identity.write(dir)?;
-                return Ok((identity, DiskIntegrity::Intact));
-            }
-            text => text.map_err(file::error_at("read", &path))?,
+        let Some((mut identity, integrity)) = NodeIdentity::read_in_boot(dir, &boot_id)? else {
+            let (node_id, cluster_secret) = generate_ids();
+            let identity = NodeIdentity { node_id, cluster_secret, incarnation: 1, boot_id };
+            identity.write(dir)?;
+            return Ok((identity, DiskIntegrity::Intact));
         };
+        // A restored backup has an old incarnation. Using the wall clock as a minimum keeps the new
+        // incarnation above any that were used after the backup was taken.
+        identity.incarnation = (identity.incarnation + 1).max(wall_ms.try_into().unwrap_or(0));
+        // Keep the marker on disk until every member has persisted its lost-tail flag. `NodeIdentity::write`
+        // then replaces it with the boot ID.
+        match integrity {
+            DiskIntegrity::Intact | DiskIntegrity::Crashed => {}
+            DiskIntegrity::PowerLoss => LOST_MARKER.clone_into(&mut identity.boot_id),
+            DiskIntegrity::Copied => identity.mark_copied(),
+        }
+        identity.write(dir)?;
+        file::remove_if_exists(&dir.join(FAILED_FSYNC_FILE));
+        identity.boot_id = boot_id;
+        Ok((identity, integrity))
+    }
+
+    /// Returns the node file as the last run has left it, or `None` if the file is absent. Writes nothing.
+    pub(crate) fn read(dir: &Path) -> io::Result<Option<(NodeIdentity, DiskIntegrity)>> {
+        NodeIdentity::read_in_boot(dir, aikv_sys::process::boot_id().unwrap_or_default().trim())
+    }
+
+    fn read_in_boot(dir: &Path, boot_id: &str) -> io::Result<Option<(NodeIdentity, DiskIntegrity)>> {
+        let path = dir.join("node");
+        let Some(text) = file::read_text(&path)? else { return Ok(None) };
         let fields: Vec<&str> = text.trim_end_matches('\n').split(' ').collect();
         let [node_id, cluster_secret, incarnation, last_boot_id, inode, birth] = fields[..] else {
             return Err(corruption_error(
@@ -268,32 +304,13 @@ impl NodeIdentity {
             _ if inode != inode_of(dir)? || birth != actual_birth => DiskIntegrity::Copied,
             COPIED_MARKER => DiskIntegrity::Copied,
             LOST_MARKER => DiskIntegrity::PowerLoss,
-            _ if dir.join(FAILED_FSYNC_FILE).try_exists()? => DiskIntegrity::PowerLoss,
+            _ if file::exists(&dir.join(FAILED_FSYNC_FILE))? => DiskIntegrity::PowerLoss,
             "" => DiskIntegrity::Intact,
             old if old == boot_id => DiskIntegrity::Crashed,
             _ => DiskIntegrity::PowerLoss,
         };
-        // A restored backup has an old incarnation. Using the wall clock as a minimum keeps the new
-        // incarnation above any that were used after the backup was taken.
-        let incarnation = (incarnation + 1).max(wall_ms.try_into().unwrap_or(0));
-        let mut identity = NodeIdentity {
-            node_id: node_id.into(),
-            cluster_secret: cluster_secret.to_owned(),
-            incarnation,
-            boot_id,
-        };
-        // Keep the marker on disk until every member has persisted its lost-tail flag. `NodeIdentity::write`
-        // then replaces it with the boot ID.
-        let marker = match integrity {
-            DiskIntegrity::Intact | DiskIntegrity::Crashed => last_boot_id.to_owned(),
-            DiskIntegrity::PowerLoss => LOST_MARKER.to_owned(),
-            DiskIntegrity::Copied => COPIED_MARKER.to_owned(),
-        };
-        let current_boot_id = std::mem::replace(&mut identity.boot_id, marker);
-        identity.write(dir)?;
-        file::remove_if_exists(&dir.join(FAILED_FSYNC_FILE));
-        identity.boot_id = current_boot_id;
-        Ok((identity, integrity))
+        let (cluster_secret, boot_id) = (cluster_secret.to_owned(), last_boot_id.to_owned());
+        Ok(Some((NodeIdentity { node_id: node_id.into(), cluster_secret, incarnation, boot_id }, integrity)))
     }
 
     /// Writes the node file. The write clears the marker of possible data loss that [`NodeIdentity::open`]
@@ -324,6 +341,16 @@ impl NodeIdentity {
 fn inode_of(dir: &Path) -> io::Result<u64> {
     use std::os::unix::fs::MetadataExt;
     Ok(fs::metadata(dir).map_err(file::error_at("stat", dir))?.ino())
+}
+
+/// Adds the next step to the error for a missing or unreadable file. Other errors already have one.
+pub(crate) fn advise_put_back(error: io::Error) -> io::Error {
+    if matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::Other) {
+        return error;
+    }
+    let advice = "Put the file back and make it readable, or move the node's directory away to replace the \
+                  node; see \"Repair corrupt files\" in docs/guides/cluster-recovery.md";
+    io::Error::new(error.kind(), format!("{error}. {advice}"))
 }
 
 pub(crate) fn corruption_error(path: &Path, reason: &str) -> io::Error {

@@ -6,7 +6,7 @@
 //! in `docs/design/cluster.md`.
 
 use crate::ids::ClusterVersion;
-use crate::node_file::corruption_error;
+use crate::node_file::{advise_put_back, corruption_error};
 use aikv_sys::file;
 use serde::{Deserialize, Serialize};
 use std::path::Path;
@@ -68,15 +68,15 @@ pub fn check_format(dir: &Path, release: ClusterVersion) -> io::Result<Option<Cl
             return Err(corruption_error(&path, reason));
         }
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            return Err(file::error_at("read", &path)(error));
+            return Err(advise_put_back(file::error_at("read", &path)(error)));
         }
-        Err(_) if dir.join("node").exists() => "no format file".to_owned(),
+        Err(_) if file::exists(&dir.join("node"))? => "no format file".to_owned(),
         Err(_) => return Ok(None),
     };
     let reason = format!(
         "the directory has {found}, and this release reads only the formats {MIN_PROTOCOL_VERSION} to \
-         {release}. Start the AiKv build that last ran on it. To move its keys to this release, copy them to \
-         a new cluster with aikv import"
+         {release}. Put the file back if it was lost, or start the AiKv build that last ran here. \
+         To move its keys to this release, copy them to a new cluster with aikv import"
     );
     Err(corruption_error(&path, &reason))
 }

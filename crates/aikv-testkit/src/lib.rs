@@ -76,7 +76,7 @@ pub fn reference_path(name: &str) -> PathBuf {
 #[track_caller]
 pub fn reference(name: &str) -> String {
     let path = reference_path(name);
-    assert!(path.exists(), "{} is missing; run scripts/install-references", path.display());
+    assert!(path.metadata().is_ok(), "{} is missing; run scripts/install-references", path.display());
     path.display().to_string()
 }
 

@@ -148,11 +148,14 @@ impl ServerProcess {
         signal(self.child.id(), number);
     }
 
+    /// Returns true if the server has exited.
+    pub fn has_exited(&mut self) -> bool {
+        self.child.try_wait().expect("poll the server process").is_some()
+    }
+
     /// Waits until the server exits, and panics after [`TEST_TIMEOUT`].
     pub fn wait_for_exit(&mut self) -> ExitStatus {
-        wait_until("the server to exit", || {
-            self.child.try_wait().expect("poll the server process").is_some()
-        });
+        wait_until("the server to exit", || self.has_exited());
         self.child.wait().expect("wait for the server")
     }
 

@@ -11,8 +11,8 @@ use aikv_cluster::ids::MemberId;
 use aikv_cluster::multi_raft::RecoveredMember;
 use aikv_cluster::node_file::{DiskIntegrity, FORGOTTEN_FILE};
 use aikv_cluster::wal;
-use aikv_sys::log;
 use aikv_sys::util::rng::Rng;
+use aikv_sys::{file, log};
 use std::io;
 
 impl Cluster {
@@ -31,7 +31,7 @@ impl Cluster {
         let rng = Rng::from_seed(bootstrap.seed);
         let state = ClusterState::new(identity, MemberId::default(), topology, bootstrap.dir.clone(), rng);
         self.node = Some(Box::new(state));
-        let is_forgotten = bootstrap.dir.join(FORGOTTEN_FILE).exists();
+        let is_forgotten = file::exists(&bootstrap.dir.join(FORGOTTEN_FILE))?;
         let reason = if is_forgotten { WaitReason::Forgotten } else { WaitReason::FirstRound };
         let node = EmptyNode::new(accepted, bootstrap.seed);
         self.formation.empty = Some(Box::new(EmptyState { node, bootstrap, has_data, first_round: None }));
@@ -47,7 +47,7 @@ impl Cluster {
         members: Vec<RecoveredMember>,
     ) -> io::Result<Option<NodeBootstrap>> {
         if let Some(EmptyState { bootstrap, .. }) = self.formation.empty.as_deref() {
-            wal::create_members(&bootstrap.dir, &members)?;
+            wal::create_members(&bootstrap.dir, &bootstrap.identity.node_id, &members)?;
             plan_file::remove(&bootstrap.dir)?;
         }
         Ok(self.formation.empty.take().map(|empty| NodeBootstrap { recovered: members, ..empty.bootstrap }))

@@ -378,6 +378,9 @@ impl RaftThread {
     /// Flushes the WAL and stops its writer. If that succeeds, records a clean shutdown in the node file.
     fn shutdown(&mut self) {
         if self.writer.take().is_some_and(WalWriter::shutdown) && !self.duplicates.is_exiting() {
+            if let Err(error) = aikv_cluster::wal::record_clean_stop(&self.dir, &self.identity) {
+                log::warn!("Failed to record the end of the Raft logs: {error}");
+            }
             self.identity.mark_clean_shutdown();
             self.write_identity();
         }

@@ -7,6 +7,7 @@ use super::disk_gauge::DiskGauge;
 use super::wal_sync::{Fsyncer, Retrier, SnapshotStorer, Wals};
 use super::{RaftThreadMsg, RaftThreadSender};
 use crate::environment::RaftStartParams;
+use aikv_cluster::ids::NodeId;
 use aikv_cluster::multi_raft::{
     GroupMember, LocalInput, MemberBatch, RecoveredMember, SharedRaftStatus, WalCompletion, WalJob,
 };
@@ -134,15 +135,22 @@ impl DirectWrite {
 /// Opens the WAL of every recovered member and starts the writer thread. The recovered state is on disk when
 /// this returns.
 pub(super) fn start(params: &RaftStartParams, thread_sender: RaftThreadSender) -> io::Result<WalWriter> {
+    let node_id = params.identity.node_id.clone();
+    if params.is_new {
+        wal::create_members(&params.dir, &node_id, &params.recovered)?;
+    }
     let mut files = Wals::new();
     for RecoveredMember { group_id, member_id, kind, log } in &params.recovered {
-        files.insert(*member_id, Wal::open(&params.dir, *group_id, *member_id, *kind, log)?);
+        let wal = Wal::open(&params.dir, *group_id, *member_id, *kind, log)?;
+        wal.record_owner(&node_id)?;
+        files.insert(*member_id, wal);
     }
     let (sender, jobs) = channel();
     let fsync_always = Arc::clone(&params.fsync_always);
     let retrier = Retrier::default();
     let runner = Arc::new(Mutex::new(JobRunner {
         dir: params.dir.clone(),
+        node_id,
         retrier: retrier.clone(),
         status: Arc::clone(&params.raft_status),
         files,
@@ -190,6 +198,7 @@ enum Progress {
 /// The open WALs and the job queue.
 struct JobRunner {
     dir: PathBuf,
+    node_id: NodeId,
     retrier: Retrier,
     status: Arc<SharedRaftStatus>,
     files: Wals,
@@ -281,7 +290,10 @@ impl JobRunner {
         let wal = match self.files.entry(member_id) {
             Entry::Occupied(wal) => wal.into_mut(),
             Entry::Vacant(vacant) => {
-                let open = || Wal::open(&self.dir, group_id, member_id, kind, &MemberLog::default());
+                let open = || {
+                    let wal = Wal::open(&self.dir, group_id, member_id, kind, &MemberLog::default())?;
+                    wal.record_owner(&self.node_id).map(|()| wal)
+                };
                 vacant.insert(self.retrier.run("Failed to create WAL files", open)?)
             }
         };
@@ -331,6 +343,7 @@ mod tests {
         let (thread_sender, inbox) = Inbox::new(Waker::new(poll.registry(), Token(0)).expect("an eventfd"));
         let is_done = run_writer(&Mutex::new(JobRunner {
             dir: dir.path().to_owned(),
+            node_id: NodeId::default(),
             retrier: Retrier::default(),
             status: Arc::default(),
             files: Wals::new(),

@@ -101,6 +101,30 @@ mod tests {
     use aikv_cluster::raft_group::safety_rules::SafetyRules;
     use aikv_config::Config;
 
+    fn start_node(config: Config, dir: &std::path::Path) -> Server {
+        let mut server = TestServer::new(config).into_inner();
+        server.start_cluster_node(NodeBootstrap {
+            identity: NodeIdentity { node_id: NodeId::from("a".repeat(40)), ..NodeIdentity::default() },
+            recovered: Vec::new(),
+            dir: dir.to_owned(),
+            format: aikv_cluster::version::PROTOCOL_VERSION,
+            raft_config: RaftConfig::default(),
+            rules: SafetyRules::default(),
+            seed: 7,
+        });
+        server
+    }
+
+    /// No Raft thread runs here, so the node never applies its log.
+    #[test]
+    fn reset_keeps_the_member_of_a_single_node_that_has_not_applied_its_log() {
+        let dir = tempfile::tempdir().expect("create a directory");
+        let server = start_node(Config::default(), dir.path());
+        let node = server.cluster.node().expect("a node");
+        let kept = node.member_to_keep(&server.keyspace).expect("a member to keep");
+        assert!(kept.member_id == node.shard.member_id() && !kept.group_id.is_meta());
+    }
+
     /// `tls-cluster` was enabled at runtime on all nodes. After a restart, each node must keep its cluster
     /// port.
     #[test]
@@ -108,16 +132,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("create a directory");
         let port_with_tls = || {
             let config = Config { port: 7000, tls_port: 7100, tls_cluster: true, ..Config::default() };
-            let mut server = TestServer::new(config).into_inner();
-            server.start_cluster_node(NodeBootstrap {
-                identity: NodeIdentity { node_id: NodeId::from("a".repeat(40)), ..NodeIdentity::default() },
-                recovered: Vec::new(),
-                dir: dir.path().to_owned(),
-                format: aikv_cluster::version::PROTOCOL_VERSION,
-                raft_config: RaftConfig::default(),
-                rules: SafetyRules::default(),
-                seed: 7,
-            });
+            let mut server = start_node(config, dir.path());
             server.with_cluster(|_, ctx| cluster_port(ctx))
         };
         assert_eq!(port_with_tls(), default_cluster_port(7100));

@@ -207,6 +207,7 @@ impl Server {
             self.empty_for_full_resync();
         }
         let result = last_copy
+            .filter(|member| !wal::is_member_empty(node.dir(), *member))
             .map_or(Ok(()), |member| wal::keep_member(node.dir(), member))
             .and_then(|()| wal::reset_cluster_state(node.dir(), mode))
             .map_err(|error| {

@@ -2,11 +2,11 @@
 //! that can fail, and they change nothing in the server.
 
 use crate::cluster::address::identifying_port;
-use crate::cluster::bootstrap::{INITIAL_SNAPSHOT, NodeBootstrap, load_node_dir, random_hex};
+use crate::cluster::bootstrap::{NodeBootstrap, load_node_dir, random_hex};
 use crate::cluster::version::release_version;
 use crate::server::Server;
 use aikv_cluster::formation::plan_file;
-use aikv_cluster::node_file;
+use aikv_cluster::node_file::{self, INITIAL_SNAPSHOT};
 use aikv_persistence::manager::{PersistCtx, Persistence};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -50,7 +50,7 @@ impl NodeDir<'_, '_> {
     /// next start.
     pub(super) fn claim(&self, source: ClusterModeSource) -> Result<NodeBootstrap, String> {
         self.ctx.config.check_bus_protection().map_err(|conflict| conflict.reason)?;
-        let was_node = node_file::has_node_file(self.port);
+        let was_node = node_file::has_node(self.port).map_err(|error| error.to_string())?;
         let dir = self.lock(source)?;
         self.recover(dir.clone()).inspect_err(|_| {
             if source == ClusterModeSource::Command && !was_node {

@@ -59,7 +59,10 @@ impl Server {
         self.persistence.last_backup = LastBackup::open(&self.config);
         self.resources.measure_disk_at_start(&self.config);
         file::remove_stale_temp_files(Path::new("."), temp_sync_path);
-        let is_node = should_start_in_cluster_mode(&self.config, &self.env.process);
+        let is_node = match should_start_in_cluster_mode(&self.config, &self.env.process) {
+            Ok(is_node) => is_node,
+            Err(error) => return self.exit_with_error(format!("{}: {error}", self.config.dir.display())),
+        };
         log::info!(
             "Running mode={}, port={}.",
             if is_node { "cluster" } else { "standalone" },

@@ -83,7 +83,7 @@ fn run_in_world(
     config: &ScenarioConfig,
     scenario: &dyn Fn(&ScenarioConfig, usize) -> Result<(), String>,
 ) -> Result<SimStats, String> {
-    let dir = tempfile::tempdir_in(if std::path::Path::new("/dev/shm").exists() { "/dev/shm" } else { "." });
+    let dir = tempfile::tempdir_in(if std::fs::metadata("/dev/shm").is_ok() { "/dev/shm" } else { "." });
     let dir = dir.expect("temp dir");
     let size = config.shards * config.members;
     world::set_world(Some(World::new(seed, size, config.everysec, dir.path().to_owned())));

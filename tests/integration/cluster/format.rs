@@ -16,11 +16,11 @@ use std::process::Command;
 /// The size of the Raft log at which a shard takes a snapshot.
 const SNAPSHOT_THRESHOLD_MIB: usize = 64;
 
-fn fixture(format: u32) -> PathBuf {
+pub fn fixture(format: u32) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/fixtures/node-format-{format}"))
 }
 
-fn copy_dir(from: &Path, to: &Path) {
+pub fn copy_dir(from: &Path, to: &Path) {
     fs::create_dir_all(to).expect("create a directory");
     for entry in fs::read_dir(from).expect("the directory exists").flatten() {
         let (from, to) = (entry.path(), to.join(entry.file_name()));
@@ -100,12 +100,12 @@ fn load_fixture(format: u32) {
 }
 
 /// Returns the contents of all files below `dir`.
-fn read_files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+pub fn read_files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut files = BTreeMap::new();
     for path in fs::read_dir(dir).expect("the directory exists").flatten().map(|entry| entry.path()) {
         if path.is_dir() {
             files.extend(read_files(&path));
-        } else {
+        } else if !path.is_symlink() {
             files.insert(path.clone(), fs::read(&path).expect("read a file"));
         }
     }

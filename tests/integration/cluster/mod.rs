@@ -4,6 +4,7 @@
 
 mod commands;
 mod dashboard;
+mod directory;
 mod duplicates;
 mod failover;
 mod format;

@@ -14,8 +14,12 @@ fn wait_for_reply(cluster: &Cluster, index: usize, line: &str, part: &str) {
 fn rescue(node: &ServerProcess) -> ServerProcess {
     let command = || Some(node.log().split_once("run: aikv ")?.1.split_once('\n')?.0.to_owned());
     wait_until("the warning", || command().is_some());
-    let output =
-        Command::new(AIKV).args(command().unwrap().split(' ')).current_dir(node.dir()).output().unwrap();
+    restore(node, &command().unwrap())
+}
+
+/// Runs `aikv` with arguments that create the directory `rescued`, and starts a standalone server there.
+fn restore(node: &ServerProcess, args: &str) -> ServerProcess {
+    let output = Command::new(AIKV).args(args.split(' ')).current_dir(node.dir()).output().unwrap();
     assert!(output.status.success(), "{output:?}");
     ServerProcess::aikv(&node.dir().join("rescued"), &[])
 }
@@ -73,18 +77,21 @@ fn last_copy_is_kept_by_a_reset_right_after_a_restart() {
     }
     cluster.restart_with(1, &[]);
     let reply = cluster.run(1, "CLUSTER RESET FORCE");
-    if reply == ok() {
-        assert_eq!(text(rescue(&cluster.nodes[1]).connect().line("GET key")), "value");
+    let rescued = if reply == ok() {
+        rescue(&cluster.nodes[1])
     } else {
         // The node may have applied the key, but not yet the topology in which it is a replica.
         reply.assert_error("master nodes containing keys");
-    }
+        cluster.nodes[1].kill();
+        restore(&cluster.nodes[1], "restore cluster --data-dir rescued")
+    };
+    assert_eq!(text(rescued.connect().line("GET key")), "value");
 }
 
 #[test]
 fn failed_reset_is_an_error() {
     let cluster = Cluster::start(1, &["--cluster-enabled", "yes"]);
-    std::fs::create_dir_all(cluster.dirs[0].path().join("cluster/obstacle/state")).unwrap();
+    std::fs::create_dir_all(cluster.dirs[0].path().join("cluster/a-b/state")).unwrap();
     cluster.run(0, "CLUSTER RESET").assert_error("CLUSTER RESET failed");
 }
 

@@ -152,8 +152,8 @@ impl Fleet {
     }
 }
 
-#[test]
-fn node_that_ran_once_on_an_empty_directory_rejoins_with_a_reset_after_any_restart() {
+/// Returns a cluster whose node 0 is stopped, and has the directory of a node that an empty one has replaced.
+fn fleet_with_replaced_node() -> Fleet {
     let mut fleet = Fleet::new(3, HA);
     fleet.form(3);
     fleet.call("SET key value");
@@ -169,20 +169,45 @@ fn node_that_ran_once_on_an_empty_directory_rejoins_with_a_reset_after_any_resta
     fleet.ports.push(free_port());
     fleet.start(3, &[]);
     wait_until("the warning", || fleet.node(3).log().contains("an empty node has replaced it"));
-    wait_until("the node to drop its data member", || {
-        let entries = fs::read_dir(original.join("cluster")).unwrap().flatten();
-        entries.filter(|entry| entry.path().is_dir()).count() == 1
-    });
     fleet.nodes.pop();
     fleet.ports.pop();
 
     fleet.wipe(0);
     fs::rename(&original, fleet.dir(0)).unwrap();
-    fleet.start(0, &[]);
-    fleet.wait_for_reason(0, "Run CLUSTER RESET HARD");
+    fleet
+}
+
+fn reset_and_rejoin(fleet: &Fleet) {
     assert_eq!(fleet.text(0, "CLUSTER RESET HARD"), "OK");
     fleet.wait_until_formed(3);
     wait_until("the node to have the data", || fleet.connect(0).info("db0").starts_with("keys=1"));
+}
+
+#[test]
+fn node_that_ran_once_on_an_empty_directory_rejoins_with_a_reset_after_any_restart() {
+    let mut fleet = fleet_with_replaced_node();
+    fleet.start(0, &[]);
+    wait_until("the advice", || fleet.node(0).log().matches("run CLUSTER RESET HARD").count() > 1);
+    reset_and_rejoin(&fleet);
+}
+
+/// Earlier builds recorded no owners, and deleted the data member of a removed node.
+#[test]
+fn removed_node_of_an_earlier_build_starts_without_its_data_member() {
+    let mut fleet = fleet_with_replaced_node();
+    for entry in fs::read_dir(fleet.dir(0).join("cluster")).unwrap().flatten() {
+        let (path, name) = (entry.path(), entry.file_name().into_string().unwrap());
+        if name.starts_with("0-") {
+            fs::remove_file(path.join("owner")).unwrap();
+        } else if path.is_dir() {
+            fs::remove_dir_all(path).unwrap();
+        } else if name.ends_with(".rdb") {
+            fs::remove_file(path).unwrap();
+        }
+    }
+    fleet.start(0, &[]);
+    fleet.wait_for_reason(0, "Run CLUSTER RESET HARD");
+    reset_and_rejoin(&fleet);
 }
 
 #[test]

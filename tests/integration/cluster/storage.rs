@@ -57,6 +57,7 @@ fn corrupt_wal_of_the_only_copy_stops_the_node() {
         .open(&segment)
         .and_then(|file| file.set_len(offset))
         .expect("truncate");
+    std::fs::remove_file(cluster.dirs[0].path().join("cluster/clean-stop")).expect("remove the record");
     cluster.restart(0);
     wait_until("the first five keys", || has_keys(&cluster, 0, 5));
 }
@@ -88,7 +89,11 @@ fn corrupt_snapshot_or_wal_is_repaired_from_the_shard() {
     cluster.restart(0);
     wait_until("the repair of the primary", || has_keys(&cluster, 0, 21));
     assert_eq!(run(&[b"GET", b"key:5"]), Some(Reply::Text("value-5".into())));
-    assert!(cluster.dirs.iter().all(|dir| dir.path().join("cluster/corrupt.1/snapshot").exists()));
+    for dir in &cluster.dirs {
+        assert!(
+            files_in(&dir.path().join("cluster/corrupt.1")).iter().any(|path| path.ends_with("snapshot"))
+        );
+    }
 }
 
 #[test]

@@ -261,6 +261,30 @@ fn server_and_tools_fsync_what_they_write_and_keep() {
     primary_volume.assert_calls(&primary.log(), &sequences);
 }
 
+#[test]
+fn failed_read_of_an_aof_is_neither_absence_nor_corruption() {
+    let volume = Volume::new("-DFAILING_READS");
+    let (args, fault) =
+        (["--appendonly", "yes", "--appendfsync", "always"], volume.data.path().join("fault"));
+    let mut server = volume.start(&args);
+    let client = &mut server.connect();
+    assert_eq!(client.inline("SET key value"), "+OK");
+    fs::write(&fault, "").unwrap();
+    client.inline("BGREWRITEAOF");
+    wait_until("the failure", || client.info("aof_last_bgrewrite_status") == "err");
+    server.kill();
+
+    let port = free_port().to_string();
+    let start = [&["--port", &port, "--dir", "."][..], &args].concat();
+    for command in [&start[..], &["check", "aof", "--fix", "appendonlydir"]] {
+        let Exit { is_success, text } = volume.run(command);
+        let is_read_error = text.contains("Input/output error") && !text.to_lowercase().contains("corrupt");
+        assert!(!is_success && is_read_error, "{text}");
+    }
+    fs::remove_file(&fault).unwrap();
+    assert_eq!(key_count(&volume.start(&args)), 1);
+}
+
 /// Imitates a power failure that has torn the metadata log before a later segment, and damages the snapshot.
 const DAMAGE_NODE: &str = "cd cluster*; touch plans fsync-failed; truncate -s 20 received-*; cd 0-*
     last=$(ls log.* | tail -n 1); echo torn >> $last; mv $last torn; mv torn ${last%.early}.early
@@ -319,7 +343,8 @@ fn nodes_fsync_their_logs_their_snapshots_and_what_they_set_aside() {
         "create log.1.0.0, fsync cluster*/*-*",
         "rename snapshot, fsync cluster*/*-*, create log.*, fsync cluster*/*-*, unlink log.*",
         "unlink log.99.*, fsync cluster*/0-*, truncate log.*",
-        "rename corrupt.1/*, fsync corrupt.1, fsync cluster*/*-*, fsync cluster*",
+        "rename corrupt.1/*, fsync corrupt.1, fsync cluster*",
+        "rename corrupt.1/*-*/*, fsync corrupt.1/*-*, fsync cluster*/*-*",
         "unlink plans, fsync cluster*",
         "fsync log.*.early, fsync cluster*/0-*, create .state.*, fsync .state.*, rename state, \
          fsync cluster*/0-*, create log.*",

@@ -661,13 +661,14 @@ impl MultiRaft {
                 }
                 // Keep the metadata member's files: a node cannot start without a topology.
                 GroupEvent::Removed if group_id.is_meta() => self.is_forgotten = true,
-                GroupEvent::Removed => {
-                    if member_id == self.data_member_id() {
-                        if self.groups.data().has_log_conflict() {
-                            self.keep_data_member(ready);
-                        }
-                        self.removed_data_member = Some(member_id);
+                // A node cannot start without a data member either, so its files stay until it is replaced.
+                GroupEvent::Removed if member_id == self.data_member_id() => {
+                    if self.groups.data().has_log_conflict() {
+                        self.keep_data_member(ready);
                     }
+                    self.removed_data_member = Some(member_id);
+                }
+                GroupEvent::Removed => {
                     self.groups.remove_other(member_id);
                     ready.dropped_members.push(GroupMember { group_id, member_id });
                 }

@@ -51,7 +51,7 @@ impl MultiRaft {
         data: &Bytes,
         ready: &mut MultiRaftReady,
     ) {
-        let is_dropped = member_id != self.data_member_id() || self.removed_data_member == Some(member_id);
+        let is_dropped = member_id != self.data_member_id();
         if !is_dropped && !self.groups.data_mut().replace_missing_snapshot(data) {
             ready.events.push(ClusterEvent::Fatal(format!(
                 "The Raft snapshot {} is missing. Put the file back, or replace this node with an empty one",

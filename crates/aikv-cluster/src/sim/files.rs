@@ -65,8 +65,8 @@ impl SimFiles {
 impl FileSystem for Rc<SimFiles> {
     type File = SimFile;
 
-    fn exists(&self, path: &Path) -> bool {
-        self.names.borrow().contains_key(path)
+    fn exists(&self, path: &Path) -> io::Result<bool> {
+        Ok(self.names.borrow().contains_key(path))
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>> {

@@ -13,14 +13,14 @@ use std::path::{Path, PathBuf};
 pub trait FileSystem: Clone {
     type File;
 
-    fn exists(&self, path: &Path) -> bool;
+    fn exists(&self, path: &Path) -> io::Result<bool>;
     fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>>;
     fn read(&self, path: &Path) -> io::Result<Vec<u8>>;
     /// Maps a whole file. Returns `None` if the file is smaller than `min_bytes` or cannot be mapped.
     fn map(&self, path: &Path, min_bytes: u64) -> Option<Bytes>;
     fn map_range(&self, file: &Self::File, from: u64, to: u64) -> Option<Bytes>;
     fn verify_rdb(&self, path: &Path) -> io::Result<()>;
-    /// Creates a directory, or deletes the contents of an existing one.
+    /// Creates a member's directory, or deletes the member's files in an existing one.
     fn create_empty_dir(&self, dir: &Path) -> io::Result<()>;
     fn fsync_dir(&self, dir: &Path) -> io::Result<()>;
     fn write_atomically(&self, path: &Path, bytes: &[u8]) -> io::Result<()>;
@@ -38,12 +38,12 @@ pub struct OsFiles;
 impl FileSystem for OsFiles {
     type File = AppendOnlyFile;
 
-    fn exists(&self, path: &Path) -> bool {
-        path.exists()
+    fn exists(&self, path: &Path) -> io::Result<bool> {
+        file::exists(path)
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>> {
-        file::read_dir(dir)?.map(|entry| Ok(entry?.path())).collect()
+        file::list(dir)
     }
 
     fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
@@ -64,9 +64,7 @@ impl FileSystem for OsFiles {
     }
 
     fn create_empty_dir(&self, dir: &Path) -> io::Result<()> {
-        if dir.exists() {
-            file::remove_dir_all(dir)?;
-        }
+        super::node_dir::remove_member_dir(dir)?;
         fs::create_dir_all(dir).map_err(file::error_at("mkdir", dir))
     }
 

@@ -1,5 +1,6 @@
 //! Tests of the index that replaces the written entries in memory.
 
+use super::load::load_members;
 use super::*;
 use crate::node_file::DiskIntegrity;
 use crate::raft_group::storage::OFFLOAD_BATCH_ENTRIES;
@@ -56,7 +57,7 @@ fn small_entries_cost_a_few_bytes_also_after_a_torn_write_and_a_takeover() {
     member.write_small_entries(ENTRIES);
     assert_small("writing", 1);
     assert!(counted(&member.log) - counted_at_start < 8_000, "the index is in the ledger");
-    let maps = fs::read_to_string("/proc/self/maps").expect("read the mappings");
+    let maps = std::fs::read_to_string("/proc/self/maps").expect("read the mappings");
     assert_eq!(maps.matches(&*member.dir.path().to_string_lossy()).count(), 1);
     drop(maps);
 

@@ -10,7 +10,8 @@
 
 use super::file_system::OsFiles;
 use super::member_files::read_snapshot;
-use super::{Wal, first_segment_after, list_segments, member_dir_path, rdb_path_of};
+use super::node_dir::{list_member_files, list_snapshots};
+use super::{OpenedMember, Wal, first_segment_after, list_segments, member_dir_path, rdb_path_of};
 use crate::ids::LogIndex;
 use crate::multi_raft::GroupMember;
 use crate::raft_group::{MemberKind, WalBatch};
@@ -28,20 +29,27 @@ const MEMBER_DIR: &str = "member";
 pub fn keep_member(dir: &Path, GroupMember { group_id, member_id }: GroupMember) -> io::Result<()> {
     let member_dir = member_dir_path(dir, group_id, member_id);
     let kept = std::path::absolute(dir)?.with_file_name(format!("kept-shard-{group_id:x}-{member_id:x}"));
-    if kept.exists() || !member_dir.exists() {
+    if file::exists(&kept)? || !file::exists(&member_dir)? {
         return Ok(());
     }
     let partial = kept.with_extension("partial");
-    if partial.exists() {
+    if file::exists(&partial)? {
         file::remove_dir_all(&partial)?;
     }
     // As in the node directory, the files can contain password hashes.
     file::create_private_dirs(&partial.join(MEMBER_DIR))?;
-    for entry in file::read_dir(&member_dir)? {
-        link_into(&entry?.path(), &partial.join(MEMBER_DIR))?;
+    for path in list_member_files(&member_dir)? {
+        link_into(&path, &partial.join(MEMBER_DIR))?;
     }
-    if let Some(rdb) = rdb_path_of(&member_dir).filter(|rdb| rdb.exists()) {
-        link_into(&rdb, &partial)?;
+    let snapshots = match rdb_path_of(&member_dir) {
+        // A corrupt snapshot file cannot name its data, and a retry would not help.
+        Err(error) if error.kind() == io::ErrorKind::InvalidData => list_snapshots(dir)?,
+        rdb => rdb?.into_iter().collect(),
+    };
+    for rdb in snapshots {
+        if file::exists(&rdb)? {
+            link_into(&rdb, &partial)?;
+        }
     }
     [&partial.join(MEMBER_DIR), &partial].into_iter().try_for_each(|dir| file::fsync_dir(dir))?;
     file::rename_durably(&partial, &kept)?;
@@ -52,6 +60,12 @@ pub fn keep_member(dir: &Path, GroupMember { group_id, member_id }: GroupMember)
         kept.display()
     );
     Ok(())
+}
+
+/// Returns true if a data member is known to have never had a write.
+pub fn is_member_empty(dir: &Path, GroupMember { group_id, member_id }: GroupMember) -> bool {
+    let opened = OpenedMember::open(&member_dir_path(dir, group_id, member_id), None);
+    opened.is_ok_and(|member| member.is_empty() && member.read_entries(&mut |_| Ok(())).is_ok())
 }
 
 fn link_into(path: &Path, dir: &Path) -> io::Result<()> {
@@ -103,10 +117,10 @@ impl ReplacedLog {
             link(&segment.path, &kept_member)?;
         }
         link(&self.member_dir.join("state"), &kept_member)?;
-        if snapshot.exists() {
+        if file::exists(&snapshot)? {
             link(&snapshot, &kept_member)?;
         }
-        if let Some(rdb) = rdb_path_of(&self.member_dir) {
+        if let Some(rdb) = rdb_path_of(&self.member_dir)? {
             link(&rdb, kept)?;
         }
         file::fsync_dir(&kept_member)

@@ -1,19 +1,26 @@
-//! Loads the members of a node at startup, and decides what happens to a member whose files are corrupt.
+//! Loads the members of a node at startup. [`inspect_node_dir`] only reads, and fails unless it understands
+//! the whole directory. [`InspectedDir::repair`] then makes the changes.
 //!
 //! If another node holds the shard's data, a corrupt shard member starts with an empty log and fetches the
-//! data from the other members. The corrupt member's files are moved aside, not deleted. In every other case
-//! the node stops and changes nothing.
+//! data from the other members. The corrupt member's files are moved aside, not deleted. In every other case,
+//! and whenever a file is missing or unreadable, the node stops and changes nothing.
 
 use super::file_system::{FileSystem, OsFiles};
-use super::member_files::MemberState;
+use super::member_files::{MemberState, missing};
+use super::node_dir::{
+    OWNER_FILE, join_names, list_member_dirs, list_member_files, list_snapshots, member_at, name_of,
+    read_marker, remove_durably, remove_member_dir, reset_cluster_state,
+};
 use super::replay::{ReplayedLog, TornTail, replay_member};
-use super::{is_rdb_file, member_dir_path, snapshot_data_path};
-use crate::ids::{GroupId, MemberId};
+use super::{ResetMode, clean_stop, member_dir_path, snapshot_data_path};
 use crate::multi_raft::{GroupMember, RecoveredMember, recover_topology};
-use crate::node_file::DiskIntegrity;
+use crate::node_file::{
+    CLEAN_STOP_FILE, CLUSTER_PORT_FILE, DiskIntegrity, FORGOTTEN_FILE, NodeIdentity, advise_put_back,
+    corruption_error,
+};
 use crate::raft_group::MemberKind;
+use crate::topology::Topology;
 use aikv_sys::{file, log};
-use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
@@ -32,39 +39,213 @@ struct CorruptMember {
     cause: io::Error,
 }
 
-/// Loads all Raft members that are stored in the node directory, and removes torn tails from their WALs.
+/// The contents of a node directory, and the changes that it needs before the node can start.
+#[derive(Default)]
+pub struct InspectedDir {
+    dir: PathBuf,
+    /// The reset that removes what an interrupted first start or reset has left.
+    reset: Option<ResetMode>,
+    intact: Vec<RecoveredMember>,
+    /// Each tail, with the state that its member has after the truncation.
+    torn_tails: Vec<(TornTail, MemberState)>,
+    corrupt: Vec<CorruptMember>,
+    /// The member directories without a state file. A crash leaves one while a member is created or removed.
+    stateless: Vec<PathBuf>,
+    /// The snapshots to which no intact member refers.
+    unused_snapshots: Vec<PathBuf>,
+}
+
+/// Reads a node directory, and changes nothing.
 ///
 /// # Errors
-/// Fails if a file cannot be read. Also fails if a file is corrupt and no other node can replace it.
-pub fn load_members(dir: &Path, integrity: DiskIntegrity) -> io::Result<Vec<RecoveredMember>> {
-    let (mut members, mut torn_tails, mut corrupt_members) = (Vec::new(), Vec::new(), Vec::new());
-    for member in list_members(dir)? {
-        let GroupMember { group_id, member_id } = member;
-        let member_dir = member_dir_path(dir, group_id, member_id);
-        let state =
-            MemberState::read(&OsFiles, &member_dir).map_err(|error| with_advice(&error, REPLACE_NODE))?;
-        match replay_member(&OsFiles, &member_dir, state, integrity) {
+/// Fails if a file or member is missing or unreadable, or belongs to another node. Also fails if a file is
+/// corrupt and no other node can replace it.
+pub fn inspect_node_dir(dir: &Path) -> io::Result<InspectedDir> {
+    let mut found = InspectedDir { dir: dir.to_owned(), ..InspectedDir::default() };
+    found.inspect().map_err(advise_put_back).map(|()| found)
+}
+
+impl InspectedDir {
+    fn inspect(&mut self) -> io::Result<()> {
+        let dir = &self.dir.clone();
+        let member_dirs = list_member_dirs(dir)?;
+        self.reset = read_marker(dir, &member_dirs)?;
+        if self.reset.is_some() {
+            return Ok(());
+        }
+        let stored = NodeIdentity::read(dir)?;
+        // The port is first recorded when the members run, and only a reset deletes it.
+        let has_run = file::read_text(&dir.join(CLUSTER_PORT_FILE))?.is_some();
+        if member_dirs.is_empty() && !has_run {
+            self.unused_snapshots = list_snapshots(dir)?;
+            return Ok(());
+        }
+        let (identity, integrity) =
+            stored.ok_or_else(|| missing(&dir.join("node"), "the node file is missing"))?;
+        let has_owners = check_owners(dir, &member_dirs, &identity)?;
+        clean_stop::check_ends(dir, &identity)?;
+        self.read_members(member_dirs, integrity)?;
+        let Some(topology) = self.topology() else {
+            return Err(self.missing_member("metadata member"));
+        };
+        let kinds = self.intact.iter().map(|member| member.kind);
+        if kinds
+            .chain(self.corrupt.iter().map(|member| member.state.kind))
+            .any(|kind| kind == MemberKind::Data)
+        {
+            return Ok(());
+        }
+        // The builds that recorded no owners deleted the data member as soon as its shard had removed it.
+        let is_removed =
+            !topology.nodes.contains_key(&identity.node_id) || file::exists(&dir.join(FORGOTTEN_FILE))?;
+        if has_owners || !is_removed || !self.stateless.is_empty() || !self.unused_snapshots.is_empty() {
+            let shard = topology.shard_of(&identity.node_id).map(|(id, _)| format!(" {id:x}-*"));
+            return Err(self.missing_member(&format!("data member{}", shard.unwrap_or_default())));
+        }
+        self.reset = Some(ResetMode::Soft);
+        self.intact.clear();
+        Ok(())
+    }
+
+    fn missing_member(&self, member: &str) -> io::Error {
+        match self.stateless.first() {
+            Some(member_dir) => missing(&member_dir.join("state"), "the state file is missing"),
+            None => missing(&self.dir, format!("the directory of the {member} is missing")),
+        }
+    }
+
+    fn read_members(&mut self, member_dirs: Vec<PathBuf>, integrity: DiskIntegrity) -> io::Result<()> {
+        for member_dir in member_dirs {
+            if file::exists(&member_dir.join("state"))? {
+                self.read_member(&member_dir, integrity)?;
+            } else {
+                self.stateless.push(member_dir);
+            }
+        }
+        // If the metadata member is corrupt, report that error first. The checks of the other members need
+        // the topology, which the metadata member stores.
+        self.corrupt.sort_by_key(|corrupt| corrupt.state.kind != MemberKind::Meta);
+        self.corrupt.iter().try_for_each(|corrupt| corrupt.check_repairable(&self.intact))?;
+        self.unused_snapshots = list_snapshots(&self.dir)?;
+        for member in &self.intact {
+            self.unused_snapshots.retain(|path| *path != snapshot_data_path(&member.log.snapshot.data));
+        }
+        Ok(())
+    }
+
+    fn read_member(&mut self, member_dir: &Path, integrity: DiskIntegrity) -> io::Result<()> {
+        let member = member_at(member_dir).expect("the directory was listed by its name");
+        let state = MemberState::read(&OsFiles, member_dir).map_err(|error| match error.kind() {
+            ErrorKind::InvalidData => with_advice(&error, REPLACE_NODE),
+            _ => error,
+        })?;
+        match replay_member(&OsFiles, member_dir, state, integrity) {
             Ok(ReplayedLog { log, torn_tail }) => {
                 let state = MemberState { lost_tail: log.lost_tail, ..state };
-                torn_tails.extend(torn_tail.map(|tail| (tail, state)));
-                members.push(RecoveredMember { group_id, member_id, kind: state.kind, log });
+                self.torn_tails.extend(torn_tail.map(|tail| (tail, state)));
+                let GroupMember { group_id, member_id } = member;
+                self.intact.push(RecoveredMember { group_id, member_id, kind: state.kind, log });
             }
-            Err(cause) if cause.kind() == ErrorKind::InvalidData => {
-                corrupt_members.push(CorruptMember { member, state, cause })
+            // The files of a discarded log are missing if a crash came while they were being set aside.
+            Err(cause)
+                if cause.kind() == ErrorKind::InvalidData
+                    || (cause.kind() == ErrorKind::NotFound && state.was_discarded) =>
+            {
+                self.corrupt.push(CorruptMember { member, state, cause });
             }
             Err(error) => return Err(error),
         }
+        Ok(())
     }
-    // If the metadata member is corrupt, report that error first. The checks of the other members need the
-    // topology, which the metadata member stores.
-    corrupt_members.sort_by_key(|corrupt| corrupt.state.kind != MemberKind::Meta);
-    corrupt_members.iter().try_for_each(|corrupt| corrupt.check_repairable(&members))?;
-    torn_tails.iter().try_for_each(|(tail, state)| remove_torn_tail(&OsFiles, tail, *state))?;
-    for corrupt in corrupt_members {
-        let empty = corrupt.set_aside(dir, &members)?;
-        members.push(empty);
+
+    /// Returns the last committed topology, or `None` if the node starts without members.
+    pub fn topology(&self) -> Option<Topology> {
+        recover_topology(&self.intact)
     }
-    Ok(members)
+
+    /// Removes what a crash has left, sets damaged members aside, and returns the members.
+    ///
+    /// # Errors
+    /// Returns the first I/O error.
+    pub fn repair(self) -> io::Result<Vec<RecoveredMember>> {
+        let InspectedDir { dir, reset, mut intact, torn_tails, corrupt, stateless, unused_snapshots } = self;
+        if let Some(mode) = reset {
+            log::warn!("Discarding cluster state of an interrupted first start or reset");
+            return reset_cluster_state(&dir, mode).map(|()| Vec::new());
+        }
+        remove_durably(&dir.join(CLEAN_STOP_FILE))?;
+        torn_tails.iter().try_for_each(|(tail, state)| remove_torn_tail(&OsFiles, tail, *state))?;
+        // A node without members has no snapshot but its copy of the initial data, unless files are lost.
+        let is_initial = |path: &PathBuf| file::final_name(path).starts_with("initial.");
+        let has_lost_members = intact.is_empty() && !unused_snapshots.iter().all(is_initial);
+        if corrupt.is_empty() && stateless.is_empty() && !has_lost_members {
+            // Until a discarded log is refilled, an unused snapshot may be the last copy of its data.
+            if !intact.iter().any(|member| member.log.was_discarded) {
+                unused_snapshots.iter().try_for_each(|path| file::remove(path))?;
+            }
+            return Ok(intact);
+        }
+        let target = create_corrupt_dir(&dir)?;
+        corrupt.iter().try_for_each(|member| member.mark_discarded(&dir))?;
+        // The snapshots go first. Once the members are gone, a start would take them for leftovers.
+        move_files(&unused_snapshots, &dir, &target)?;
+        if has_lost_members {
+            log::warn!("Moved the snapshots of unknown members to {}", target.display());
+        }
+        for member_dir in stateless {
+            move_files(&list_member_files(&member_dir)?, &member_dir, &target.join(name_of(&member_dir)))?;
+            remove_member_dir(&member_dir)?;
+            log::warn!(
+                "Moved {}, which has no state file, to {}. A crash while a member is created or removed \
+                 leaves such files. Delete them once this node has caught up",
+                member_dir.display(),
+                target.display()
+            );
+        }
+        for member in corrupt {
+            intact.push(member.set_aside(&dir, &target)?);
+        }
+        Ok(intact)
+    }
+}
+
+/// Fails if a member belongs to another node than `identity`. Returns false if no member records its node.
+fn check_owners(dir: &Path, member_dirs: &[PathBuf], identity: &NodeIdentity) -> io::Result<bool> {
+    let (mut own, mut foreign, mut has_owners) = (Vec::new(), Vec::new(), false);
+    for member_dir in member_dirs {
+        let owner = file::read_text(&member_dir.join(OWNER_FILE))?;
+        has_owners |= owner.is_some();
+        let is_own = owner.is_none_or(|owner| owner == identity.node_id.to_string());
+        if is_own { own.push(member_dir) } else { foreign.push(member_dir) }
+    }
+    if foreign.is_empty() {
+        return Ok(has_owners);
+    }
+    let reason = format!(
+        "this file and the members [{}] belong to node {}, but the members [{}] name another node in their \
+         file {OWNER_FILE}, as after a copy over an earlier start. Move the directory away, and copy the \
+         files of one node into an empty one; see \"Repair corrupt files\" in \
+         docs/guides/cluster-recovery.md",
+        join_names(own),
+        identity.node_id,
+        join_names(foreign)
+    );
+    Err(corruption_error(&dir.join("node"), &reason))
+}
+
+/// Durably moves `paths` from the directory `from` to the directory `to`.
+fn move_files(paths: &[PathBuf], from: &Path, to: &Path) -> io::Result<()> {
+    file::create_dirs_durably(to)?;
+    paths.iter().try_for_each(|path| file::rename(path, &to.join(name_of(path))))?;
+    [to, from].into_iter().try_for_each(file::fsync_dir)
+}
+
+/// Loads and repairs the members in `dir`, which need not form a node.
+#[cfg(test)]
+pub(super) fn load_members(dir: &Path, integrity: DiskIntegrity) -> io::Result<Vec<RecoveredMember>> {
+    let mut found = InspectedDir { dir: dir.to_owned(), ..InspectedDir::default() };
+    found.read_members(list_member_dirs(dir)?, integrity)?;
+    found.repair()
 }
 
 /// Loads one member as [`load_members`] does, but treats corruption as an error.
@@ -78,21 +259,6 @@ pub(crate) fn load_member(
     let ReplayedLog { log, torn_tail } = replay_member(files, member_dir, state, integrity)?;
     let state = MemberState { lost_tail: log.lost_tail, ..state };
     torn_tail.map_or(Ok(()), |tail| remove_torn_tail(files, &tail, state)).map(|()| log)
-}
-
-/// Returns the members that have a directory with a state file.
-fn list_members(dir: &Path) -> io::Result<Vec<GroupMember>> {
-    let entries = match file::read_dir(dir) {
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
-        entries => entries?.collect::<io::Result<Vec<_>>>()?,
-    };
-    let parse = |entry: &fs::DirEntry| {
-        let name = entry.file_name();
-        let (group, member) = name.to_str()?.split_once('-')?;
-        let [group, member] = [group, member].map(|text| u64::from_str_radix(text, 16).ok());
-        Some(GroupMember { group_id: GroupId(group?), member_id: MemberId(member?) })
-    };
-    Ok(entries.iter().filter(|entry| entry.path().join("state").exists()).filter_map(parse).collect())
 }
 
 fn with_advice(error: &io::Error, advice: &str) -> io::Error {
@@ -138,39 +304,40 @@ impl CorruptMember {
         shard.is_some_and(|shard| shard.members.keys().any(|id| *id != self.member.member_id))
     }
 
-    /// Moves the member's snapshot and WAL to a new directory, and returns the member with an empty log. Even
+    fn discarded_state(&self) -> MemberState {
+        MemberState { lost_tail: true, was_discarded: true, ..self.state }
+    }
+
+    /// Must precede the move of any of the member's files.
+    fn mark_discarded(&self, dir: &Path) -> io::Result<()> {
+        let member_dir = member_dir_path(dir, self.member.group_id, self.member.member_id);
+        self.discarded_state().store(&OsFiles, &member_dir)
+    }
+
+    /// Moves the member's snapshot file and WAL into `target`, and returns the member with an empty log. Even
     /// the valid entries before the corruption are discarded, because the last membership that they record
     /// may be outdated.
-    fn set_aside(self, dir: &Path, intact: &[RecoveredMember]) -> io::Result<RecoveredMember> {
+    fn set_aside(self, dir: &Path, target: &Path) -> io::Result<RecoveredMember> {
         let GroupMember { group_id, member_id } = self.member;
         let member_dir = member_dir_path(dir, group_id, member_id);
-        let state = MemberState { lost_tail: true, was_discarded: true, ..self.state };
-        state.store(&OsFiles, &member_dir)?;
-        let target = create_corrupt_dir(dir)?;
-        let is_in_use =
-            |path: &Path| intact.iter().any(|member| snapshot_data_path(&member.log.snapshot.data) == path);
-        for entry in file::read_dir(&member_dir)?.chain(file::read_dir(dir)?) {
-            let entry = entry?;
-            let path = entry.path();
-            let is_log_file = path.starts_with(&member_dir) && path != member_dir && !path.ends_with("state");
-            if is_log_file || (state.kind == MemberKind::Data && is_rdb_file(&path) && !is_in_use(&path)) {
-                file::rename(&path, &target.join(entry.file_name()))?;
-            }
-        }
-        [&target, &member_dir, dir].into_iter().try_for_each(file::fsync_dir)?;
+        let mut paths = list_member_files(&member_dir)?;
+        paths.retain(|path| !["state", OWNER_FILE].contains(&name_of(path)));
+        move_files(&paths, &member_dir, &member_dir_path(target, group_id, member_id))?;
         log::error!(
             "{}. Fetching the log of shard {group_id:x} from its other nodes. The old files are in {}; \
              delete that directory once this node has caught up",
             self.cause,
             target.display()
         );
+        let state = self.discarded_state();
         Ok(RecoveredMember { group_id, member_id, kind: state.kind, log: state.to_empty_log() })
     }
 }
 
 /// Creates the directory `corrupt.<n>` with the first unused number.
 fn create_corrupt_dir(dir: &Path) -> io::Result<PathBuf> {
+    let taken = file::list(dir)?;
     let mut paths = (1u64..).map(|number| dir.join(format!("corrupt.{number}")));
-    let path = paths.find(|path| !path.exists()).expect("the numbers do not end");
+    let path = paths.find(|path| !taken.contains(path)).expect("the numbers do not end");
     file::create_dirs_durably(&path).map(|()| path)
 }

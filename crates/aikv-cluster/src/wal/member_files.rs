@@ -122,7 +122,13 @@ fn kind_name(kind: MemberKind) -> &'static str {
     }
 }
 
-/// Returns the error for a corrupt or missing file.
+/// Returns the error for a missing file. Unlike a corrupt file, that is never replaced from other nodes,
+/// because the same mistake may have removed it there.
+pub(super) fn missing(path: &Path, reason: impl Display) -> io::Error {
+    io::Error::new(ErrorKind::NotFound, format!("{}: {reason}", path.display()))
+}
+
+/// Returns the error for a corrupt file.
 pub(super) fn corrupt(path: &Path, reason: impl Display) -> io::Error {
     io::Error::new(ErrorKind::InvalidData, format!("{}: {reason}", path.display()))
 }
@@ -203,7 +209,7 @@ pub fn read_rdb_file(path: &Path, mut consume: impl FnMut(&[u8]) -> io::Result<(
         rdb => rdb?,
     };
     let (mut chunk, mut checksum, mut size) = (vec![0; RDB_CHUNK_BYTES], Crc64::new(), 0);
-    while let length @ 1.. = rdb.read(&mut chunk)? {
+    while let length @ 1.. = rdb.read(&mut chunk).map_err(file::error_at("read", path))? {
         checksum.update(&chunk[..length]);
         consume(&chunk[..length])?;
         size += length as u64;

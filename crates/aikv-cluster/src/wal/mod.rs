@@ -3,6 +3,7 @@
 //!
 //! ```text
 //! cluster/<group>-<member>/state                   member kind, term, vote and recovery flags
+//!                         /owner                   the ID of the member's node
 //!                         /snapshot                log ID, membership, and the data or its RDB path
 //!                         /log.<n>.<index>.<term>  WAL segment n, which follows that log ID
 //! ```
@@ -14,8 +15,10 @@
 //! record has a header line that starts with `#`, and the payload of a shard entry is a sequence of RESP
 //! commands, so AOF tools can read a shard's segments.
 //!
+//! - `clean_stop`: records the end of each log at a stop, and checks it at the next start.
 //! - `durability`: fsyncs and local snapshots, which can run on other threads.
 //! - `file_system`: the file operations, which the simulator replaces.
+//! - `node_dir`: creates and deletes members.
 //! - `offload`: indexes the written entries, so that the log can drop its copies.
 //! - `record`: the format of WAL records.
 //! - `member_files`: the formats of the state and snapshot files.
@@ -26,6 +29,7 @@
 //! - `load`: reads all members at startup, and sets corrupt files aside if the other nodes of the shard can
 //!   replace their contents.
 
+mod clean_stop;
 mod durability;
 pub(crate) mod file_system;
 mod fsync_times;
@@ -34,6 +38,7 @@ mod index_tests;
 mod kept;
 mod load;
 mod member_files;
+mod node_dir;
 mod offload;
 mod opened;
 mod record;
@@ -41,30 +46,29 @@ mod replay;
 #[cfg(test)]
 mod tests;
 
+pub use clean_stop::record_clean_stop;
 pub use durability::{SnapshotJob, SyncTarget, WalPosition, sync_or_exit};
 pub use fsync_times::{latest_fsync_time_us, running_fsync_time_us, take_fsync_times_us};
-pub use kept::{ReplacedLog, keep_member};
+pub use kept::{ReplacedLog, is_member_empty, keep_member};
+pub(crate) use node_dir::list_member_dirs;
+pub use node_dir::{create_members, remove_member_files, reset_cluster_state};
 pub use opened::{OpenedMember, is_sharded_node, member_kind};
 
 use crate::ids::{GroupId, LogIndex, MemberId, Term};
-use crate::multi_raft::RecoveredMember;
-use crate::node_file::{FORGOTTEN_FILE, LOCK_FILE, PLAN_FILE, PORT_FILE, RDB_LIST_FILE};
 use crate::raft_group::storage::LogId;
 use crate::raft_group::{Chunk, GroupSnapshot, MemberKind, MemberLog, WalBatch};
-use crate::version::FORMAT_FILE;
 use aikv_sys::file;
 use aikv_sys::log;
 use file_system::{FileSystem, OsFiles};
 #[cfg(test)]
 pub(crate) use load::load_member;
-pub use load::load_members;
+pub use load::{InspectedDir, inspect_node_dir};
 pub use member_files::{FsyncPolicy, read_rdb_file};
 use member_files::{MemberState, read_snapshot};
 use offload::Offloader;
 use raft::eraftpb::Entry;
 use record::RecordHeader;
 use std::ffi::OsStr;
-use std::fs;
 use std::io::{self, IoSlice};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
@@ -83,6 +87,15 @@ struct Segment {
 }
 
 impl Segment {
+    /// Returns `None` unless `path` has the name of a segment.
+    fn at(path: &Path) -> Option<Segment> {
+        let name = node_dir::name_of(path);
+        let numbers = name.strip_suffix(EARLY_SUFFIX).unwrap_or(name).strip_prefix("log.")?.split('.');
+        let numbers: Vec<u64> = numbers.map(|text| text.parse().ok()).collect::<Option<_>>()?;
+        let [seq, index, term] = numbers[..] else { return None };
+        Some(Segment { seq, prev: LogId { term: Term(term), index: LogIndex(index) }, path: path.to_owned() })
+    }
+
     /// Returns true if a power loss can have left this segment and removed the end of the previous ones.
     fn is_early(&self) -> bool {
         self.path.as_os_str().as_bytes().ends_with(EARLY_SUFFIX.as_bytes())
@@ -120,7 +133,7 @@ pub struct Wal<F: FileSystem = OsFiles> {
     /// The commit index last recorded in the active segment.
     written_commit: LogIndex,
     state: MemberState,
-    /// The state file exists. A member directory without one is ignored at startup.
+    /// The state file exists. A member directory without one is set aside at startup.
     has_state_file: bool,
     offloader: Offloader,
 }
@@ -129,92 +142,11 @@ fn member_dir_path(dir: &Path, group: GroupId, member: MemberId) -> PathBuf {
     dir.join(format!("{group:x}-{member:x}"))
 }
 
-/// Removes RDB files that no member's snapshot refers to. A crash can leave such files.
-///
-/// # Errors
-/// Fails if the directory cannot be read or a file cannot be removed.
-pub fn remove_orphan_snapshots(dir: &Path, members: &[RecoveredMember]) -> io::Result<()> {
-    let is_needed = |path: &Path| {
-        let name = path.as_os_str().as_encoded_bytes();
-        members.iter().any(|member| member.log.snapshot.data[..] == *name)
-    };
-    for entry in file::read_dir(dir)? {
-        let path = entry?.path();
-        if is_rdb_file(&path) && !is_needed(&path) {
-            fs::remove_file(&path).map_err(file::error_at("remove", &path))?;
-        }
-    }
-    Ok(())
-}
-
-/// Durably creates new members, in the given order.
-///
-/// # Errors
-/// Returns the first I/O error. The members before the failing one remain on disk.
-pub fn create_members(dir: &Path, members: &[RecoveredMember]) -> io::Result<()> {
-    for RecoveredMember { group_id, member_id, kind, log } in members {
-        let wal = Wal::open(dir, *group_id, *member_id, *kind, log)?;
-        wal.state.store(&OsFiles, &wal.member_dir)?;
-    }
-    Ok(())
-}
-
-/// Deletes the cluster state (`CLUSTER RESET`).
-///
-/// # Errors
-/// Returns the first I/O error. Some files may already have been deleted.
-pub fn reset_cluster_state(dir: &Path, mode: ResetMode) -> io::Result<()> {
-    // Remove the members first. If the process then crashes, the remaining files do not form a valid node,
-    // and the next start finishes the reset.
-    for entry in file::read_dir(dir)? {
-        let path = entry?.path();
-        if path.is_dir() {
-            remove_member_dir(&path)?;
-        }
-    }
-    for entry in file::read_dir(dir)? {
-        let path = entry?.path();
-        let keep = path.ends_with(LOCK_FILE)
-            || path.ends_with(PORT_FILE)
-            || path.ends_with(FORMAT_FILE)
-            || path.ends_with(RDB_LIST_FILE)
-            || (["node", PLAN_FILE, FORGOTTEN_FILE].iter().any(|name| path.ends_with(name))
-                && mode == ResetMode::Soft);
-        if !keep {
-            fs::remove_file(&path).map_err(file::error_at("remove", &path))?;
-        }
-    }
-    Ok(())
-}
-
-/// Removes a member's directory. Also removes the member's RDB file, unless another member refers to that
-/// file.
-///
-/// # Errors
-/// Fails if the directory cannot be read or a file cannot be removed.
-pub fn remove_member_files(dir: &Path, group: GroupId, member: MemberId) -> io::Result<()> {
-    let member_dir = member_dir_path(dir, group, member);
-    let data = rdb_path_of(&member_dir);
-    remove_member_dir(&member_dir)?;
-    // After a forced takeover, the new member starts from the same RDB file.
-    let mut others = file::read_dir(dir)?.flatten().map(|entry| rdb_path_of(&entry.path()));
-    if data.is_some()
-        && !others.any(|other| other == data)
-        && let Some(data) = &data
-    {
-        remove_rdb_file(data);
-    }
-    Ok(())
-}
-
 /// Returns the path of the RDB file that a member's snapshot refers to, if any.
-fn rdb_path_of(member_dir: &Path) -> Option<PathBuf> {
-    let snapshot = read_snapshot(&OsFiles, &member_dir.join("snapshot")).ok()?;
-    Some(resolve_rdb_path(member_dir, &snapshot.data)).filter(|path| is_rdb_file(path))
-}
-
-fn is_rdb_file(path: &Path) -> bool {
-    path.extension().is_some_and(|end| end == "rdb")
+fn rdb_path_of(member_dir: &Path) -> io::Result<Option<PathBuf>> {
+    let snapshot = read_snapshot(&OsFiles, &member_dir.join("snapshot"))?;
+    let path = resolve_rdb_path(member_dir, &snapshot.data);
+    Ok(path.extension().is_some_and(|end| end == "rdb").then_some(path))
 }
 
 /// Removes an RDB file that is no longer referenced. A failure is only logged.
@@ -233,17 +165,6 @@ pub fn snapshot_data_path(data: &[u8]) -> PathBuf {
     PathBuf::from(OsStr::from_bytes(data))
 }
 
-/// Removes the state file first, so that a crash cannot leave a partial member that would still be loaded.
-fn remove_member_dir(member_dir: &Path) -> io::Result<()> {
-    let state = member_dir.join("state");
-    for removed in
-        [fs::remove_file(&state).map_err(file::error_at("remove", &state)), file::remove_dir_all(member_dir)]
-    {
-        removed.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })?;
-    }
-    Ok(())
-}
-
 /// Returns the current path of a snapshot's RDB file. The node directory may have been renamed, so only the
 /// file name is taken from the recorded path.
 fn resolve_rdb_path(member_dir: &Path, data: &[u8]) -> PathBuf {
@@ -255,19 +176,7 @@ fn resolve_rdb_path(member_dir: &Path, data: &[u8]) -> PathBuf {
 }
 
 fn list_segments(files: &impl FileSystem, member_dir: &Path) -> io::Result<Vec<Segment>> {
-    let mut segments = Vec::new();
-    for path in files.list(member_dir)? {
-        let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-        let numbers =
-            name.strip_prefix("log.").map(|rest| rest.split('.').map_while(|n| n.parse().ok()).collect());
-        if let Some([seq, index, term]) = numbers.as_ref().map(|numbers: &Vec<u64>| &numbers[..]) {
-            segments.push(Segment {
-                seq: *seq,
-                prev: LogId { term: Term(*term), index: LogIndex(*index) },
-                path,
-            });
-        }
-    }
+    let mut segments: Vec<_> = files.list(member_dir)?.iter().filter_map(|path| Segment::at(path)).collect();
     segments.sort_by_key(|segment| segment.seq);
     Ok(segments)
 }
@@ -305,7 +214,7 @@ impl<F: FileSystem> Wal<F> {
     ) -> io::Result<Wal<F>> {
         // A member exists once its first batch has written the state file. If that file is missing, discard
         // any files left by an interrupted attempt to create the member.
-        let has_state_file = files.exists(&member_dir.join("state"));
+        let has_state_file = files.exists(&member_dir.join("state"))?;
         if !has_state_file {
             files.create_empty_dir(&member_dir)?;
             files.fsync_dir(file::directory_of(&member_dir))?;
@@ -346,7 +255,7 @@ impl<F: FileSystem> Wal<F> {
         };
         wal.segments.push(segment);
         if log.snapshot.last_included.index > LogIndex(0)
-            && !wal.files.exists(&wal.member_dir.join("snapshot"))
+            && !wal.files.exists(&wal.member_dir.join("snapshot"))?
         {
             wal.write_snapshot(&log.snapshot)?;
         }

@@ -5,7 +5,7 @@
 //! anywhere else is corruption, because it affects entries that were already durable.
 
 use super::file_system::FileSystem;
-use super::member_files::{FsyncPolicy, MemberState, corrupt, read_snapshot};
+use super::member_files::{FsyncPolicy, MemberState, corrupt, missing, read_snapshot};
 use super::record::{Record, RecordError, RecordType, read_record, scan_records};
 use super::{Segment, list_segments, resolve_rdb_path};
 use crate::node_file::DiskIntegrity;
@@ -45,7 +45,7 @@ struct SegmentData {
 /// Reads a member's snapshot and replays its WAL.
 ///
 /// # Errors
-/// Fails with the kind `InvalidData` if a file is corrupt or missing.
+/// Fails with the kind `InvalidData` if a file is corrupt, and with `NotFound` if one is missing.
 pub(super) fn replay_member(
     files: &impl FileSystem,
     member_dir: &Path,
@@ -63,7 +63,7 @@ pub(super) fn replay_member(
     log.install_snapshot(Arc::new(read_checked_snapshot(files, member_dir, state.kind)?));
     let segments = list_segments(files, member_dir)?;
     if segments.is_empty() && !state.was_discarded {
-        return Err(corrupt(member_dir, "the WAL segments are missing"));
+        return Err(missing(member_dir, "the WAL segments are missing"));
     }
     let (mut torn_tail, mut has_predecessor) = (None, false);
     for (pos, segment) in segments.iter().enumerate() {
@@ -75,7 +75,7 @@ pub(super) fn replay_member(
                 has_predecessor = false;
                 continue;
             }
-            restart_log_at(segment, &mut log)?;
+            restart_log_at(segment, segments[..pos].last(), &mut log)?;
         }
         let later = &segments[pos + 1..];
         let may_end_here =
@@ -131,6 +131,9 @@ fn read_checked_snapshot(
     if kind == MemberKind::Data && !snapshot.data.is_empty() {
         // The node directory may have been renamed since the snapshot was written.
         let path = resolve_rdb_path(member_dir, &snapshot.data);
+        if !files.exists(&path)? {
+            return Err(missing(&path, "the snapshot's data file is missing"));
+        }
         files.verify_rdb(&path)?;
         snapshot.data = path.into_os_string().into_encoded_bytes().into();
     }
@@ -139,9 +142,13 @@ fn read_checked_snapshot(
 
 /// Drops the entries read so far and continues with `segment`. The snapshot must cover all entries before
 /// `segment`.
-fn restart_log_at(segment: &Segment, log: &mut MemberLog) -> io::Result<()> {
+fn restart_log_at(segment: &Segment, previous: Option<&Segment>, log: &mut MemberLog) -> io::Result<()> {
     if segment.prev.index > log.snapshot.last_included.index {
-        return Err(corrupt(&segment.path, "the WAL entries before this segment are missing"));
+        let reason = "the WAL entries before this segment are missing";
+        return Err(match previous {
+            Some(previous) if previous.seq + 1 == segment.seq => corrupt(&segment.path, reason),
+            _ => missing(&segment.path, format!("{reason}, with an earlier segment or the file snapshot")),
+        });
     }
     log.install_snapshot(Arc::clone(&log.snapshot));
     log.base = segment.prev;

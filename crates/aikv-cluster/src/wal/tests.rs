@@ -1,14 +1,16 @@
 //! Tests of WAL replay, compaction and crash recovery.
 
+use super::load::load_members;
 use super::offload::OFFLOAD_BATCH_BYTES;
 use super::*;
 use crate::ids::{GroupId, LogIndex, MemberId, ShardId, Term};
-use crate::multi_raft::bootstrap_members;
+use crate::multi_raft::{RecoveredMember, bootstrap_members};
 use crate::node_file::DiskIntegrity;
 use crate::topology::{JoiningNode, Topology};
 use aikv_sys::util::checksum::crc64;
 use bytes::Bytes;
 use raft::eraftpb::{Entry, HardState};
+use std::fs;
 
 #[test]
 fn shared_rdb_file_is_removed_with_last_member() {
@@ -305,7 +307,8 @@ fn corrupt_log_is_set_aside_if_the_shard_has_another_data_member() {
         assert!(log.lost_tail && log.was_discarded && log.last_id() == LogId::default());
         assert_eq!((log.hard_state.term, log.hard_state.vote), (3, 7));
     }
-    let kept = node.dir.path().join("corrupt.1").join(node.segment().file_name().expect("a file name"));
+    let kept =
+        node.dir.path().join("corrupt.1").join(node.segment().strip_prefix(&node.dir).expect("a prefix"));
     assert_eq!(fs::read(kept).expect("the segment is kept"), damaged);
 }
 
@@ -403,9 +406,9 @@ fn failure_of_any_parallel_fsync_is_reported() {
 }
 
 #[test]
-fn missing_segment_is_corruption() {
+fn missing_segment_stops_the_node_even_with_a_replica() {
     for missing in 0..2 {
-        let mut node = NodeDir::new(1, FsyncPolicy::EverySecond);
+        let mut node = NodeDir::new(2, FsyncPolicy::EverySecond);
         for index in 6..8 {
             // Reaching the size limit starts a new segment.
             node.wal.size = SEGMENT_BYTES;

@@ -21,7 +21,7 @@ use aikv_sys::util::text::{error_with_hint, io_error_text};
 use aikv_sys::{file, fork, process};
 use clap::{ArgMatches, Command};
 use std::os::unix::fs::{MetadataExt, fchown};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 const UNTIL_HELP: &str = "Replay a server's log only up to `flush`, a time such as 2027-01-31T14:05:00Z,\n\
@@ -114,7 +114,7 @@ fn has_option(line: &CommandLine, name: &str) -> bool {
 fn check_not_node(config: &Config, line: &CommandLine) -> ToolResult<()> {
     const USE_IMPORT: &str = "a cluster node keeps its data in the Raft log. Use aikv restore --to, as \
         described in docs/guides/backup.md";
-    let nodes = node_file::find_node_dirs();
+    let nodes = node_file::find_node_dirs().map_err(|error| io_error_text(&error))?;
     // In a node's container, the variables describe that node, and not a directory on the command line.
     let has_cluster_option = line
         .options
@@ -122,7 +122,7 @@ fn check_not_node(config: &Config, line: &CommandLine) -> ToolResult<()> {
         .any(|option| option.starts_with("cluster-enabled") || option.starts_with("cluster-mode"));
     let is_other_dir = has_option(line, "dir") && !has_cluster_option;
     if (config.cluster_enabled && !is_other_dir)
-        || node_file::has_node_file(config.identifying_port())
+        || node_file::has_node(config.identifying_port()).map_err(|error| io_error_text(&error))?
         || nodes.iter().any(|node| node.port.is_none())
     {
         return Err(USE_IMPORT.to_owned());
@@ -153,11 +153,11 @@ fn check_destination(config: &Config) -> ToolResult<()> {
 
 /// Fails unless the destination of `--until` is separate from all data that a server may use.
 fn check_rescue_dir(config: &Config, line: &CommandLine, source: &Path) -> ToolResult<()> {
-    let is_leftover = |entry: fs::DirEntry| {
-        let name = entry.file_name().to_string_lossy().into_owned();
+    let is_leftover = |path: &PathBuf| {
+        let name = path.file_name().unwrap_or_default().to_string_lossy();
         name == "lost+found" || name.starts_with(SCRATCH_PREFIX)
     };
-    let is_empty = fs::read_dir(&config.dir).into_iter().flatten().flatten().all(is_leftover);
+    let is_empty = file::list(&config.dir).map_err(|error| io_error_text(&error))?.iter().all(is_leftover);
     let existing = config.dir.ancestors().find_map(|dir| dir.canonicalize().ok()).unwrap_or_default();
     let is_in_source = source.canonicalize().is_ok_and(|source| existing.starts_with(source));
     if has_option(line, "dir") && is_empty && !is_in_source {

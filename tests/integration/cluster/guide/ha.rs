@@ -81,6 +81,39 @@ fn cluster_grows_shrinks_recovers_and_rotates_as_written() {
     application.check_keys();
 }
 
+#[test]
+#[ignore = "needs redis-cli, openssl"]
+fn shard_whose_copies_were_all_set_aside_continues_as_written() {
+    let machines = &set_up_cluster("");
+    let application = Application::new(machines, &SERVICE);
+    application.assert_reply("SET before damage", "OK");
+    application.assert_reply("SET last precious", "OK");
+    let find_log = "grep -l precious /var/lib/aikv/cluster/*/log.*";
+    for machine in 1..=3 {
+        machines.run(machine, &format!("until {find_log}; do sleep 0.1; done"));
+    }
+    for machine in 1..=3 {
+        machines.run(machine, &format!("systemctl stop aikv && sed -i s/precious/damaged!/ $({find_log})"));
+    }
+    for machine in 1..=3 {
+        machines.run(machine, "systemctl start aikv");
+    }
+    let message = machines.run(1, "until grep -h 'Fetching the log' /var/log/aikv/*; do sleep 0.1; done");
+    let pattern =
+        regex::Regex::new(r"cluster/([^/]+)/(log\.(\d+)\S+): the WAL record at offset (\d+)").unwrap();
+    let [member, log, number, offset] = pattern.captures(&message).expect(&message).extract().1;
+
+    let [put_back, take_over] = steps("If every copy was set aside");
+    machines.run(1, &put_back.replace("MEMBER", member));
+    let truncate = format!(
+        "cd /var/lib/aikv/cluster && rm clean-stop && cd {member} && truncate -s {offset} {log} && \
+         ls log.* | awk -F. '$2 > {number}' | xargs rm -f"
+    );
+    machines.run(1, &truncate);
+    machines.run(1, take_over);
+    application.assert_reply("GET before", "damage");
+}
+
 fn grow_and_shrink(machines: &Machines) {
     for machine in [4, 5] {
         set_up_machine(machines, machine, "");
