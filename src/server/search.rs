@@ -80,7 +80,7 @@ impl Server {
         let keys = self.search.remove_with_documents(&mut self.keyspace, id);
         self.keyspace.record_keyless_writes(1);
         if self.keyspace.is_propagating() {
-            for command in drop_commands(&name, &keys) {
+            for command in drop_commands(&self.config, &name, &keys) {
                 self.repl_stream.also_propagate(db, command);
             }
         }

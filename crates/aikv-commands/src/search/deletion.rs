@@ -76,7 +76,7 @@ impl Task for Deletion {
         }
         *remaining -= keys.len();
         let deleted = delete_keys(ctx.ks, ctx.db, keys);
-        ctx.propagate.extend(del_commands(&deleted));
+        ctx.propagate.extend(del_commands(ctx.config, &deleted));
         Ok(Progress::Pending)
     }
 }

@@ -7,6 +7,7 @@ use super::deletion::Deletion;
 use super::{
     OldError, READS, READS_INDEX, WRITE_ACL, WRITES, WRITES_INDEX, build_index, find_index, index_entry,
 };
+use aikv_config::Config;
 use aikv_db::command::args::is_keyword;
 use aikv_db::command::cluster_scope::ClusterScope;
 use aikv_db::command::error::wrong_arity;
@@ -17,6 +18,8 @@ use aikv_db::resp::{Args, OwnedArgs};
 use aikv_db::search::{Definition, Goal, IndexId, Readiness, definition, delete_keys};
 use aikv_search::args::{Arguments, Code, quoted};
 use aikv_search::schema::{Field, FieldKind, IndexFlags, KeyType};
+use aikv_sys::util::hash_slot::key_slot;
+use std::collections::BTreeMap;
 
 const CREATE: Spec = Spec {
     name: "ft.create",
@@ -337,7 +340,7 @@ fn delete_documents(ctx: &mut Ctx<'_>) -> CmdResult {
     finish_scan(ctx, id)?;
     let mut keys = ctx.search.document_keys(ctx.ks, id);
     keys.retain(|key| ctx.key_filter.is_none_or(|is_in_scope| is_in_scope(key)));
-    ctx.propagate = Propagate::As(del_commands(&delete_keys(ctx.ks, ctx.db, keys)).collect());
+    ctx.propagate = Propagate::As(del_commands(ctx.config, &delete_keys(ctx.ks, ctx.db, keys)));
     Ok(Outcome::Done)
 }
 
@@ -366,26 +369,26 @@ pub(super) fn drop_now(ctx: &mut Ctx<'_>, id: IndexId, documents: Documents) -> 
         }
     };
     if ctx.is_propagating() {
-        ctx.propagate.extend(drop_commands(&name, &keys));
+        ctx.propagate.extend(drop_commands(ctx.config, &name, &keys));
     }
     finish_change(ctx)
 }
 
 /// Returns the commands that propagate dropping an index and deleting `keys`. The keys are listed in DEL
 /// commands, because a replica may still be building its index and may not know all the documents yet.
-pub fn drop_commands(name: &[u8], keys: &[Vec<u8>]) -> Vec<OwnedArgs> {
+pub fn drop_commands(config: &Config, name: &[u8], keys: &[Vec<u8>]) -> Vec<OwnedArgs> {
     let drop = OwnedArgs::from_slices(&[b"FT._DROPINDEXIFX", name, b"_FORCEKEEPDOCS"]);
-    std::iter::once(drop).chain(del_commands(keys)).collect()
+    std::iter::once(drop).chain(del_commands(config, keys)).collect()
 }
 
-pub(super) fn del_commands(keys: &[Vec<u8>]) -> impl Iterator<Item = OwnedArgs> {
-    keys.chunks(KEYS_PER_DEL).map(|chunk| {
-        let mut del = OwnedArgs::from_slices(&[b"DEL"]);
-        for key in chunk {
-            del.push(key);
-        }
-        del
-    })
+/// On shards, each DEL names the keys of one slot, because a migration forwards only whole commands.
+pub(super) fn del_commands(config: &Config, keys: &[Vec<u8>]) -> Vec<OwnedArgs> {
+    let mut by_slot: BTreeMap<Option<u16>, Vec<&[u8]>> = BTreeMap::new();
+    for key in keys {
+        by_slot.entry(config.uses_slots().then(|| key_slot(key))).or_default().push(key);
+    }
+    let del = |chunk: &[&[u8]]| OwnedArgs::from_slices(&[&[&b"DEL"[..]], chunk].concat());
+    by_slot.values().flat_map(|keys| keys.chunks(KEYS_PER_DEL)).map(del).collect()
 }
 
 fn alias_target(ctx: &mut Ctx<'_>) -> Result<IndexId, CmdError> {
@@ -446,4 +449,20 @@ fn list(ctx: &mut Ctx<'_>) -> CmdResult {
         ctx.reply.status(&super::info::escape_line_breaks(entry.name()));
     }
     Ok(Outcome::Done)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn deleted_documents_are_logged_by_slot_on_shards_only() {
+        let keys = ["{a}1", "{b}1", "{a}2"].map(Vec::from);
+        let logged = |cluster_enabled| {
+            let commands = del_commands(&Config { cluster_enabled, ..Config::default() }, &keys);
+            Vec::from_iter(commands.iter().map(|del| Vec::from_iter(del.as_args().iter()).join(&b' ')))
+        };
+        assert_eq!(logged(true), ["DEL {b}1", "DEL {a}1 {a}2"].map(Vec::from));
+        assert_eq!(logged(false), [Vec::from("DEL {a}1 {b}1 {a}2")]);
+    }
 }
