@@ -86,7 +86,14 @@ impl Server {
         let ms = self.memory.eviction.finish_round(&self.keyspace, &self.time.clock);
         self.time.refresh();
         self.record_latency("eviction-cycle", ms);
-        if enough { MemoryStatus::Available } else { MemoryStatus::Exhausted }
+        if enough || self.is_eviction_delayed() { MemoryStatus::Available } else { MemoryStatus::Exhausted }
+    }
+
+    /// Returns true if the keys that eviction needs may be in slots that are paused or wait to be trimmed.
+    /// Those keys are soon deleted or evictable again, so they must not cause an OOM error.
+    fn is_eviction_delayed(&self) -> bool {
+        let is_trimming = self.cluster.node().is_some_and(|node| node.has_slots_to_trim());
+        (is_trimming || self.keyspace.has_paused_slots()) && self.keyspace.has_evictable_keys()
     }
 
     pub(super) fn memory_cron(&mut self) {

@@ -142,7 +142,7 @@ impl ClusterState {
     }
 
     /// Sends as many chunks as the window allows, and starts, repeats or aborts the cutover.
-    fn send_export_chunks(&mut self, ctx: &ClusterCtx<'_>, export: &mut SlotExport) {
+    fn send_export_chunks(&mut self, ctx: &mut ClusterCtx<'_>, export: &mut SlotExport) {
         let (now, timing) = (ctx.time.now.mono(), self.raft_status.timing());
         let topology = Arc::clone(self.topology());
         let to = topology.active_migrations().find(|migration| migration.id == export.id);
@@ -160,7 +160,7 @@ impl ClusterState {
         }
         while let Some(step) = export.state.advance(export.has_keys_left(), &export.window, now, timing) {
             match step {
-                CutoverStep::Start => self.routing.pause_slots(&export.ranges),
+                CutoverStep::Start => self.routing.pause_slots(ctx.keyspace, &export.ranges),
                 CutoverStep::SendFinalChunk => self.send_final_chunk(export, to),
                 CutoverStep::Abort => self.abort_cutover(export),
             }
@@ -190,7 +190,12 @@ impl ClusterState {
 
     /// Resumes serving the slots if the given proposal has aborted the cutover attempt. If the proposal's
     /// outcome is unknown, proposes the abort again. Returns true if the slots are served again.
-    pub(crate) fn on_abort_result(&mut self, now: MonoMs, proposal_id: ProposalId, is_unknown: bool) -> bool {
+    pub(crate) fn on_abort_result(
+        &mut self,
+        ctx: &mut ClusterCtx<'_>,
+        proposal_id: ProposalId,
+        is_unknown: bool,
+    ) -> bool {
         let aborted = self.slot_migrations.export.take_if(|export| export.state.is_aborted_by(proposal_id));
         let Some(mut export) = aborted else { return false };
         if is_unknown {
@@ -198,11 +203,11 @@ impl ClusterState {
             self.slot_migrations.export = Some(export);
             return false;
         }
-        export.state.finish_abort(now);
+        export.state.finish_abort(ctx.time.now.mono());
         if !export.state.needs_restart() {
             self.slot_migrations.export = Some(export);
         }
-        self.routing.unpause_slots();
+        self.routing.unpause_slots(ctx.keyspace);
         true
     }
 

@@ -197,6 +197,10 @@ impl ClusterState {
 
     /// Proposes the cutover once this shard has committed all imported keys.
     pub(crate) fn maybe_propose_cutover(&mut self, ctx: &ClusterCtx<'_>) {
+        // A suspended script may have flushed the imported keys, which restarts the import only at its end.
+        if ctx.is_script_suspended && !self.routing.is_import_cutover_pending() {
+            return;
+        }
         let Some(sink) = self.shard.sink() else { return };
         let Some(mut import) = self.slot_migrations.import.take() else { return };
         let committed = ctx.repl_stream.fsynced_offset(sink);

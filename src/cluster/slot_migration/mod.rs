@@ -5,7 +5,8 @@
 //!    without slots gets the function libraries last.
 //! 2. The target primary records `BeginImport` in the topology and applies the stream. Its shard commits
 //!    these writes like any others, but the keys are hidden from clients.
-//! 3. When little is left to send, the source postpones requests for the slots and sends a final chunk.
+//! 3. When little is left to send, the source postpones requests for the slots, suspends their expiry and
+//!    eviction, and sends a final chunk.
 //! 4. Once its shard has committed the whole stream, the target proposes the *cutover*, the topology change
 //!    that gives it the slots. The topology accepts the cutover only if the source has not invalidated this
 //!    cutover attempt and still has the same primary.
@@ -28,6 +29,7 @@ use super::state::ClusterState;
 use aikv_cluster::ids::{MigrationId, NodeId};
 use aikv_cluster::topology::TopologyChange;
 use aikv_cluster::topology::slot_migration::{MigrationChunk, SlotMigration};
+use aikv_db::keyspace::Keyspace;
 use aikv_db::keyspace::change_log::KeyspaceChange;
 use import::SlotImport;
 use state::SlotMigrationState;
@@ -44,7 +46,7 @@ impl ClusterState {
         let is_moving = |id: MigrationId| topology.active_migrations().any(|migration| migration.id == id);
         if self.slot_migrations.export.as_ref().is_some_and(|export| !is_moving(export.id)) {
             self.slot_migrations.export = None;
-            self.routing.unpause_slots();
+            self.routing.unpause_slots(ctx.keyspace);
         }
         if let Some(export) = &mut self.slot_migrations.export {
             export.check_target(&topology);
@@ -88,19 +90,17 @@ impl ClusterState {
         }
     }
 
-    /// Restarts the migrations after the keyspace was flushed. No cutover can be in progress here, because
-    /// flushes are postponed during a cutover.
-    pub(crate) fn on_flush_restart_migrations(&mut self) {
-        if !std::mem::take(&mut self.slot_migrations.is_trimming) {
-            self.reset_slot_migrations();
-        }
+    /// Restarts the migrations after the keyspace was flushed.
+    pub(crate) fn on_flush_restart_migrations(&mut self, keyspace: &mut Keyspace) {
+        debug_assert!(!self.routing.is_in_cutover(), "a flush waits for the end of a cutover");
+        self.reset_slot_migrations(keyspace);
     }
 
     /// Discards all local migration state, because this node is no longer primary or its data was flushed.
-    pub(crate) fn reset_slot_migrations(&mut self) {
+    pub(crate) fn reset_slot_migrations(&mut self, keyspace: &mut Keyspace) {
         let SlotMigrationState { postponed_for, errors, .. } = std::mem::take(&mut self.slot_migrations);
         self.slot_migrations = SlotMigrationState { postponed_for, errors, ..SlotMigrationState::default() };
-        self.routing.unpause_slots();
+        self.routing.unpause_slots(keyspace);
         self.routing.set_import_cutover_pending(false);
     }
 
@@ -113,10 +113,7 @@ impl ClusterState {
             ctx.keyspace.drop_slot(0, *slot);
             ctx.keyspace.record_keyless_writes(key_count);
         }
-        self.slot_migrations.is_trimming = true;
-        ctx.keyspace.changes.record_db_change(KeyspaceChange::Flush(Some(0)));
-        // Hide the flush from the search indexes, which must keep the documents of all other slots.
-        ctx.keyspace.changes.mark_indexed();
+        ctx.keyspace.changes.record_db_change(KeyspaceChange::Trim);
         ctx.search.sweep_all();
     }
 }

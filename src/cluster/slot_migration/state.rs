@@ -25,9 +25,6 @@ pub(crate) struct SlotMigrationState {
     /// The first chunks of an import, each with its sender, buffered until the topology records
     /// `BeginImport`.
     pub(super) early_chunks: Vec<(NodeId, MigrationChunk)>,
-    /// True if the pending flush notification comes from deleting the keys of some slots, not from FLUSHALL.
-    /// Such a flush must not restart the migrations.
-    pub(super) is_trimming: bool,
     pub(super) import_headroom_bytes: usize,
     /// Why this node has given up migrations, for as long as the topology lists them.
     pub(super) errors: BTreeMap<MigrationId, String>,
@@ -124,7 +121,12 @@ impl SlotExport {
         request: impl ExactSizeIterator<Item = &'a [u8]>,
     ) {
         let is_exported = |key: &&[u8]| ranges_contain(&self.ranges, key_slot(key));
-        if !self.state.has_failed() && keys.iter().any(is_exported) && self.cursor.track_write(keys) {
+        if !keys.iter().any(is_exported) {
+            return;
+        }
+        debug_assert!(keys.iter().all(is_exported), "a logged command names the keys of one slot");
+        debug_assert!(self.state.is_streaming(), "nothing writes to a paused slot");
+        if !self.state.has_failed() && self.cursor.track_write(keys) {
             self.window.push(request);
         }
     }

@@ -1,8 +1,9 @@
 //! The state that request routing reads for every command.
 
 use aikv_cluster::ids::{ShardId, SlotRange};
-use aikv_cluster::topology::Topology;
 use aikv_cluster::topology::slot_migration::ranges_contain;
+use aikv_cluster::topology::{Topology, slots_in};
+use aikv_db::keyspace::Keyspace;
 use aikv_sys::util::hash_slot::SLOTS;
 use std::num::NonZeroU32;
 
@@ -85,13 +86,15 @@ impl RoutingCache {
 
     // ---- cutovers ----
 
-    /// Postpones requests for the given slots during the cutover of an export.
-    pub(crate) fn pause_slots(&mut self, ranges: &[SlotRange]) {
+    /// Postpones requests for the given slots during the cutover of an export, and suspends their expiry and
+    /// eviction.
+    pub(crate) fn pause_slots(&mut self, keyspace: &mut Keyspace, ranges: &[SlotRange]) {
         ranges.clone_into(&mut self.paused_slots);
+        keyspace.set_paused_slots(slots_in(ranges));
     }
 
-    pub(crate) fn unpause_slots(&mut self) {
-        self.paused_slots.clear();
+    pub(crate) fn unpause_slots(&mut self, keyspace: &mut Keyspace) {
+        self.pause_slots(keyspace, &[]);
     }
 
     /// Returns true if requests for `slot` must wait for the result of a cutover.

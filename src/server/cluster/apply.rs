@@ -142,7 +142,7 @@ impl Server {
     pub(super) fn step_down(&mut self, term: Option<Term>) {
         self.submit_executed_writes();
         let node = self.cluster.expect_node();
-        node.reset_slot_migrations();
+        node.reset_slot_migrations(&mut self.keyspace);
         node.stats.on_step_down();
         let is_planned = node.shard.is_pause_reported();
         if let Some(sink) = node.shard.step_down() {

@@ -113,7 +113,7 @@ impl Server {
             }
             self.unit.flushed_all |= matches!(change, KeyspaceChange::Flush(None));
             if matches!(change, KeyspaceChange::Flush(_)) {
-                self.if_node(|node, _| node.on_flush_restart_migrations());
+                self.if_node(|node, ctx| node.on_flush_restart_migrations(ctx.keyspace));
             }
             self.blocked.on_change(&change, &self.keyspace);
             if let KeyspaceChange::Key { db, key, .. } = &change {

@@ -72,7 +72,7 @@ impl Notifier<'_> {
                 }
             }
             KeyspaceChange::Key { .. } | KeyspaceChange::Fields { .. } => {}
-            KeyspaceChange::Flush(_) | KeyspaceChange::Swap(..) => {
+            KeyspaceChange::Flush(_) | KeyspaceChange::Trim | KeyspaceChange::Swap(..) => {
                 self.tracking.clear();
                 let mut all = Invalidation::new(None);
                 for id in self.tracking.ids() {

@@ -124,9 +124,13 @@ fn only_primary_evicts_keys() {
 
 #[test]
 fn flushall_is_postponed_during_cutover_even_in_transaction() {
-    let mut server = node();
+    let mut server = node().into_inner();
     let paused_slot = key_slot(b"away");
-    server.cluster.expect_node().routing.pause_slots(&[SlotRange::new(paused_slot, paused_slot)]);
+    server
+        .cluster
+        .expect_node()
+        .routing
+        .pause_slots(&mut server.keyspace, &[SlotRange::new(paused_slot, paused_slot)]);
     assert!(matches!(
         route_line(&mut server, &client(), "FLUSHALL"),
         Err(Rejection::Wait(WaitCause::Routing))
@@ -137,7 +141,7 @@ fn flushall_is_postponed_during_cutover_even_in_transaction() {
         Err(Rejection::Wait(WaitCause::Routing))
     ));
     assert!(exec(&mut server, &["SET key value", "GET key"]).is_ok());
-    server.cluster.expect_node().routing.unpause_slots();
+    server.cluster.expect_node().routing.unpause_slots(&mut server.keyspace);
     assert!(exec(&mut server, &["SET key value", "FLUSHALL"]).is_ok());
 }
 

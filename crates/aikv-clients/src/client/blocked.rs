@@ -132,6 +132,8 @@ pub struct BlockedClients {
     deadlines: BTreeSet<(MonoMs, ClientId)>,
     /// Times at which blocked commands are retried even if no key is ready.
     retries: BTreeSet<(MonoMs, ClientId)>,
+    /// Blocked commands whose retry waits for the end of a cutover.
+    postponed: BTreeMap<BlockSeq, ClientId>,
     /// Offsets that must be fsynced locally (WAITAOF).
     aof_waiters: BTreeSet<(ReplOffset, ClientId)>,
     /// Offsets that replicas must acknowledge.
@@ -239,6 +241,7 @@ impl BlockedClients {
         match &reason {
             BlockReason::Keys(blocked) => {
                 self.remove_waiter(blocked);
+                self.postponed.remove(&blocked.seq);
                 if let Some(at) = &blocked.retry_at {
                     self.retries.remove(&(*at, client.id));
                 }
@@ -310,6 +313,21 @@ impl BlockedClients {
             self.retries.remove(&(old, id));
         }
         self.retries.extend(at.map(|at| (at, id)));
+    }
+
+    /// Records that a client stays blocked, and must be retried after a cutover.
+    pub fn postpone_retry(&mut self, id: ClientId, blocked: &BlockedOnKeys) {
+        self.postponed.insert(blocked.seq, id);
+    }
+
+    /// Returns true if a retry waits for the end of a cutover.
+    pub fn has_postponed_retries(&self) -> bool {
+        !self.postponed.is_empty()
+    }
+
+    /// Removes and returns the clients whose retry was postponed, the longest-waiting one first.
+    pub fn take_postponed_retries(&mut self) -> impl Iterator<Item = ClientId> + use<> {
+        std::mem::take(&mut self.postponed).into_values()
     }
 
     /// Returns the clients that wait for a local fsync and whose target offset is at most `offset`.
@@ -448,6 +466,7 @@ impl BlockedClients {
             KeyspaceChange::Key { db, key, kind, .. } => self.on_key_changed(*db, key, *kind),
             KeyspaceChange::Flush(Some(db)) => self.on_flush(&[*db]),
             KeyspaceChange::Flush(None) => self.on_flush(&Vec::from_iter(0..self.by_key.len())),
+            KeyspaceChange::Trim => self.on_flush(&[0]),
             KeyspaceChange::Swap(a, b) => {
                 // A key that did not exist at the time of WATCH and does not exist now is unaffected.
                 let exists = |(db, key): &DbKey| keyspace.peek(*db, HashedKey::new(key)).is_some();

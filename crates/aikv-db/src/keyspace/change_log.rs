@@ -178,6 +178,9 @@ pub enum KeyspaceChange {
     },
     /// A database was flushed, or all of them if `None`.
     Flush(Option<usize>),
+    /// The keys of some hash slots were deleted from database 0. The keys are not listed, so clients must
+    /// assume that any key has changed.
+    Trim,
     /// Two databases were swapped (SWAPDB).
     Swap(usize, usize),
 }
@@ -256,10 +259,10 @@ impl ChangeLog {
         }
     }
 
-    /// Records a flush or swap if it has a subscriber. A flush of all databases is always recorded.
+    /// Records a trim or swap if it has a subscriber. A flush is always recorded, because it restarts slot
+    /// migrations.
     pub fn record_db_change(&mut self, change: KeyspaceChange) {
-        if self.subscriptions.intersects(Subscribers::MODIFIED)
-            || matches!(change, KeyspaceChange::Flush(None))
+        if self.subscriptions.intersects(Subscribers::MODIFIED) || matches!(change, KeyspaceChange::Flush(_))
         {
             self.entries.push(change);
         }
@@ -295,7 +298,7 @@ impl ChangeLog {
     }
 
     /// Marks all changes so far as handled by the search indexes.
-    pub fn mark_indexed(&mut self) {
+    pub(crate) fn mark_indexed(&mut self) {
         self.indexed = self.entries.len();
     }
 

@@ -103,13 +103,25 @@ impl Keyspace {
         self.dbs.used_from(first).filter(|db| !self.is_exempt(*db))
     }
 
+    /// Returns true if a database has keys in the scope of the policy, even if they are exempt or pinned.
+    fn has_keys_in_scope(&self, db: usize) -> bool {
+        match self.pool.scope {
+            Some(EvictionScope::AllKeys) => !self.dbs[db].is_empty(),
+            Some(EvictionScope::Volatile) => self.dbs[db].volatile() > 0,
+            None => false,
+        }
+    }
+
+    /// Returns true if the policy could evict some keys, once no slot is pinned by a migration.
+    pub fn has_evictable_keys(&self) -> bool {
+        self.evictable_dbs(0).any(|db| self.has_keys_in_scope(db))
+    }
+
     /// Returns true if the policy could evict some keys, but all of them are in exempt databases.
     pub fn has_only_exempt_keys(&self) -> bool {
-        let Some(scope) = self.pool.scope.filter(|_| !self.pool.exempt_dbs.is_empty()) else { return false };
-        let candidates = |db: &Db| if scope == EvictionScope::AllKeys { db.len() } else { db.volatile() };
-        let mut numbers =
-            self.dbs.used_from(0).filter(|number| candidates(&self.dbs[*number]) > 0).peekable();
-        numbers.peek().is_some() && numbers.all(|number| self.is_exempt(number))
+        !self.pool.exempt_dbs.is_empty()
+            && !self.has_evictable_keys()
+            && self.dbs.used_from(0).any(|db| self.has_keys_in_scope(db))
     }
 
     /// Estimates the counted memory that would remain if only the exempt databases had keys, or returns 0 if
@@ -200,7 +212,7 @@ impl Keyspace {
                 continue;
             };
             let entry = database
-                .get_by_hash(victim.hash, |e| is_evictable(&self.invisible_slots, scope, victim.hash, e));
+                .get_by_hash(victim.hash, |e| is_evictable(&self.pinned_slots, scope, victim.hash, e));
             // Skip a candidate that was accessed or had its TTL extended after it was sampled.
             if entry.is_some_and(|e| score(&self.access, order, &e) >= victim.score) {
                 return Some(victim);
@@ -238,9 +250,9 @@ impl Keyspace {
 
     fn sample_into_pool(&mut self, db: usize, scope: EvictionScope, order: EvictionOrder, samples: usize) {
         let (access, rng, pool) = (self.access, &mut self.rng, &mut self.pool.victims);
-        let (database, invisible_slots) = (&self.dbs[db], &self.invisible_slots);
+        let (database, pinned_slots) = (&self.dbs[db], &self.pinned_slots);
         let mut consider = |hash: u64, entry: &Entry| {
-            if is_evictable(invisible_slots, scope, hash, entry) {
+            if is_evictable(pinned_slots, scope, hash, entry) {
                 insert_victim(pool, Victim { score: score(&access, order, entry), db, hash });
             }
         };
@@ -274,25 +286,31 @@ impl Keyspace {
     fn random_victim_of_all(&mut self, db: usize) -> Option<u64> {
         for _ in 0..MAX_RANDOM_TRIES {
             let hash = hash_key(self.dbs[db].random(&mut self.rng)?.key());
-            if !is_hash_in_slots(&self.invisible_slots, hash) {
+            if !is_hash_in_slots(&self.pinned_slots, hash) {
                 return Some(hash);
             }
         }
         let database = &self.dbs[db];
-        let slot = (0..SLOTS).find(|slot| !self.is_slot_invisible(*slot) && database.slot_len(*slot) > 0)?;
+        let is_pinned =
+            |slot: u16| self.pinned_slots.as_ref().is_some_and(|pinned| pinned[usize::from(slot)]);
+        let slot = (0..SLOTS).find(|slot| !is_pinned(*slot) && database.slot_len(*slot) > 0)?;
         database.slot_keys(slot, 1).first().map(|key| hash_key(key))
     }
 
     fn random_volatile_victim(&mut self, db: usize) -> Option<u64> {
-        let (database, rng, invisible_slots) = (&mut self.dbs[db], &mut self.rng, &self.invisible_slots);
+        let (database, rng, pinned_slots) = (&mut self.dbs[db], &mut self.rng, &self.pinned_slots);
         if database.volatile() == 0 {
             return None;
         }
-        let is_eligible = |hash, e: &Entry| is_evictable(invisible_slots, EvictionScope::Volatile, hash, e);
+        let is_eligible = |hash, e: &Entry| is_evictable(pinned_slots, EvictionScope::Volatile, hash, e);
         let mut found = None;
         sample_volatile(database, rng, POOL_SIZE, &mut |hash, e| {
             found = found.or_else(|| is_eligible(hash, e).then_some(hash));
         });
+        if self.paused_slots.is_some() {
+            // Most volatile keys may be paused, and then each command would search through them all.
+            return found;
+        }
         // If sampling found no eligible key, search the wheel: it holds every volatile key within the expire
         // window, and few of its items are stale.
         if let Some(hash) = found.or_else(|| database.find_scheduled(is_eligible)) {
@@ -310,14 +328,10 @@ impl Keyspace {
 }
 
 /// Returns true if an entry may be evicted. Keys in a slot that is being imported must not be evicted,
-/// because the slot's owner is still sending updates for those keys.
-fn is_evictable(
-    invisible_slots: &Option<Box<[bool]>>,
-    scope: EvictionScope,
-    hash: u64,
-    entry: &Entry,
-) -> bool {
-    (scope == EvictionScope::AllKeys || entry.expiry().is_some()) && !is_hash_in_slots(invisible_slots, hash)
+/// because the slot's owner is still sending updates for those keys. In a paused slot, each eviction would
+/// delay the cutover.
+fn is_evictable(pinned_slots: &Option<Box<[bool]>>, scope: EvictionScope, hash: u64, entry: &Entry) -> bool {
+    (scope == EvictionScope::AllKeys || entry.expiry().is_some()) && !is_hash_in_slots(pinned_slots, hash)
 }
 
 /// Visits about `samples` random volatile entries with their hashes. Normally samples the table. If volatile

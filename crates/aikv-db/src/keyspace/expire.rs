@@ -2,7 +2,7 @@
 //! have a TTL. The timing wheel yields the key hashes of entries that may be due. Each of those entries is
 //! then looked up to check its actual expire time.
 
-use super::field_expire::{FIELD_EXPIRE_BUDGET, INVISIBLE_RECHECK_MS, earliest_expiry, has_any_ttl};
+use super::field_expire::{FIELD_EXPIRE_BUDGET, PINNED_RECHECK_MS, earliest_expiry, has_any_ttl};
 use super::{Db, ExpirePolicy, Keyspace};
 use aikv_collections::timing_wheel::WheelProgress;
 use std::collections::BTreeSet;
@@ -121,7 +121,7 @@ impl Keyspace {
         // time is outside the window. A refill scan would not add the key again, because the scan adds only
         // expire times that lie beyond the previous end of the window.
         let window = self.dbs[db].expire_window();
-        let should_keep = |at: &i64| window.covers(*at) || *at <= now_ms + INVISIBLE_RECHECK_MS;
+        let should_keep = |at: &i64| window.covers(*at) || *at <= now_ms + PINNED_RECHECK_MS;
         let mut resolve = |hash| {
             let mut next_ms = self.resolve_due(db, hash, &mut field_budget);
             while field_budget == 0 && next_ms.is_some_and(|at| at <= now_ms) && has_time() {

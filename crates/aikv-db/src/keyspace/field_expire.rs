@@ -10,9 +10,8 @@ use super::{DeleteReason, ExpirePolicy, HashedKey, Keyspace, free_entry};
 use crate::value::{Entry, ValueType, has_type, hash, next_field_expiry};
 use aikv_collections::dict::DictMut;
 
-/// Interval at which an expired key is checked again while its slot is invisible to clients, as during an
-/// import.
-pub(super) const INVISIBLE_RECHECK_MS: i64 = 1_000;
+/// Interval at which an expired key is checked again while its slot is pinned by a migration.
+pub(super) const PINNED_RECHECK_MS: i64 = 1_000;
 
 /// Maximum number of fields that one expire cycle deletes per database. The limit keeps cycles
 /// short even for huge hashes.
@@ -154,7 +153,7 @@ impl Keyspace {
         key: HashedKey<'_>,
         remove: impl FnOnce(&mut Entry, &mut dyn FnMut(&[u8])),
     ) -> usize {
-        if self.expire_policy == ExpirePolicy::Hide {
+        if self.expire_policy_for(key) == ExpirePolicy::Hide {
             return 0;
         }
         let cutoff_ms = self.expiry_cutoff_ms();
@@ -191,12 +190,12 @@ impl Keyspace {
     /// which the entry must be checked next, or `None` to discard the item.
     pub(super) fn resolve_due(&mut self, db: usize, hash: u64, field_budget: &mut usize) -> Option<i64> {
         let now_ms = self.now_ms;
-        let is_invisible = is_hash_in_slots(&self.invisible_slots, hash);
+        let is_pinned = is_hash_in_slots(&self.pinned_slots, hash);
         let database = &mut self.dbs[db];
         let entry = database.get_by_hash(hash, has_any_ttl)?;
         let due = earliest_expiry(&entry)?;
-        if due <= now_ms && is_invisible {
-            return Some(now_ms + INVISIBLE_RECHECK_MS);
+        if due <= now_ms && is_pinned {
+            return Some(now_ms + PINNED_RECHECK_MS);
         }
         if due > now_ms || (*field_budget == 0 && entry.expiry().is_none_or(|at| at > now_ms)) {
             return Some(due);

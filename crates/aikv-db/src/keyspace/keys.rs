@@ -30,8 +30,18 @@ pub(super) fn is_key_in_slots(slots: &Option<Box<[bool]>>, key: &[u8]) -> bool {
 }
 
 /// Like [`is_key_in_slots`], but takes the slot from the key's hash.
+#[inline]
 pub(super) fn is_hash_in_slots(slots: &Option<Box<[bool]>>, hash: u64) -> bool {
     slots.as_ref().is_some_and(|slots| slots[slot_of_hash(hash)])
+}
+
+/// Returns a flag for each hash slot, or `None` if `slots` is empty.
+fn slot_flags(slots: impl IntoIterator<Item = u16>) -> Option<Box<[bool]>> {
+    let mut flags: Option<Box<[bool]>> = None;
+    for slot in slots {
+        flags.get_or_insert_with(|| vec![false; usize::from(SLOTS)].into())[usize::from(slot)] = true;
+    }
+    flags
 }
 
 impl Keyspace {
@@ -60,7 +70,7 @@ impl Keyspace {
             let entry = self.dbs[db].random(rng)?;
             let (expired, key) = (entry.expiry().is_some_and(|t| t <= cutoff_ms), entry.key().to_vec());
             tries += 1;
-            if self.is_key_invisible(&key) {
+            if self.is_key_invisible(&key) || (expired && is_key_in_slots(&self.paused_slots, &key)) {
                 if tries > MAX_RANDOM_TRIES {
                     return self.entries(db).next().map(|entry| entry.key().to_vec());
                 }
@@ -118,13 +128,27 @@ impl Keyspace {
 
     /// Makes the keys of `slots` invisible and all others visible.
     pub fn set_invisible_slots(&mut self, slots: &[u16]) {
-        self.invisible_slots = (!slots.is_empty()).then(|| {
-            let mut invisible = vec![false; usize::from(SLOTS)].into_boxed_slice();
-            for slot in slots {
-                invisible[usize::from(*slot)] = true;
-            }
-            invisible
-        });
+        self.invisible_slots = slot_flags(slots.iter().copied());
+        self.update_pinned_slots();
+    }
+
+    /// Suspends expiry and eviction in `slots`, and resumes both in all other visible slots. Expired keys and
+    /// fields stay hidden.
+    pub fn set_paused_slots(&mut self, slots: impl IntoIterator<Item = u16>) {
+        self.paused_slots = slot_flags(slots);
+        self.update_pinned_slots();
+    }
+
+    /// Returns true during the cutover of an export.
+    #[inline]
+    pub fn has_paused_slots(&self) -> bool {
+        self.paused_slots.is_some()
+    }
+
+    fn update_pinned_slots(&mut self) {
+        let sets = self.invisible_slots.iter().chain(&self.paused_slots);
+        self.pinned_slots =
+            slot_flags(sets.flat_map(|set| (0..SLOTS).filter(|slot| set[usize::from(*slot)])));
     }
 
     /// Returns true if the key belongs to an invisible slot.

@@ -36,6 +36,7 @@ use databases::Databases;
 pub use db::Db;
 pub use field_expire::{IfMissing, ModifiedHash, NotAHash};
 pub use keys::ScanStep;
+use keys::is_hash_in_slots;
 pub use lazy_free::LazyFreeHandle;
 use listing::ListingState;
 use lru_lfu::{AccessClock, AccessPolicy};
@@ -165,8 +166,12 @@ pub struct Keyspace {
     /// elements above the node size limit get a plain node.
     pub list_plain_threshold: usize,
     /// Hash slots whose keys are stored but invisible to clients. Such a slot is being imported or already
-    /// belongs to another shard. Its keys are neither actively expired nor evicted.
+    /// belongs to another shard.
     invisible_slots: Option<Box<[bool]>>,
+    /// Hash slots in the cutover of an export, which ends only if nothing is written to them.
+    paused_slots: Option<Box<[bool]>>,
+    /// The invisible and the paused slots. Their keys are neither actively expired nor evicted.
+    pinned_slots: Option<Box<[bool]>>,
     /// `None` unless this server is exporting slots.
     linked_writes: Option<series::LinkedWrites>,
     free_thread: LazyFreeHandle,
@@ -207,6 +212,8 @@ impl Keyspace {
             lazy_free: LazyFreeOptions::default(),
             list_plain_threshold: 0,
             invisible_slots: None,
+            paused_slots: None,
+            pinned_slots: None,
             linked_writes: None,
             cold: cold::ColdState::new(free_thread.pool_host()),
             uses_cold_values: false,
@@ -262,6 +269,12 @@ impl Keyspace {
     #[inline]
     pub fn expiry_cutoff_ms(&self) -> i64 {
         if self.expire_policy == ExpirePolicy::Ignore { i64::MIN } else { self.now_ms }
+    }
+
+    /// Returns the policy for one key. A command can reach a paused slot without naming a key, as SCAN does.
+    #[inline(always)]
+    fn expire_policy_for(&self, key: HashedKey<'_>) -> ExpirePolicy {
+        if is_hash_in_slots(&self.paused_slots, key.hash) { ExpirePolicy::Hide } else { self.expire_policy }
     }
 
     /// Returns true if setting this expire time should delete the key or field immediately. A replica leaves
@@ -342,8 +355,8 @@ impl Keyspace {
     #[inline]
     fn read_as(&mut self, db: usize, key: HashedKey<'_>, mode: LookupMode) -> Option<DictMut<'_, Entry>> {
         let touch_on_access = self.touch_on_access && !self.has_fork_child && mode == LookupMode::Full;
-        let cutoff_ms = self.expiry_cutoff_ms();
-        match self.dbs.for_key_mut(db, key).lookup_for_read(key, cutoff_ms, self.expire_policy) {
+        let (cutoff_ms, policy) = (self.expiry_cutoff_ms(), self.expire_policy_for(key));
+        match self.dbs.for_key_mut(db, key).lookup_for_read(key, cutoff_ms, policy) {
             db::EntryLookup::Found(mut entry) => {
                 self.stats.hits += 1;
                 if mode == LookupMode::Full {
@@ -387,7 +400,8 @@ impl Keyspace {
         prepare: impl FnOnce(&mut cold::ColdState, &mut Entry),
     ) -> Option<DictMut<'_, Entry>> {
         let (touch_on_access, cutoff_ms) = (self.touch_on_access, self.expiry_cutoff_ms());
-        match self.dbs.for_key_mut(db, key).lookup(key, cutoff_ms, self.expire_policy) {
+        let policy = self.expire_policy_for(key);
+        match self.dbs.for_key_mut(db, key).lookup(key, cutoff_ms, policy) {
             db::EntryLookup::Found(mut entry) => {
                 prepare(&mut self.cold, &mut entry);
                 if touch_on_access {
@@ -545,7 +559,7 @@ impl Keyspace {
     /// Under `ExpirePolicy::Hide`, an expired entry may still be stored under `key`. Deletes that entry, so
     /// that the key can be inserted.
     fn remove_hidden_entry(&mut self, db: usize, key: HashedKey<'_>) {
-        if self.expire_policy == ExpirePolicy::Hide
+        if self.expire_policy_for(key) == ExpirePolicy::Hide
             && let Some(old) = self.dbs.for_key_mut(db, key).remove(key)
         {
             record_expired(&mut self.stats, &mut self.changes, self.lazy_free, db, &old);
@@ -572,7 +586,7 @@ impl Keyspace {
 
     /// Removes and returns an entry. Returns `None` if the key is missing or has expired.
     fn take(&mut self, db: usize, key: HashedKey<'_>) -> Option<Entry> {
-        if self.expire_policy == ExpirePolicy::Hide && !self.exists(db, key) {
+        if self.expire_policy_for(key) == ExpirePolicy::Hide && !self.exists(db, key) {
             return None;
         }
         let cutoff_ms = self.expiry_cutoff_ms();

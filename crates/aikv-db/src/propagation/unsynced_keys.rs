@@ -33,7 +33,9 @@ impl UnsyncedKeys {
                 }
                 self.buckets[bucket_index(KeyDigest::new(*db, key))] = offset;
             }
-            KeyspaceChange::Flush(_) | KeyspaceChange::Swap(..) => self.last_global_write = offset,
+            KeyspaceChange::Flush(_) | KeyspaceChange::Trim | KeyspaceChange::Swap(..) => {
+                self.last_global_write = offset
+            }
         }
     }
 

@@ -453,6 +453,8 @@ impl Catalog {
                     previous = None;
                     self.flush(ks, *db);
                 }
+                // The indexes keep the documents of all other slots, and a sweep removes the rest.
+                KeyspaceChange::Trim => previous = None,
                 KeyspaceChange::Swap(a, b) => {
                     previous = None;
                     self.swap(*a, *b);

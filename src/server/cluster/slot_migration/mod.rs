@@ -36,9 +36,7 @@ impl Server {
         // Without a quorum, the proposal may or may not have been applied.
         let is_unknown = *result == Err(TopologyError::NoQuorum);
         let has_ended = self.with_node(|node, ctx| node.on_cutover_result(ctx, proposal_id, is_unknown));
-        if self.cluster.expect_node().on_abort_result(self.time.now.mono(), proposal_id, is_unknown)
-            || has_ended
-        {
+        if self.with_node(|node, ctx| node.on_abort_result(ctx, proposal_id, is_unknown)) || has_ended {
             self.waits().resume_postponed_clients();
         }
     }

@@ -20,6 +20,7 @@ use aikv_cluster::topology::slot_migration::{
 };
 use aikv_config::{Config, WriteAcks};
 use aikv_db::keyspace::HashedKey;
+use aikv_db::keyspace::change_log::Subscribers;
 use aikv_db::propagation::{ReplOffset, SinkAck, SinkKind};
 use aikv_db::resp::{QueryBuffer, push_request};
 use aikv_sys::alloc::limit;
@@ -221,7 +222,31 @@ fn cutover_is_proposed_only_after_keys_are_committed() {
     };
     assert!(!proposes(&mut server), "the key is not committed yet");
     server.repl_stream.ack(sink, SinkAck::Fsynced(end));
+    server.with_node(|node, ctx| {
+        ctx.is_script_suspended = true;
+        node.maybe_propose_cutover(ctx);
+        assert!(node.take_outbox().is_empty(), "the script may have flushed the key");
+    });
     assert!(proposes(&mut server));
+}
+
+#[test]
+fn trim_restarts_no_migration_and_hides_no_later_flush() {
+    for subscriptions in [Subscribers::empty(), Subscribers::WATCH] {
+        let mut server = node(Config::default());
+        let export = SlotExport::new(&all_slots_migration(1, 3), 1, MonoMs::default());
+        *export_of(&mut server) = Some(Box::new(export));
+        let mut keeps_export = |change: fn(&mut Server)| {
+            server.enter_unit();
+            let actual = std::mem::replace(&mut server.keyspace.changes.subscriptions, subscriptions);
+            change(&mut server);
+            server.keyspace.changes.subscriptions = actual;
+            server.leave_unit();
+            export_of(&mut server).is_some()
+        };
+        assert!(keeps_export(|server| server.with_node(|node, ctx| node.delete_slot_keys(ctx, &[]))));
+        assert!(!keeps_export(|server| drop(server.keyspace.flush(Some(0)))));
+    }
 }
 
 #[test]
