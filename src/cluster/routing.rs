@@ -232,6 +232,30 @@ impl Router<'_> {
         self.route_request(request, slot)
     }
 
+    /// Routes a blocked command before it runs again on a shard. This can happen between the admission and
+    /// the start of another request, so the slots that are cached for that request are neither read nor set.
+    /// The command must wait only if its slot is paused.
+    pub(crate) fn route_blocked(
+        &mut self,
+        client: &Client,
+        command: &Command,
+        args: &Args<'_>,
+    ) -> Result<(), Rejection> {
+        if self.config.is_ha_mode() {
+            return Ok(());
+        }
+        let request = RoutedRequest { client, command, args };
+        let KeySlots::One(slot) = slot_of(request.calls()) else { return Ok(()) };
+        if self.node.routing.is_slot_paused(slot) {
+            return Err(Rejection::Wait(WaitCause::Routing));
+        }
+        match self.route_slot(request, slot, request.access()) {
+            // The other waits delay only new requests.
+            Err(Rejection::Wait(_)) => Ok(()),
+            result => result,
+        }
+    }
+
     /// Routes a request whose keys are in `slot`, or which has no keys.
     fn route_request(&mut self, request: RoutedRequest<'_>, slot: Option<u16>) -> Result<(), Rejection> {
         self.node.routing.set_script_slot(slot);

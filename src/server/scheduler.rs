@@ -156,7 +156,9 @@ const LOAD: Job = Job {
 };
 const BLOCKED_TIMEOUTS: Job = Job {
     run: Run::Unbudgeted(Server::handle_blocked_timeouts),
-    next_due: |s| Due::at(s.blocked.next_deadline(), s.time.now.mono()),
+    next_due: |s| {
+        Due::now_if(s.can_run_postponed_retries(), Due::at(s.blocked.next_deadline(), s.time.now.mono()))
+    },
     during_script: DuringScript::Waits,
 };
 const PAUSE_TIMEOUTS: Job = Job {

@@ -1,7 +1,7 @@
 //! Blocking commands. A handler blocks by returning `Outcome::Block`. The command's arguments are stored, and
-//! the command runs again when one of its keys is ready. If the command blocks again, the client keeps its
-//! queue position and deadline. `Server::unblock_with_reply` handles a timeout of such a command, and also
-//! ends other kinds of waits, such as WAIT.
+//! the command runs again when one of its keys is ready. On a shard, it is first routed again. If the command
+//! blocks again, the client keeps its queue position and deadline. `Server::unblock_with_reply` handles a
+//! timeout of such a command, and also ends other kinds of waits, such as WAIT.
 
 use crate::rejection::Rejection;
 use crate::server::Server;
@@ -104,7 +104,9 @@ impl Server {
     fn reply_to_unserved(&mut self, client: &mut Client, blocked: &BlockedOnKeys, error: Option<&CmdError>) {
         if let (None, OnTimeout::Rerun { blocking_args, .. }) = (error, blocked.command.spec.on_timeout) {
             let args = blocked.args.slice(0..blocked.args.len() - blocking_args);
-            return match self.admit_again(client, blocked.command, args) {
+            // The deadline holds in a paused slot too, where this read deletes no expired key.
+            let route = self.route_blocked(client, blocked);
+            return match self.admit_again(client, blocked.command, args).and(route) {
                 Err(Rejection::Error(error)) => self.reply_to_unserved(client, blocked, Some(&error)),
                 _ => drop(self.call(client, blocked.command, args, KeyHashHint::default())),
             };
@@ -132,6 +134,19 @@ impl Server {
         while let Some(id) = self.blocked.pop_due_retry(self.time.now.mono()) {
             self.serve_blocked_client(id);
         }
+        if self.can_run_postponed_retries() {
+            for id in self.blocked.take_postponed_retries() {
+                self.serve_blocked_client(id);
+            }
+        }
+    }
+
+    /// Returns true if a cutover has postponed some retries and has ended, and writes are not paused.
+    #[inline]
+    pub(crate) fn can_run_postponed_retries(&self) -> bool {
+        self.blocked.has_postponed_retries()
+            && !self.keyspace.has_paused_slots()
+            && self.lifecycle.current_pause().is_none()
     }
 
     // ---- Blocking on keys ----
@@ -193,6 +208,11 @@ impl Server {
         self.clients.check_in(client);
     }
 
+    fn route_blocked(&mut self, client: &Client, blocked: &BlockedOnKeys) -> Result<(), Rejection> {
+        let Some(mut router) = self.router() else { return Ok(()) };
+        router.route_blocked(client, blocked.command, &blocked.args.as_args())
+    }
+
     fn retry_blocked_command(&mut self, client: &mut Client, mut blocked: BlockedOnKeys) {
         let command = blocked.command;
         if blocked.retry_at.is_some()
@@ -205,7 +225,13 @@ impl Server {
             client.blocked = Some(Box::new(BlockReason::Keys(blocked)));
             return;
         }
-        let admitted = self.admit_again(client, command, blocked.args.as_args());
+        let route = self.route_blocked(client, &blocked);
+        if let Err(Rejection::Wait(_)) = route {
+            self.blocked.postpone_retry(client.id, &blocked);
+            client.blocked = Some(Box::new(BlockReason::Keys(blocked)));
+            return;
+        }
+        let admitted = self.admit_again(client, command, blocked.args.as_args()).and(route);
         self.time.refresh();
         let call_start = self.begin_command(client);
         // Forbid large reads here. They may have to be postponed, and a woken command is no longer in the

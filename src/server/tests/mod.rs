@@ -3,6 +3,7 @@
 //! - `aof`: normal AOF operation and disk errors. Also defines the shared `TestEnv`.
 //! - `aof_expiry`: loading an AOF after the TTLs in it have passed.
 //! - `aof_faults`: crashes, leftover files and deleted directories.
+//! - `cutover`: expiry, eviction and blocked commands in paused slots.
 //! - `defrag`: active defragmentation must not change any reply.
 //! - `health`: warnings, waits and the metrics for alerts.
 //! - `metrics`: hot keys, big keys and indexing failures.
@@ -14,6 +15,7 @@
 mod aof;
 mod aof_expiry;
 mod aof_faults;
+mod cutover;
 mod defrag;
 mod health;
 mod metrics;
