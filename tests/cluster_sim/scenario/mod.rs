@@ -1,6 +1,7 @@
 //! Scenarios of the cluster simulation, one file for each subject. `operator` and `checks` are shared by all.
 
 mod busy_members;
+mod busy_migrations;
 mod checks;
 mod disasters;
 pub mod failures;
@@ -48,6 +49,7 @@ pub const RANDOM_SCENARIOS: &[RandomScenario] = &[
     RandomScenario { name: "liveness", share: 2, run: liveness::run },
     RandomScenario { name: "slowness", share: 1, run: slowness::run },
     RandomScenario { name: "busy-members", share: 1, run: busy_members::run_with_random_links },
+    RandomScenario { name: "busy-migrations", share: 1, run: busy_migrations::run },
     RandomScenario { name: "halts", share: 1, run: halts::run_under_faults },
     RandomScenario { name: "settings", share: 1, run: settings::run_under_faults },
     RandomScenario { name: "forming", share: 1, run: forming::run_meets_under_faults },

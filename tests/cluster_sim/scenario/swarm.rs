@@ -19,7 +19,7 @@ use aikv_sys::util::hash_slot::key_slot;
 use std::collections::VecDeque;
 
 /// The commands whose replies are not checked. `@` stands for one of [`TAGS`], and `#` for a random digit.
-const COMMANDS: [&str; 24] = [
+const COMMANDS: [&str; 27] = [
     "SET @s# v# PX #00",
     "SET @s# v# EX #000",
     "INCRBYFLOAT @f 0.#",
@@ -31,6 +31,7 @@ const COMMANDS: [&str; 24] = [
     "XADD @x MAXLEN ~ 2# * f v#",
     "XGROUP CREATE @x g 0 MKSTREAM",
     "XREADGROUP GROUP g c# COUNT 2 BLOCK 300 STREAMS @x >",
+    "XREADGROUP GROUP g c# BLOCK 300 CLAIM #0 STREAMS @x >",
     "XAUTOCLAIM @x g c# 10 0",
     "RPUSH @q j#",
     "BLMOVE @q @done LEFT RIGHT 0.5",
@@ -41,6 +42,8 @@ const COMMANDS: [&str; 24] = [
     "MULTI\r\nINCR @a\r\nINCR @b\r\nEXEC",
     "EVAL \"redis.call('incr', KEYS[1]) redis.call('incr', KEYS[2])\" 2 @a @b",
     "JSON.SET @j $ [#]",
+    "SCAN 0 COUNT 100",
+    "RANDOMKEY",
     "PUBLISH news #",
     "ACL SETUSER app ~#",
     "WAITAOF 1 1 200",
@@ -55,7 +58,7 @@ const FAULT_DURATION_US: u64 = 12_000_000;
 const OPEN_CONNECTIONS_MAX: usize = 30;
 
 /// Keeps each item with a probability of two thirds.
-fn pick_some<T>(items: impl IntoIterator<Item = T>) -> Vec<T> {
+pub fn pick_some<T>(items: impl IntoIterator<Item = T>) -> Vec<T> {
     items.into_iter().filter(|_| random(3) > 0).collect()
 }
 

@@ -301,6 +301,8 @@ pub struct World {
     pub distance_us: u64,
     /// A further delay for each direction of a link, which [`World::heal`] does not change either.
     pub link_us: BTreeMap<(usize, usize), u64>,
+    /// Arrival time of the last message on each link. `None` while messages may overtake each other.
+    last_message_at: Option<BTreeMap<(usize, usize), u64>>,
     pub connections: BTreeMap<u64, Connection>,
     last_connection: u64,
     /// Arrival time of the last request bytes between each pair of nodes, which keeps them in order.
@@ -417,6 +419,7 @@ impl World {
             distance_us: 0,
             link_us: BTreeMap::new(),
             connections: BTreeMap::new(),
+            last_message_at: None,
             last_connection: 0,
             last_request_at: BTreeMap::new(),
             running: Vec::new(),

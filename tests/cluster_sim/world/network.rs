@@ -23,6 +23,12 @@ impl World {
         }
     }
 
+    /// Makes each link deliver in order, as TCP does. Otherwise the jitter acts as a fault: a migration drops
+    /// a chunk that has overtaken another, and waits for its retransmission.
+    pub fn keep_messages_in_order(&mut self) {
+        self.last_message_at.get_or_insert_default();
+    }
+
     pub(super) fn send(&mut self, idx: usize, node_id: &NodeId, mut message: ClusterMessage) {
         if let Some(sent) = &mut self.nodes[idx].sent {
             sent.messages += 1;
@@ -59,6 +65,11 @@ impl World {
         if self.rng.below(1000) < self.network.delay_rate {
             let max_delay = [3_000, 40_000, 400_000][self.rng.below(3) as usize];
             after += self.rng.below(max_delay);
+        }
+        if let Some(links) = &mut self.last_message_at {
+            let arrival = links.entry((idx, to)).or_default();
+            *arrival = (self.now + after).max(*arrival);
+            after = *arrival - self.now;
         }
         let from = self.nodes[idx].node_id.clone();
         self.schedule(after, SimEvent::Deliver(to, from, Box::new(message)));
