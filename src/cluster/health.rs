@@ -267,6 +267,7 @@ impl Cluster {
         node.limit_received_messages(ctx.config);
         node.raft_status.set_priority(ctx.config.replica_priority);
         node.raft_status.vitals.set_disk_reserve(ctx.config.cluster_disk_reserve);
+        node.raft_status.vitals.set_stuck_timeout(ctx.config.cluster_stuck_timeout * 1000);
         let boot_wall_ms =
             ctx.time.clock.wall_ms().saturating_sub_unsigned(ctx.time.clock.boot_time_us() / 1000);
         node.raft_status.boot_wall_ms.store(boot_wall_ms, Ordering::Relaxed);

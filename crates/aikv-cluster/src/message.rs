@@ -299,6 +299,10 @@ fn push_log_id(bytes: &mut Vec<u8>, log_id: LogId) {
 }
 
 /// Appends a message type and a payload that extends to the end of the message.
+fn push_postcard(bytes: &mut Vec<u8>, value: &impl serde::Serialize) {
+    *bytes = postcard::to_extend(value, std::mem::take(bytes)).expect("all lengths are known");
+}
+
 fn push_json(bytes: &mut Vec<u8>, kind: u8, payload: &impl serde::Serialize) {
     bytes.push(kind);
     serde_json::to_writer(bytes, payload).expect("all map keys are strings or integers");
@@ -357,8 +361,10 @@ impl ClusterMessage {
             }
             ClusterMessage::NodeReport(report) => {
                 bytes.push(b'R');
-                *bytes =
-                    postcard::to_extend(&**report, std::mem::take(bytes)).expect("all lengths are known");
+                push_postcard(bytes, &**report);
+                if let Some(links) = &report.links {
+                    push_postcard(bytes, links);
+                }
             }
             ClusterMessage::ObservedAddress(host) => bytes.extend(b"w".iter().chain(host.as_bytes())),
             ClusterMessage::MovedNodes(addresses) => push_json(bytes, b'M', addresses),
@@ -409,7 +415,13 @@ impl ClusterMessage {
             },
             b'L' => ClusterMessage::MetaLeaderAlive(GroupId(reader.read_u64()?)),
             b'D' => ClusterMessage::ShardDissolved(GroupId(reader.read_u64()?)),
-            b'R' => ClusterMessage::NodeReport(Arc::new(postcard::from_bytes(reader.0).ok()?)),
+            b'R' => {
+                let (report, rest) = postcard::take_from_bytes(reader.0).ok()?;
+                ClusterMessage::NodeReport(Arc::new(NodeReport {
+                    links: postcard::from_bytes(rest).ok(),
+                    ..report
+                }))
+            }
             b'w' => ClusterMessage::ObservedAddress(to_utf8(reader.0)?),
             b'M' => ClusterMessage::MovedNodes(serde_json::from_slice(reader.0).ok()?),
             b'J' => ClusterMessage::MergeRequest(serde_json::from_slice(reader.0).ok()?),

@@ -792,7 +792,9 @@ options_with_ignored! {
             MODIFIABLE | LOCAL_IF_SHARDED,
             apply: ApplyHook::Cluster, scope: Scope::Cluster;
         /// Time in milliseconds that one command or script may block a primary before a replica takes over.
-        /// A replica that is blocked for this long does not become primary. 0 disables the timeout.
+        /// A replica that is blocked for this long does not become primary.
+        /// A follower that no entries reach for this long counts as starved, and a leader whose entries reach
+        /// no quorum steps down. 0 disables the timeout.
         "cluster-stuck-timeout" cluster_stuck_timeout: u64 = 15000, int(0, INT_MAX), MODIFIABLE,
             scope: Scope::Cluster;
         /// Raft entries, as `FIRST-LAST`, in which this node skips the commands that it cannot apply.

@@ -95,6 +95,8 @@ pub(crate) struct NodeConn {
     pub dialed: bool,
     /// True for an outgoing bulk connection, on which the other node sends only acknowledgments.
     pub one_way: bool,
+    /// True for an outgoing link probe, which carries no messages.
+    pub is_probe: bool,
     pub state: ConnState,
     /// ID of the other node. Empty on an incoming connection until its first line arrives.
     pub node_id: NodeId,
@@ -106,6 +108,8 @@ pub(crate) struct NodeConn {
     /// epoll has reported a close or an error, and will not report it again.
     is_read_closed: bool,
     input: BytesMut,
+    /// Bytes have arrived since the last [`NodeConn::take_partial_progress`].
+    has_received: bool,
     output: SendQueue,
     /// `Some` while new frames must wait; see [`NodeConn::hold_frames`].
     held: Option<SendQueue>,
@@ -178,6 +182,7 @@ impl NodeConn {
             created_us: boot_time_us(),
             dialed: state == ConnState::Connecting,
             one_way: false,
+            is_probe: false,
             state,
             node_id,
             process_id: ProcessId::default(),
@@ -185,12 +190,17 @@ impl NodeConn {
             nonce: new_nonce(),
             is_read_closed: false,
             input: BytesMut::new(),
+            has_received: false,
             output: SendQueue::default(),
             held: None,
             listen_address: None,
             unexpected_node: None,
             last_span: None,
         }
+    }
+
+    pub(crate) fn is_open(&self) -> bool {
+        self.state == ConnState::Open
     }
 
     /// Returns true if the connection is open and both nodes may send on it. Bulk and snapshot connections
@@ -387,6 +397,7 @@ impl NodeConn {
             Ok(0) => Err(ErrorKind::UnexpectedEof.into()),
             Ok(n) => {
                 self.input.extend_from_slice(&buffer[..n]);
+                self.has_received = true;
                 Ok(n)
             }
             Err(error) if error.kind() == ErrorKind::Interrupted => Ok(0),
@@ -456,6 +467,12 @@ impl NodeConn {
             _ => return Err(auth_error()),
         }
         Ok(())
+    }
+
+    /// Returns the type of the incomplete frame, if that frame has grown since the last call.
+    pub(crate) fn take_partial_progress(&mut self) -> Option<u8> {
+        let has_received = std::mem::take(&mut self.has_received);
+        self.input.get(4).copied().filter(|_| has_received)
     }
 
     /// Returns the type and payload of the next frame, or `None` if it is incomplete.

@@ -67,12 +67,13 @@ use mio::{Events, Poll, Token, Waker};
 use relay_link::RelayFeed;
 pub(super) use relay_link::{RelayDial, RelayTarget};
 pub(super) use seeds::SeedProber;
+use snapshot_transfer::IncomingSnapshot;
 use std::io::{self, ErrorKind};
 use std::net::IpAddr;
 use std::ops::ControlFlow;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
 use std::time::Duration;
 pub use ticker::Ticker;
@@ -99,7 +100,8 @@ const FRAME_SNAPSHOT_END: u8 = b'E';
 const FRAME_DUPLICATE: u8 = b'D';
 /// The only frame of a relayed client connection. The payload describes the client.
 const FRAME_RELAY: u8 = b'R';
-/// Asks the receiver to confirm that it has handled all earlier frames of this connection.
+/// Asks the receiver to confirm that it has handled all earlier frames of this connection. Also serves as the
+/// payload of a link probe.
 const FRAME_FENCE: u8 = b'B';
 /// The confirmation, on the same connection and with the payload of the fence.
 const FRAME_FENCE_PASSED: u8 = b'b';
@@ -192,6 +194,7 @@ impl RaftThreadHandle {
             last_snapshot_warning_us: 0,
             last_conn_id: 0,
             snapshots_received: 0,
+            incoming_snapshots: Vec::new(),
         };
         let thread =
             std::thread::Builder::new().name("aikv-peers".to_owned()).spawn(|| standby::run(thread))?;
@@ -276,6 +279,7 @@ struct RaftThread {
     last_snapshot_warning_us: u64,
     last_conn_id: usize,
     snapshots_received: u64,
+    incoming_snapshots: Vec<Weak<IncomingSnapshot>>,
 }
 
 /// Logs a pause that is too long for the election timeout, so that an operator can explain a failover.
@@ -415,6 +419,9 @@ impl RaftThread {
         for (node_id, message) in output.messages.drain(..) {
             self.send_when_read(node_id, message);
         }
+        for node_id in output.probes.drain(..) {
+            self.start_link_probe(node_id);
+        }
         for line in output.log_warnings.drain(..) {
             log::warn!("{line}");
         }
@@ -472,6 +479,7 @@ impl RaftDriver for Pass<'_> {
         thread.raft_status.vitals.report_fsync_time(aikv_cluster::wal::latest_fsync_time_us());
         thread.publish_connection_count();
         thread.reconcile_addresses(now_us);
+        thread.report_incoming_snapshots(now_us);
     }
 
     fn receive_messages(&mut self, output: &mut MultiRaftReady) {

@@ -15,6 +15,8 @@ use bytes::Bytes;
 use std::fs::File;
 use std::io::{self, ErrorKind, Read, Write};
 use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 /// Timeout for transferring one chunk of a snapshot.
@@ -26,7 +28,26 @@ const CHUNK_BYTES: usize = 256 * 1024;
 /// The empty frame with which the receiver confirms a snapshot.
 const RECEIPT: [u8; 5] = [1, 0, 0, 0, FRAME_SNAPSHOT_END];
 
+/// The progress of a thread that receives a snapshot.
+pub(super) struct IncomingSnapshot {
+    sender: NodeId,
+    /// Since when the thread has waited for the network, as the time since boot. [`u64::MAX`] while it works
+    /// or waits for its disk.
+    waiting_since_us: AtomicU64,
+}
+
 impl RaftThread {
+    /// Lets the leaders know that their snapshots make progress, so that they do not count as lost.
+    pub(super) fn report_incoming_snapshots(&mut self, now_us: u64) {
+        const RECENT_US: u64 = 200_000;
+        self.incoming_snapshots.retain(|incoming| incoming.strong_count() > 0);
+        for incoming in self.incoming_snapshots.iter().filter_map(Weak::upgrade) {
+            if now_us.saturating_sub(incoming.waiting_since_us.load(Relaxed)) < RECENT_US {
+                self.multi_raft.on_partial_delivery(&incoming.sender);
+            }
+        }
+    }
+
     /// Moves a connection to a separate thread once a snapshot starts to arrive on it. Writing the snapshot
     /// to disk can be slow, and must not block the Raft thread.
     pub(super) fn receive_snapshot(&mut self, id: usize, first: Bytes) -> io::Result<()> {
@@ -35,7 +56,10 @@ impl RaftThread {
         self.snapshots_received += 1;
         let path = self.dir.join(format!("received-{}-{}.rdb", boot_time_us(), self.snapshots_received));
         let (thread_sender, should_warn) = (self.thread_sender.clone(), self.should_warn_about_snapshot());
-        let work = move || match receive_snapshot(&mut conn, &first, &path) {
+        let incoming =
+            Arc::new(IncomingSnapshot { sender: conn.node_id.clone(), waiting_since_us: u64::MAX.into() });
+        self.incoming_snapshots.push(Arc::downgrade(&incoming));
+        let work = move || match receive_snapshot(&mut conn, &first, &path, &incoming) {
             Ok(message) => thread_sender.send(RaftThreadMsg::SnapshotReceived(Box::new(conn), message)),
             Err(error) => {
                 if should_warn {
@@ -130,14 +154,23 @@ fn wait_for_receipt(conn: &mut impl Read) -> io::Result<()> {
 
 /// Receives the rest of a snapshot after its `first` chunk, writes it to `path` and fsyncs it. Returns the
 /// Raft message that followed the file, after changing the message to refer to `path`.
-fn receive_snapshot(conn: &mut NodeConn, first: &[u8], path: &Path) -> io::Result<ClusterMessage> {
+fn receive_snapshot(
+    conn: &mut NodeConn,
+    first: &[u8],
+    path: &Path,
+    incoming: &IncomingSnapshot,
+) -> io::Result<ClusterMessage> {
     conn.set_blocking(CHUNK_TIMEOUT)?;
     let mut file = File::create(path).map_err(error_at("create", path))?;
     file.write_all(first).map_err(error_at("write", path))?;
     let mut buffer = vec![0; CHUNK_BYTES];
     loop {
         match conn.take_frame()? {
-            None => drop(conn.receive(&mut buffer)?),
+            None => {
+                incoming.waiting_since_us.store(boot_time_us(), Relaxed);
+                conn.receive(&mut buffer)?;
+                incoming.waiting_since_us.store(u64::MAX, Relaxed);
+            }
             Some((FRAME_SNAPSHOT_CHUNK, chunk)) => file.write_all(&chunk).map_err(error_at("write", path))?,
             Some((FRAME_SNAPSHOT_END, bytes)) => {
                 let Some(ClusterMessage::Raft { group_id, envelope: mut message }) =

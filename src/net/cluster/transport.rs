@@ -1,6 +1,8 @@
 //! The Raft thread's connections to other nodes: accepting, dialing, choosing a connection for each message,
 //! and receiving.
 
+mod link_probe;
+
 use super::connection::{ConnState, NodeConn, sender_of_hello};
 use super::send_queue::IDLE_CAPACITY_MAX;
 use super::{
@@ -41,8 +43,13 @@ impl RaftThread {
     /// minutes.
     pub(super) fn time_out_handshakes(&mut self, now_us: u64) {
         let timeout_us = self.multi_raft.timing().scale(HANDSHAKE_TIMEOUT_US);
-        let has_timed_out =
-            |conn: &NodeConn| conn.state != ConnState::Open && now_us > conn.created_us + timeout_us;
+        let has_timed_out = |conn: &NodeConn| {
+            if conn.is_probe {
+                now_us > conn.created_us + timeout_us.max(link_probe::PROBE_TIMEOUT_US)
+            } else {
+                !conn.is_open() && now_us > conn.created_us + timeout_us
+            }
+        };
         let timed_out: Vec<usize> =
             self.connections.iter().filter(|(_, conn)| has_timed_out(conn)).map(|(id, _)| *id).collect();
         for id in timed_out {
@@ -63,14 +70,16 @@ impl RaftThread {
     }
 
     pub(super) fn publish_connection_count(&self) {
-        let open = self.connections.values().filter(|conn| conn.state == ConnState::Open).count();
+        // An incoming probe is known only by its lack of messages.
+        let is_link = |conn: &&NodeConn| conn.last_message_us.is_some() || (conn.dialed && !conn.is_probe);
+        let open = self.connections.values().filter(|conn| conn.is_open()).filter(is_link).count();
         self.raft_status.connections.store(open as u64, Ordering::Relaxed);
     }
 
     pub(super) fn accept(&mut self) {
         while let Some(stream) = self.listener.accept() {
             self.limit_unauthenticated();
-            self.register(NodeConn::accepted(stream));
+            let _dialed_again = self.register(NodeConn::accepted(stream));
         }
     }
 
@@ -110,17 +119,19 @@ impl RaftThread {
         }
     }
 
-    fn register(&mut self, mut conn: NodeConn) -> Option<usize> {
+    fn register(&mut self, mut conn: NodeConn) -> io::Result<usize> {
         // Errors are ignored here. The first read detects a closed connection.
         if let Some(tcp) = conn.stream.tcp() {
             let _gone = tcp.set_nodelay(true);
         }
-        self.set_tcp_timeout(&conn);
+        if !conn.is_probe {
+            self.set_tcp_timeout(&conn);
+        }
         self.last_conn_id += 1;
         let both = Interest::READABLE | Interest::WRITABLE;
-        self.poll.registry().register(conn.stream.source(), Token(self.last_conn_id), both).ok()?;
+        self.poll.registry().register(conn.stream.source(), Token(self.last_conn_id), both)?;
         self.connections.insert(self.last_conn_id, conn);
-        Some(self.last_conn_id)
+        Ok(self.last_conn_id)
     }
 
     /// Returns the ID of the connection of the given class to a node, dialing one if needed. Returns `None`
@@ -135,14 +146,18 @@ impl RaftThread {
             return None;
         }
         dial_at_us.insert(node_id.clone(), now_us + REDIAL_INTERVAL_US);
-        self.secret_of(node_id)?;
-        let address = self.address_of(node_id)?;
-        let source = loopback_alias(self.listener.ips().iter().copied(), address.ip());
-        let mut conn = NodeConn::dial(address, source, node_id.clone(), &self.tls).ok()?;
+        let mut conn = self.dial(node_id).ok()?;
         conn.one_way = class == BULK;
-        let id = self.register(conn)?;
+        let id = self.register(conn).ok()?;
         self.pools[class].connections.insert(node_id.clone(), id);
         Some(id)
+    }
+
+    fn dial(&mut self, node_id: &NodeId) -> io::Result<NodeConn> {
+        let address = self.secret_of(node_id).and_then(|_| self.address_of(node_id));
+        let address = address.ok_or_else(|| io::Error::other("the address is unknown"))?;
+        let source = loopback_alias(self.listener.ips().iter().copied(), address.ip());
+        NodeConn::dial(address, source, node_id.clone(), &self.tls)
     }
 
     /// Chooses the connection for a message.
@@ -231,7 +246,10 @@ impl RaftThread {
             match conn.flush() {
                 Ok(true) => self.serve_again(id),
                 Ok(false) => {}
-                Err(_) => self.close(id, None),
+                Err(error) => {
+                    let cause = conn.is_probe.then_some(&error);
+                    self.close(id, cause);
+                }
             }
         }
     }
@@ -247,6 +265,9 @@ impl RaftThread {
     }
 
     pub(super) fn close(&mut self, id: usize, cause: Option<&io::Error>) {
+        if self.connections.get(&id).is_some_and(|conn| conn.is_probe) {
+            return self.end_link_probe(id, Err(cause));
+        }
         self.reroute_before_close(id);
         let Some(mut conn) = self.connections.remove(&id) else { return };
         if let Some(error) = cause {
@@ -323,7 +344,7 @@ impl RaftThread {
 
     /// Makes an admitted connection available for sending, and records the address that it announced.
     fn start_using(&mut self, id: usize) {
-        let Some(conn) = self.connections.get(&id) else { return };
+        let Some(conn) = self.connections.get(&id).filter(|conn| !conn.is_probe) else { return };
         if conn.one_way {
             return self.on_bulk_opened(id);
         }
@@ -355,7 +376,15 @@ impl RaftThread {
                 }
                 continue;
             }
-            let Some((kind, bytes)) = conn.take_frame()? else { return Ok(()) };
+            let Some((kind, bytes)) = conn.take_frame()? else {
+                if conn
+                    .take_partial_progress()
+                    .is_some_and(|kind| kind != FRAME_FENCE && kind != FRAME_FENCE_PASSED)
+                {
+                    self.multi_raft.on_partial_delivery(&conn.node_id);
+                }
+                return Ok(());
+            };
             let node_id = conn.node_id.clone();
             if kind == FRAME_MESSAGE {
                 conn.last_message_us = Some(now_us);
@@ -381,6 +410,7 @@ impl RaftThread {
                     None => {}
                 },
                 FRAME_FENCE => self.push_short_frame(id, FRAME_FENCE_PASSED, &bytes),
+                FRAME_FENCE_PASSED if conn.is_probe => self.end_link_probe(id, Ok(())),
                 FRAME_FENCE_PASSED => self.on_fence_passed(&node_id, &bytes),
                 FRAME_SNAPSHOT_CHUNK => return self.receive_snapshot(id, bytes),
                 FRAME_RELAY => return self.receive_relay(id, &bytes),

@@ -48,6 +48,13 @@ pub(crate) fn node_risks(node: &ClusterState) -> Vec<Warning> {
             "node {receiver} gets no messages from node {sender}; check the path to its cluster-port"
         )));
     }
+    for (Link { receiver, sender }, error) in health.failed_dials() {
+        let [receiver, sender] = [receiver, sender].map(|node_id| node_name(node.topology(), &node_id));
+        risks.push(WarningKind::BrokenLink.warn(format!(
+            "node {sender} cannot connect to the cluster-port of node {receiver}: {error}; check the \
+             firewall, the MTU and the certificates"
+        )));
+    }
     for (node_id, reason) in &health.unfit_nodes {
         let name = node_name(node.topology(), node_id);
         let text = format!("node {name} is unfit to lead, because {reason}; correct that on the node");
@@ -64,12 +71,20 @@ pub(crate) fn node_risks(node: &ClusterState) -> Vec<Warning> {
 pub(super) fn impaired_nodes(node: &ClusterState) -> Vec<Warning> {
     let health = node.raft_status.health();
     let members = health.groups.values().flat_map(|group| &group.members);
-    let impaired: BTreeMap<String, &str> = members
+    let impaired: BTreeMap<String, MemberState> = members
         .filter(|member| member.state != MemberState::Online)
-        .map(|member| (node_name(node.topology(), &member.node_id), member.state.name()))
+        .map(|member| (node_name(node.topology(), &member.node_id), member.state))
         .collect();
-    let texts = impaired.iter().map(|(name, state)| format!("node {name} is {state}; see its server log"));
-    texts.map(|text| WarningKind::NodeImpaired.warn(text)).collect()
+    let warn = |(name, state): (String, MemberState)| {
+        let advice = match state {
+            MemberState::Starved => {
+                "it gets heartbeats but no entries, so check the MTU on its path to the leader"
+            }
+            _ => "see its server log",
+        };
+        WarningKind::NodeImpaired.warn(format!("node {name} is {}; {advice}", state.name()))
+    };
+    impaired.into_iter().map(warn).collect()
 }
 
 #[cfg(test)]

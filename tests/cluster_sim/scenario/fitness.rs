@@ -8,10 +8,10 @@ use super::run_in_world;
 use crate::run_seeds;
 use crate::world::faults::Direction;
 use crate::world::outages::Outage;
-use crate::world::world;
+use crate::world::{World, world};
 use std::collections::BTreeSet;
 
-fn has_risk(idx: usize, text: &str) -> bool {
+pub fn has_risk(idx: usize, text: &str) -> bool {
     let is_risk = |line: &str| line.starts_with("risk:") && line.contains(text);
     call(idx, &["CLUSTER", "RAFT"]).is_ok_and(|raft| raft.text().lines().any(is_risk))
 }
@@ -26,7 +26,7 @@ pub fn warnings(idx: usize) -> BTreeSet<String> {
 }
 
 /// Waits until node 0 has exactly these warnings.
-fn expect_warnings(expected: &[&str]) -> Result<(), String> {
+pub fn expect_warnings(expected: &[&str]) -> Result<(), String> {
     let expected = BTreeSet::from_iter(expected.iter().map(|kind| (*kind).to_owned()));
     expect_within(10_000, "warnings", || warnings(0) == expected)
         .map_err(|error| format!("node 0 has {:?}, not {expected:?}: {error}", warnings(0)))
@@ -79,7 +79,7 @@ fn open_slot_and_stalled_migration_are_reported_after_a_minute() {
 }
 
 /// Waits until all nodes report that the shard tolerates this many failures.
-fn expect_tolerance(failures: usize) -> Result<(), String> {
+pub fn expect_tolerance(failures: usize) -> Result<(), String> {
     let is_expected =
         |line: &str| line.contains("slots=16384") && line.ends_with(&format!("tolerated={failures}"));
     expect_within(5_000, "tolerance", || {
@@ -334,10 +334,7 @@ fn node_with_priority_zero_leads_instead_of_an_unfit_or_stuck_one() {
 fn settings_that_differ_for_minutes_are_reported_without_their_values() {
     run_seeds(1, |seed| {
         run_in_world(seed, &layout(1, 3, true), &|config, size| {
-            // Within minutes, the clocks would drift apart, which causes another warning.
-            for idx in 0..size {
-                world(|world| world.nodes[idx].clock_rate = 1000);
-            }
+            world(World::stop_clock_drift);
             start_cluster(seed, config, size)?;
             call(2, &["CONFIG", "SET", "maxmemory-policy", "allkeys-lru", "loglevel", "debug"])?;
             call(2, &["CONFIG", "SET", "protected-mode", "no"])?;

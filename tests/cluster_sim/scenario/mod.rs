@@ -8,6 +8,7 @@ pub mod failures;
 mod fitness;
 mod forming;
 mod halts;
+mod links;
 mod liveness;
 mod operator;
 mod promises;

@@ -147,7 +147,8 @@ fn start_op(connection: &mut Connection) -> usize {
 /// Picks what must be known before the nodes start.
 fn pick_features(is_ha_mode: bool) {
     let options = pick_some(if is_ha_mode { HA_OPTIONS } else { SHARD_OPTIONS });
-    let mut faults = Vec::from_iter(COMMON_FAULTS.into_iter().filter(|_| random(2) == 0));
+    let faults = COMMON_FAULTS.into_iter().chain([Fault::ClosedPort, Fault::SmallMtu]);
+    let mut faults = Vec::from_iter(faults.filter(|_| random(2) == 0));
     faults.push(Fault::Reconnect);
     let (skips_ticks, has_relays, loses_majority) = (random(2) == 0, random(2) == 0, random(2) == 0);
     world(|world| {

@@ -19,6 +19,8 @@ pub enum Direction {
 pub enum Fault {
     Isolate(Direction),
     Partition,
+    ClosedPort,
+    SmallMtu,
     Reconnect,
     Kill,
     PowerLoss,
@@ -88,7 +90,13 @@ impl World {
                     }
                 }
             }
-            Fault::Reconnect => self.network.cut_links.clear(),
+            Fault::ClosedPort => self.close_cluster_port(victim),
+            Fault::SmallMtu => self.network.small_mtu = Some(victim),
+            Fault::Reconnect => {
+                self.network.cut_links.clear();
+                self.network.blocked_dials.clear();
+                self.network.small_mtu = None;
+            }
             Fault::Kill => {
                 self.kill(victim);
                 self.boot_after(victim, 700_000);
@@ -146,6 +154,17 @@ impl World {
                 self.network.cut_links.insert((other, idx));
             }
         }
+    }
+
+    /// Must run before the nodes start. Within minutes, drifting clocks would cause a warning.
+    pub fn stop_clock_drift(&mut self) {
+        for node in &mut self.nodes {
+            node.clock_rate = 1000;
+        }
+    }
+
+    pub fn close_cluster_port(&mut self, idx: usize) {
+        self.network.blocked_dials.extend((0..self.nodes.len()).map(|other| (other, idx)));
     }
 
     pub fn heal(&mut self) {

@@ -61,7 +61,8 @@ impl World {
 
     /// Returns the node that listens at `address`, if `idx` knows its secret.
     fn authenticate(&self, idx: usize, address: SocketAddr) -> Option<usize> {
-        let to = self.node_at(&address.ip().to_string()).filter(|to| self.nodes[*to].raft.is_some())?;
+        let to = self.node_at(&address.ip().to_string()).filter(|to| self.nodes[*to].raft.is_some());
+        let to = to.filter(|to| self.can_dial(idx, *to))?;
         let node_id = &self.nodes[to].node_id;
         let listed = self.topology_of(idx)?.contact(node_id).map(|contact| contact.secret);
         let secret = listed.or_else(|| self.nodes[idx].links.introduced.get(node_id).cloned())?;
@@ -108,6 +109,23 @@ impl World {
             return Some(ProbeResult::AtRecorded);
         }
         answers(change.observed).then_some(ProbeResult::AtObserved)
+    }
+
+    pub(super) fn can_dial(&self, from: usize, to: usize) -> bool {
+        !self.network.blocked_dials.contains(&(from, to))
+    }
+
+    pub(super) fn loses_large_packets(&self, from: usize, to: usize) -> bool {
+        self.network.small_mtu.is_some_and(|idx| idx == from || idx == to)
+    }
+
+    /// Answers a link probe at once.
+    pub(super) fn probe_link(&mut self, idx: usize, node_id: NodeId) {
+        let to = self.nodes.iter().position(|node| node.node_id == node_id && node.raft.is_some());
+        let passes =
+            |to| self.can_dial(idx, to) && self.can_reach(idx, to) && !self.loses_large_packets(idx, to);
+        let result = if to.is_some_and(passes) { Ok(()) } else { Err("timed out".to_owned()) };
+        self.nodes[idx].raft.as_mut().expect("the Raft thread runs").on_probe_result(node_id, result);
     }
 
     /// Passes a message to the address book and to the Raft groups of a node.

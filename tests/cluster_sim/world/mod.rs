@@ -161,7 +161,7 @@ pub struct SimNode {
     pub exits: u32,
     clock: Clock,
     /// Clock speed in thousandths of real time.
-    pub clock_rate: u64,
+    clock_rate: u64,
     /// `None` while the server runs an iteration or is down.
     // Both are large, and every event moves one of them out of the node and back. Boxing avoids the copies.
     server: Option<Box<SimServer>>,
@@ -217,6 +217,10 @@ pub struct Traffic {
 #[derive(Default)]
 pub struct Network {
     pub cut_links: BTreeSet<(usize, usize)>,
+    /// The first node cannot open new connections to the second. Open connections keep working.
+    pub blocked_dials: BTreeSet<(usize, usize)>,
+    /// Large messages and snapshots from or to this node are lost, as with a wrong MTU.
+    pub small_mtu: Option<usize>,
     /// Messages from the first node to the second take 20 ms longer.
     pub slow_link: Option<(usize, usize)>,
     pub loss_rate: u64,

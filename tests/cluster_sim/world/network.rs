@@ -9,6 +9,12 @@ use aikv_cluster::message::ClusterMessage;
 use aikv_cluster::multi_raft::LocalInput;
 use std::path::PathBuf;
 
+fn fits_small_mtu(message: &ClusterMessage) -> bool {
+    let is_snapshot =
+        matches!(message, ClusterMessage::Raft { envelope, .. } if envelope.snapshot_data().is_some());
+    !is_snapshot && message.encode().to_vec().len() < 1_400
+}
+
 impl World {
     /// Returns true if two nodes can communicate in both directions.
     pub fn can_reach(&self, from: usize, to: usize) -> bool {
@@ -36,6 +42,7 @@ impl World {
         }
         let to = self.link_to(idx, node_id).filter(|to| !self.network.cut_links.contains(&(idx, *to)));
         let to = to.filter(|_| self.rng.below(1000) >= self.network.loss_rate);
+        let mut to = to.filter(|to| !self.loses_large_packets(idx, *to) || fits_small_mtu(&message));
         let mut after = self.distance_us + 80 + self.rng.below(150);
         after += to.and_then(|to| self.link_us.get(&(idx, to))).unwrap_or(&0);
         if to.is_some_and(|to| self.network.slow_link == Some((idx, to))) {
@@ -44,8 +51,10 @@ impl World {
         if let ClusterMessage::Raft { group_id, envelope } = &mut message
             && let Some(data) = envelope.snapshot_data()
         {
+            let needs_dial = !group_id.is_meta() && !data.is_empty();
+            to = to.filter(|to| !needs_dial || self.can_dial(idx, *to));
             let mut succeeded = to.is_some();
-            if !group_id.is_meta() && !data.is_empty() {
+            if needs_dial {
                 let path = PathBuf::from(String::from_utf8_lossy(data).into_owned());
                 self.file_count += 1;
                 let copy = self.dir.join(format!("received-{}.rdb", self.file_count));

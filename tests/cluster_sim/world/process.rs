@@ -397,6 +397,9 @@ impl World {
         for (node_id, message) in ready.messages.drain(..) {
             self.send(idx, &node_id, message);
         }
+        for node_id in ready.probes.drain(..) {
+            self.probe_link(idx, node_id);
+        }
         for line in ready.log_lines.drain(..).chain(ready.log_warnings.drain(..)) {
             self.log_trace(|| format!("node {idx}: {line}"));
             self.stats.elections += u64::from(line.starts_with("Elected leader of shard"));

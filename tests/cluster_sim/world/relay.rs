@@ -197,7 +197,8 @@ impl World {
         }
         let to =
             self.nodes.iter().position(|node| leader.as_ref().is_some_and(|(_, id)| *id == node.node_id));
-        if let Some(to) = to.filter(|to| self.nodes[*to].up && !dialed.is_empty()) {
+        if let Some(to) = to.filter(|to| self.nodes[*to].up && !dialed.is_empty() && self.can_dial(idx, *to))
+        {
             let arrival =
                 |Dialed { link, preamble }| Arrival::FromFollower { node_id: from.clone(), link, preamble };
             self.nodes[to].input.arrivals.extend(dialed.into_iter().map(arrival));

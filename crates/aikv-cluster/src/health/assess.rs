@@ -1,7 +1,8 @@
 //! Derives the state of a Raft group from the topology and the reports of its members.
 
 use super::{
-    GroupHealth, MemberHealth, MemberReport, MemberState, NodeReport, RaftRole, SLOW_FSYNC_MS, node_name,
+    GroupHealth, LinkReport, MemberHealth, MemberReport, MemberState, NodeReport, RaftRole, SLOW_FSYNC_MS,
+    node_name,
 };
 use crate::ids::{GroupId, MemberId, NodeId};
 use crate::topology::Topology;
@@ -134,14 +135,21 @@ impl<'a> GroupView<'a> {
         let leader_id = recent().filter(|report| report.term == term).find_map(|report| report.leader);
         let leader_report = recent().find(|report| report.term == term && report.role == RaftRole::Leader);
         let voters = leader_report.or(newest).map(|report| &report.voters);
+        let is_voter = |member: &Member<'_>| voters.is_none_or(|voters| voters.contains(&member.id));
+        let running_voters =
+            Vec::from_iter(self.members.iter().filter(|it| is_voter(it) && it.node.is_some()));
+        let leader_links = self.members.iter().find(|it| leader_report.is_some_and(|r| r.member_id == it.id));
+        let leader_links = leader_links.and_then(|leader| leader.node?.links.as_ref());
         let health = |member: &Member<'_>| MemberHealth {
             node_id: member.node_id.clone(),
-            is_voter: voters.is_none_or(|voters| voters.contains(&member.id)),
+            is_voter: is_voter(member),
+            failed_dialers: failed_dialers(member, &running_voters),
+            is_undialable: !self.topology.mode.is_sharded() && is_undialable(member, &running_voters),
             is_witness: member.is_witness,
             can_take_over: !member.is_witness && !self.is_no_failover(member),
             silent_nodes: member.node.map(|node| node.silent_nodes.clone()).unwrap_or_default(),
             is_stopping: member.node.is_some_and(|node| node.is_stopping),
-            state: member_state(member, leader_report),
+            state: member_state(member, leader_report, leader_links),
             lag_entries: leader_report.and_then(|leader| leader.lag_entries.get(&member.id).copied()),
             priority: member.priority,
             report: member.report.cloned(),
@@ -151,18 +159,6 @@ impl<'a> GroupView<'a> {
             |member: &&Member<'_>| member.is_listed || voters.is_some_and(|ids| ids.contains(&member.id));
         let unknown_voters =
             voters.into_iter().flatten().filter(|id| self.members.iter().all(|m| m.id != **id));
-        let unknown_voter = |id: &MemberId| MemberHealth {
-            node_id: format!("member-{id:x}").into(),
-            is_voter: true,
-            is_witness: !self.group_id.is_meta(),
-            can_take_over: false,
-            silent_nodes: BTreeSet::new(),
-            is_stopping: false,
-            state: MemberState::Unreachable,
-            lag_entries: None,
-            priority: None,
-            report: None,
-        };
         let mut health = GroupHealth {
             term,
             leader: leader.map(|member| member.node_id.clone()),
@@ -171,12 +167,30 @@ impl<'a> GroupView<'a> {
                 .iter()
                 .filter(is_member)
                 .map(health)
-                .chain(unknown_voters.map(unknown_voter))
+                .chain(unknown_voters.map(|id| self.unknown_voter(*id)))
                 .collect(),
             waiting_for: None,
         };
         health.waiting_for = (!is_up).then(|| self.waiting_for(&health, is_meta_up));
         health
+    }
+
+    /// Describes a voter whose node is not known.
+    fn unknown_voter(&self, id: MemberId) -> MemberHealth {
+        MemberHealth {
+            node_id: format!("member-{id:x}").into(),
+            is_voter: true,
+            is_witness: !self.group_id.is_meta(),
+            can_take_over: false,
+            silent_nodes: BTreeSet::new(),
+            failed_dialers: BTreeSet::new(),
+            is_undialable: false,
+            is_stopping: false,
+            state: MemberState::Unreachable,
+            lag_entries: None,
+            priority: None,
+            report: None,
+        }
     }
 
     /// The option affects neither the metadata group nor the reelection of the recorded primary.
@@ -228,10 +242,24 @@ impl<'a> GroupView<'a> {
     }
 }
 
+fn failed_dialers(target: &Member<'_>, running_voters: &[&Member<'_>]) -> BTreeSet<NodeId> {
+    let fails = |voter: &&&Member<'_>| voter.node.is_some_and(|node| node.cannot_dial(target.node_id));
+    running_voters.iter().filter(fails).map(|voter| voter.node_id.clone()).collect()
+}
+
+fn is_undialable(target: &Member<'_>, running_voters: &[&Member<'_>]) -> bool {
+    let others = running_voters.iter().filter(|voter| voter.node_id != target.node_id).count();
+    others > 0 && failed_dialers(target, running_voters).len() == others
+}
+
 /// Returns a member's state. If the leader has sent a report, that report determines whether the member is
 /// reachable, because only the leader's links matter for the quorum. A new leader has received no responses
 /// yet, so a member's own report also counts then.
-fn member_state(member: &Member<'_>, leader: Option<&MemberReport>) -> MemberState {
+fn member_state(
+    member: &Member<'_>,
+    leader: Option<&MemberReport>,
+    leader_links: Option<&LinkReport>,
+) -> MemberState {
     let report = member.recent_report();
     let is_reachable = leader.map_or(report.is_some(), |leader| {
         let is_known = report.is_some() || leader.voters.contains(&member.id);
@@ -243,6 +271,9 @@ fn member_state(member: &Member<'_>, leader: Option<&MemberReport>) -> MemberSta
         _ if !is_reachable => MemberState::Unreachable,
         Some(report) if report.is_stuck => MemberState::Stuck,
         Some(report) if report.halted_index.is_some() => MemberState::Halted,
+        _ if leader_links.is_some_and(|links| links.starved_members.contains(&member.id)) => {
+            MemberState::Starved
+        }
         Some(report) if report.is_recovering => MemberState::Recovering,
         Some(_) if member.is_loading => MemberState::Loading,
         Some(report) if report.is_disk_full => MemberState::DiskFull,

@@ -19,6 +19,9 @@ pub enum Unfitness {
     /// The whole cluster would serve anonymous clients, or deny all remote clients in protected mode.
     #[error("its default user needs no password, unlike that of another node")]
     NoPassword,
+    /// The followers could relay no new clients to it.
+    #[error("no other node can connect to its cluster-port")]
+    Undialable,
 }
 
 /// The state of the `default` user on one node of an HA cluster.
@@ -67,6 +70,7 @@ impl Fitness {
                 Some(user) if has_password && !user.needs_password => {
                     (Unfitness::NoPassword, user.is_current && has_current_password)
                 }
+                _ if health.is_undialable(node_id) => (Unfitness::Undialable, true),
                 _ => return None,
             };
             let earlier = self.suspicions.get(node_id).filter(|old| is_current && old.reason == reason);
@@ -95,6 +99,7 @@ impl Fitness {
             let advice = match reason {
                 Unfitness::Clock => "Synchronize the clocks with NTP",
                 Unfitness::NoPassword => "Give all nodes the same requirepass or aclfile",
+                Unfitness::Undialable => "Check its firewall and its certificate",
             };
             let name = node_name(topology, node_id);
             log.warnings.push(format!("Node {name} is unfit to lead, because {reason}. {advice}"));

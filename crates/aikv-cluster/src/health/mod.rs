@@ -10,12 +10,14 @@
 //! - `departure`: checks whether a node may leave.
 //! - `fitness`: finds the nodes that should not lead.
 //! - `monitor`: keeps the reports and logs the changes.
+//! - `probes`: checks that new connections can be made.
 
 mod assess;
 mod clock_skew;
 mod departure;
 mod fitness;
 mod monitor;
+mod probes;
 #[cfg(test)]
 mod tests;
 
@@ -24,6 +26,8 @@ pub use departure::{Departure, DepartureError, LeaveError};
 pub(crate) use fitness::Fitness;
 pub use fitness::{DefaultUser, Unfitness};
 pub(crate) use monitor::{HealthLog, HealthMonitor};
+pub(crate) use probes::LinkProbes;
+pub use probes::{PROBE_BYTES, ProbeFailure};
 
 use crate::ids::{GroupId, LogIndex, MemberId, NodeId, ShardId, Term};
 use crate::topology::Topology;
@@ -107,7 +111,7 @@ pub struct MemberReport {
 
 /// The message that a node periodically sends to all others. Reports are most of the traffic of an idle
 /// cluster, so they are encoded with `postcard`, which identifies fields by their position. Never change the
-/// fields of this type or of its parts. A later release appends a second struct, which this release ignores.
+/// fields of this type or of its parts. A later release appends another struct, which this release ignores.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeReport {
     /// The metadata member, the data member, and then the witnesses.
@@ -139,6 +143,32 @@ pub struct NodeReport {
     pub versions: Option<NodeVersions>,
     /// The node's data lags so far that it redirects READONLY reads, as a new replica does.
     pub is_behind: bool,
+    /// The second struct of the encoding. `None` if the node's build does not send it.
+    #[serde(skip)]
+    pub links: Option<LinkReport>,
+}
+
+impl NodeReport {
+    /// Returns how this node's latest probes of `target` have failed, or `None` if the last one has passed.
+    pub(crate) fn probe_failure(&self, target: &NodeId) -> Option<&ProbeFailure> {
+        self.links.as_ref()?.probe_failures.get(target)
+    }
+
+    fn cannot_dial(&self, target: &NodeId) -> bool {
+        self.probe_failure(target).is_some_and(ProbeFailure::is_lasting)
+    }
+}
+
+/// What a node has found out about its links to other nodes.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LinkReport {
+    /// The nodes whose last probe has failed.
+    pub(crate) probe_failures: BTreeMap<NodeId, ProbeFailure>,
+    /// The local members that have just received part of a message or snapshot from their leader, or that
+    /// wait for their own disk or state machine. The network is not what holds these members up.
+    pub(crate) receiving_members: BTreeSet<MemberId>,
+    /// The members of this node's groups that it leads, and that receive no entries from it.
+    pub(crate) starved_members: BTreeSet<MemberId>,
 }
 
 /// One member of a group.
@@ -154,6 +184,11 @@ pub struct MemberHealth {
     can_take_over: bool,
     /// See [`NodeReport::silent_nodes`]. Empty without a recent report.
     silent_nodes: BTreeSet<NodeId>,
+    /// The other members that cannot open a connection to this member's node.
+    failed_dialers: BTreeSet<NodeId>,
+    /// In HA mode, no other running voter can open a connection to this member's node. As the leader, the
+    /// node would get no relayed clients.
+    pub(crate) is_undialable: bool,
     /// The member still works, but its node is shutting down.
     pub is_stopping: bool,
     /// Whether the member is working, or why it is not.
@@ -168,7 +203,10 @@ pub struct MemberHealth {
 
 impl MemberHealth {
     fn is_cut_from(&self, other: &MemberHealth) -> bool {
-        self.silent_nodes.contains(&other.node_id) || other.silent_nodes.contains(&self.node_id)
+        // Raft needs only one connection between two nodes, whichever of them dials.
+        self.silent_nodes.contains(&other.node_id)
+            || other.silent_nodes.contains(&self.node_id)
+            || (self.failed_dialers.contains(&other.node_id) && other.failed_dialers.contains(&self.node_id))
     }
 
     /// Returns true if the member works, and has a dataset that follows the log.
@@ -194,6 +232,8 @@ pub enum MemberState {
     Stuck,
     /// The member could not apply a committed entry. It only votes and stores the log.
     Halted,
+    /// The member responds to heartbeats, but the entries that it lacks do not reach it.
+    Starved,
     /// There is no contact with the member.
     Unreachable,
 }
@@ -209,13 +249,15 @@ impl MemberState {
             MemberState::DiskFull => "disk-full",
             MemberState::Stuck => "stuck",
             MemberState::Halted => "halted",
+            MemberState::Starved => "starved",
             MemberState::Unreachable => "unreachable",
         }
     }
 
     /// Returns true if a voter in this state counts toward a quorum.
     fn is_available(self) -> bool {
-        !matches!(self, MemberState::DiskStalled | MemberState::Stuck | MemberState::Unreachable)
+        use MemberState::{DiskStalled, Starved, Stuck, Unreachable};
+        !matches!(self, DiskStalled | Stuck | Starved | Unreachable)
     }
 }
 
@@ -275,22 +317,33 @@ impl GroupHealth {
         })
     }
 
-    /// Returns intact voters that all reach each other. One voter that reaches a quorum is not enough for an
-    /// election, because another one may have a newer log.
+    /// Returns the intact voters that the group can rely on after a failure.
     fn dependable_voters(&self) -> Vec<&MemberHealth> {
         let is_intact = |member: &&MemberHealth| {
-            !member.is_stopping && !matches!(member.state, MemberState::Recovering | MemberState::Halted)
+            !member.is_stopping
+                && !member.is_undialable
+                && !matches!(member.state, MemberState::Recovering | MemberState::Halted)
         };
-        let mut voters: Vec<_> = self.available_voters().filter(is_intact).collect();
-        loop {
-            let cuts = |index: usize| voters.iter().filter(|other| voters[index].is_cut_from(other)).count();
-            let cut_off = (0..voters.len()).filter(|index| cuts(*index) > 0);
-            let Some(worst) = cut_off.max_by_key(|index| (cuts(*index), !voters[*index].can_take_over))
-            else {
-                return voters;
-            };
-            voters.remove(worst);
-        }
+        connected_subset(self.available_voters().filter(is_intact).collect())
+    }
+
+    /// Returns true if no node can dial the member `id`, and another follower could take over instead.
+    pub(crate) fn has_dialable_alternative_to(&self, id: MemberId) -> bool {
+        let is_named = |member: &MemberHealth| member.report.as_ref().is_some_and(|it| it.member_id == id);
+        let is_alternative =
+            |voter: &&MemberHealth| voter.can_take_over && Some(&voter.node_id) != self.leader.as_ref();
+        self.members.iter().any(|member| member.is_undialable && is_named(member))
+            && self.dependable_voters().iter().any(is_alternative)
+    }
+
+    /// Returns true if the followers could elect one of them. They may be starved by the current leader.
+    pub(crate) fn can_replace_leader(&self) -> bool {
+        let is_follower = |voter: &&MemberHealth| {
+            Some(&voter.node_id) != self.leader.as_ref()
+                && (voter.state.is_available() || voter.state == MemberState::Starved)
+        };
+        let followers = connected_subset(self.voters().filter(is_follower).collect());
+        followers.len() >= self.quorum() && followers.iter().any(|voter| voter.can_take_over)
     }
 
     /// Returns how many more nodes may fail, in the worst case, without stopping the group. The group needs a
@@ -299,6 +352,19 @@ impl GroupHealth {
         let voters = self.dependable_voters();
         let spare_leaders = voters.iter().filter(|voter| voter.can_take_over).count().saturating_sub(1);
         if self.is_up() { voters.len().saturating_sub(self.quorum()).min(spare_leaders) } else { 0 }
+    }
+}
+
+/// Returns some of `voters` that all reach each other. One voter that reaches a quorum is not enough for an
+/// election, because another one may have a newer log.
+fn connected_subset(mut voters: Vec<&MemberHealth>) -> Vec<&MemberHealth> {
+    loop {
+        let cuts = |index: usize| voters.iter().filter(|other| voters[index].is_cut_from(other)).count();
+        let cut_off = (0..voters.len()).filter(|index| cuts(*index) > 0);
+        let Some(worst) = cut_off.max_by_key(|index| (cuts(*index), !voters[*index].can_take_over)) else {
+            return voters;
+        };
+        voters.remove(worst);
     }
 }
 
@@ -358,11 +424,45 @@ impl ClusterHealth {
         match member.state {
             MemberState::Unreachable if is_led => ReplicaHealth::Fail,
             MemberState::Unreachable => ReplicaHealth::Online,
-            MemberState::DiskStalled | MemberState::Stuck | MemberState::Halted => ReplicaHealth::Fail,
+            MemberState::DiskStalled | MemberState::Stuck | MemberState::Halted | MemberState::Starved => {
+                ReplicaHealth::Fail
+            }
             _ if member.is_stopping => ReplicaHealth::Fail,
             _ if node.is_loading || (node.is_behind && is_led) => ReplicaHealth::Loading,
             _ => ReplicaHealth::Online,
         }
+    }
+
+    /// Returns the links between running nodes on which no new connection can be made, each with its error.
+    pub fn failed_dials(&self) -> impl Iterator<Item = (Link, &str)> {
+        let running = self.running_nodes();
+        let failures = self.nodes.iter().flat_map(|(sender, report)| {
+            let failures = report.links.iter().flat_map(|links| &links.probe_failures);
+            failures.filter(|(_, failure)| failure.is_lasting()).map(|(receiver, failure)| {
+                (Link { receiver: receiver.clone(), sender: sender.clone() }, &failure.error[..])
+            })
+        });
+        failures.filter(move |(link, _)| running.contains(&link.sender) && running.contains(&link.receiver))
+    }
+
+    /// Returns true if `node_id` cannot dial the leader of its shard, while another follower can.
+    pub fn is_alone_in_failing_to_dial(&self, shard_id: ShardId, node_id: &NodeId) -> bool {
+        let Some(group) = self.groups.get(&shard_id.group_id()) else { return false };
+        let Some(leader) = &group.leader else { return false };
+        // The probes of two followers fail some seconds apart, so even one failure disqualifies the other.
+        let can_dial = |member: &MemberHealth| {
+            member.node_id != *leader
+                && member.state == MemberState::Online
+                && self.nodes.get(&member.node_id).is_some_and(|node| node.probe_failure(leader).is_none())
+        };
+        self.nodes.get(node_id).is_some_and(|node| node.cannot_dial(leader))
+            && group.members.iter().any(can_dial)
+    }
+
+    /// Returns true if no other voter of an HA cluster can open a connection to the node.
+    pub(crate) fn is_undialable(&self, node_id: &NodeId) -> bool {
+        let mut members = self.groups.values().flat_map(|group| &group.members);
+        members.any(|member| member.is_undialable && member.node_id == *node_id)
     }
 
     /// Returns the nodes that have recently reported as members of the metadata group.

@@ -248,6 +248,9 @@ pub struct MultiRaftReady {
     pub dropped_members: Vec<GroupMember>,
     /// Paths of RDB files to delete.
     pub obsolete_files: Vec<Bytes>,
+    /// The nodes to probe. Report each result to
+    /// [`MultiRaft::on_probe_result`](super::MultiRaft::on_probe_result).
+    pub probes: Vec<NodeId>,
     /// Events for the main thread.
     pub events: Vec<ClusterEvent>,
     /// Lines for the server log.

@@ -1,11 +1,13 @@
 //! Sends this node's report to the other nodes, and publishes the health of the cluster to the main thread.
 
+mod links;
+
 use super::{MultiRaft, MultiRaftReady, SharedRaftStatus};
 use crate::health::{
     ClockSkew, ClusterHealth, Fitness, HealthLog, HealthMonitor, MemberHealth, MemberReport, MemberState,
     NodeReport, SLOW_FSYNC_MS,
 };
-use crate::ids::NodeId;
+use crate::ids::{MemberId, NodeId};
 use crate::message::ClusterMessage;
 use crate::raft_group::MemberRanks;
 use crate::timing::Timing;
@@ -35,6 +37,7 @@ pub(super) struct HealthState {
     sent_us: u64,
     clock_skew: ClockSkew,
     pub(crate) fitness: Fitness,
+    links: links::LinkState,
     /// See [`SharedRaftStatus::boot_wall_ms`].
     boot_wall_ms: Option<i64>,
     /// See [`SharedRaftStatus::is_stopping`].
@@ -95,6 +98,14 @@ impl MultiRaft {
             self.groups.data_mut().set_member_full(member.member_id, member.is_disk_full);
             self.groups.data_mut().set_member_observed(member.member_id, !report.is_unobserved);
         }
+        // A build that reports nothing about its links may be receiving.
+        let is_receiving =
+            |id: &MemberId| report.links.as_ref().is_none_or(|it| it.receiving_members.contains(id));
+        for member_id in report.members.iter().map(|member| member.member_id).filter(is_receiving) {
+            for (_, group) in self.groups.iter_mut() {
+                group.on_member_receiving(member_id);
+            }
+        }
         if let Some((theirs, mine)) = report.wall_ms.zip(self.health.wall_ms(self.now_us)) {
             self.health.clock_skew.record(from, theirs.saturating_sub(mine), self.now_us);
         }
@@ -132,22 +143,8 @@ impl MultiRaft {
         state.assessed_us = now_us;
         state.assessed_version = Some(topology.version);
         state.boot_wall_ms = Some(status.boot_wall_ms.load(Ordering::Relaxed)).filter(|ms| *ms != 0);
-        let report = Arc::new(NodeReport {
-            versions: self.upgrade.own,
-            wall_ms: state.wall_ms(now_us),
-            election_timeout_ms: self.own_timing.as_ms(),
-            is_unobserved,
-            default_user: *status.default_user.lock().unwrap_or_else(PoisonError::into_inner),
-            priority: *status.priority.lock().unwrap_or_else(PoisonError::into_inner),
-            fsync_ms: status.vitals.fsync_us() / 1000,
-            members: self.groups.current().map(|(id, group)| group.report(id)).collect(),
-            silent_nodes: state.silent_nodes(&self.node_id, now_us),
-            repl_offset: status.repl_offset.load(Ordering::Relaxed),
-            is_loading: status.is_loading.load(Ordering::Relaxed),
-            is_stopping: state.is_stopping,
-            is_behind: !self.groups.data().has_caught_up(),
-            metrics_address: status.metrics_address.get().copied(),
-        });
+        let report = Arc::new(self.node_report(status));
+        let state = &mut self.health;
         let is_due = now_us >= state.sent_us + REPORT_INTERVAL_US || has_role_changed(&state.sent, &report);
         if is_due && !self.is_forgotten {
             let others = topology.nodes.keys().filter(|id| **id != self.node_id);
@@ -179,6 +176,27 @@ impl MultiRaft {
         }
         ready.log_lines.append(&mut log.notices);
         ready.log_warnings.append(&mut log.warnings);
+    }
+
+    fn node_report(&self, status: &SharedRaftStatus) -> NodeReport {
+        let state = &self.health;
+        NodeReport {
+            versions: self.upgrade.own,
+            wall_ms: state.wall_ms(self.now_us),
+            election_timeout_ms: self.own_timing.as_ms(),
+            is_unobserved: status.is_unobserved.load(Ordering::Relaxed),
+            default_user: *status.default_user.lock().unwrap_or_else(PoisonError::into_inner),
+            priority: *status.priority.lock().unwrap_or_else(PoisonError::into_inner),
+            fsync_ms: status.vitals.fsync_us() / 1000,
+            members: self.groups.current().map(|(id, group)| group.report(id)).collect(),
+            silent_nodes: state.silent_nodes(&self.node_id, self.now_us),
+            repl_offset: status.repl_offset.load(Ordering::Relaxed),
+            is_loading: status.is_loading.load(Ordering::Relaxed),
+            is_stopping: state.is_stopping,
+            is_behind: !self.groups.data().has_caught_up(),
+            metrics_address: status.metrics_address.get().copied(),
+            links: Some(self.link_report()),
+        }
     }
 
     /// Passes the last choices to the local members of shards. A member that is not working counts as one

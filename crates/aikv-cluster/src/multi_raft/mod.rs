@@ -360,6 +360,7 @@ impl MultiRaft {
             self.advance_upgrade(ready);
             self.invite_faster_successors(ready);
             self.hand_over_if_forgotten(ready);
+            self.links_cron(ready);
             self.meta_leader_cron();
         }
     }
@@ -549,7 +550,7 @@ impl MultiRaft {
             ClusterRequest::ReadIndex(round) => self.groups.data_mut().request_read_index(round),
             ClusterRequest::Failover(mode) => self.start_failover(mode, ready),
             ClusterRequest::HandOver => {
-                let successors = self.groups.data_mut().successors_to_invite();
+                let successors = self.successors_before_stop();
                 self.invite(successors, ready);
             }
             ClusterRequest::ChangeLeader { to, timeout_us } => {
@@ -672,7 +673,10 @@ impl MultiRaft {
                     self.groups.remove_other(member_id);
                     ready.dropped_members.push(GroupMember { group_id, member_id });
                 }
-                GroupEvent::Paused { term } => self.announce_handover(term, ready),
+                GroupEvent::Paused { term } => {
+                    self.record_handover(ready);
+                    self.announce_handover(term, ready);
+                }
                 GroupEvent::Elected { .. } | GroupEvent::SteppedDown { .. } | GroupEvent::SeeksReelection => {
                 }
             }

@@ -31,6 +31,7 @@ pub fn disk_reserve_bytes(configured_bytes: u64, total_bytes: u64) -> u64 {
 pub struct Vitals {
     /// The timeout of the latest report of progress, or 0 once the Raft thread has taken that report.
     progress_timeout_us: AtomicU64,
+    stuck_timeout_us: AtomicU64,
     reserve_bytes: AtomicU64,
     fsync_us: AtomicU64,
     disk_space: Mutex<Option<DiskSpace>>,
@@ -41,6 +42,11 @@ impl Vitals {
     /// within the timeout, if there is one.
     pub fn report_progress(&self, timeout_us: Option<u64>) {
         self.progress_timeout_us.store(timeout_us.unwrap_or(u64::MAX), Relaxed);
+    }
+
+    /// Passes on the value of `cluster-stuck-timeout`.
+    pub fn set_stuck_timeout(&self, timeout_us: u64) {
+        self.stuck_timeout_us.store(timeout_us, Relaxed);
     }
 
     /// Passes on the value of `cluster-disk-reserve`.
@@ -93,6 +99,7 @@ impl MultiRaft {
             self.check_disk_space(vitals, ready);
             for (_, group) in self.groups.iter_mut() {
                 group.set_fsync_time(vitals.fsync_us());
+                group.set_starvation_timeout(vitals.stuck_timeout_us.load(Relaxed));
             }
         }
     }

@@ -2,6 +2,7 @@
 
 mod pacing;
 mod preference;
+mod starvation;
 mod transfer;
 
 pub(crate) use preference::MemberRanks;
@@ -52,6 +53,8 @@ pub(crate) struct LeaderState {
     pub(crate) unknown_members: BTreeMap<MemberId, u64>,
     /// The commit index at each recent heartbeat, oldest first. See [`RaftGroup::keeps_pace`].
     recent_commits: VecDeque<CommitSample>,
+    /// The members that lack an entry.
+    waits: BTreeMap<MemberId, starvation::Wait>,
     /// The leadership transfer in progress.
     transfer: Option<LeaderTransfer>,
     /// The members that this leader has invited to take over.
@@ -130,6 +133,7 @@ impl RaftGroup {
                 pacer: pacing::Pacer::default(),
                 unknown_members: BTreeMap::new(),
                 recent_commits: VecDeque::new(),
+                waits: BTreeMap::new(),
                 transfer: None,
                 invited: BTreeSet::new(),
                 next_pause_tick: 0,
@@ -178,6 +182,7 @@ impl RaftGroup {
                 .max(self.membership.min_snapshot_index(self.id, self.durable_snapshot_index));
             self.update_failover_candidates();
         }
+        self.tick_waits();
         self.notify_removed_members(out);
         self.send_requested_snapshots(out);
         self.check_transfer_timeout(out);

@@ -268,6 +268,8 @@ pub(crate) struct RaftGroup {
     staleness: StalenessProbe,
     space: SpaceGuard,
     main_thread: MainThread,
+    /// `cluster-stuck-timeout`, or 0 if it is off.
+    starvation_ticks: u64,
     has_meta_leader: bool,
     /// This `no_failover` member campaigns or leads only to pass on its log.
     is_caretaker: bool,
@@ -332,6 +334,7 @@ impl RaftGroup {
             staleness: StalenessProbe::default(),
             space: SpaceGuard::default(),
             main_thread: MainThread::Running,
+            starvation_ticks: 0,
             has_meta_leader: true,
             is_caretaker: false,
             preference: leader::LeaderPreference::default(),

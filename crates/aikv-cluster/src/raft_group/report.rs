@@ -43,6 +43,7 @@ impl RaftGroup {
             snapshot_index: self.log().snapshot.last_included.index,
             is_serving: self.is_serving()
                 && !self.is_stuck()
+                && !self.lacks_receiving_quorum()
                 && self.is_quorum(|id| self.can_store_entries(id)),
             is_recovering: self.recovery.is_some(),
             is_disk_stalled: self.is_disk_stalled(),

@@ -38,9 +38,15 @@ pub(super) struct ElectionTimer {
     favorite: Option<(MemberId, u64)>,
     /// Until this tick, PreVote requests count as caused by CLUSTER FAILOVER.
     manual_until_tick: u64,
+    /// Until this tick, the timer starts no campaign.
+    abstain_until_tick: u64,
 }
 
 impl ElectionTimer {
+    pub(super) fn abstain_until(&mut self, tick: u64) {
+        self.abstain_until_tick = tick;
+    }
+
     /// Records that `messages` wait for the batch `ready_number`.
     pub(super) fn on_queued(&mut self, messages: &[Message], ready_number: u64) {
         if messages.iter().any(|message| matches!(message.msg_type, MsgRequestVote | MsgRequestVoteResponse))
@@ -247,6 +253,7 @@ impl RaftGroup {
     /// A stalled disk could not persist the member's own vote.
     fn can_campaign_unasked(&self) -> bool {
         !(self.membership.is_no_failover(self.id)
+            || self.ticks < self.timer.abstain_until_tick
             || self.is_stuck()
             || self.is_incomplete_sole_voter()
             || self.is_disk_stalled())

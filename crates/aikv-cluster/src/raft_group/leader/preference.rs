@@ -133,6 +133,14 @@ impl RaftGroup {
         ids
     }
 
+    /// Returns the members to invite for a handover that may also be left out: only fit ones whose priority
+    /// is not 0.
+    pub(crate) fn preferred_successors(&mut self) -> Vec<MemberId> {
+        let mut ids = self.apply_priorities(self.caught_up_successors());
+        ids.retain(|id| self.leader_rank(*id) == Rank::Preferred);
+        ids
+    }
+
     /// Records that this member has asked for the leadership, so that it does not pass it on.
     pub(crate) fn accept_leadership(&mut self) {
         self.preference.accept_until_tick = self.ticks + 2 * self.handover_timeout_ticks();

@@ -1,0 +1,70 @@
+//! Link probes. Old connections and heartbeats can work while the next failure would need a new connection or
+//! a large message that does not. So each node regularly dials its fellow voters, authenticates, and
+//! exchanges [`PROBE_BYTES`] each way. This module schedules the probes and counts their failures.
+
+use crate::ids::NodeId;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The payload of a probe, which needs full-sized packets at the usual MTU.
+pub const PROBE_BYTES: usize = 4096;
+/// Interval between two probes of one link.
+const PROBE_INTERVAL_US: u64 = 10_000_000;
+/// A node with many peers probes each one less often, so that its traffic has a limit.
+const INTERVAL_PER_PEER_US: u64 = 2_000_000;
+/// A link is broken after this many failures in a row. A restart or a lost packet causes fewer.
+const FAILURES_UNTIL_BROKEN: u32 = 3;
+
+/// The failures of one link since its last successful probe.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ProbeFailure {
+    count: u32,
+    /// The error of the last probe.
+    pub error: String,
+}
+
+impl ProbeFailure {
+    pub(super) fn is_lasting(&self) -> bool {
+        self.count >= FAILURES_UNTIL_BROKEN
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct LinkProbes {
+    /// When each peer is probed next.
+    due_us: BTreeMap<NodeId, u64>,
+    failures: BTreeMap<NodeId, ProbeFailure>,
+}
+
+impl LinkProbes {
+    /// Returns those of `peers` that must be probed now, and forgets all other nodes. The first probe of a
+    /// peer waits a moment, so that the probes of a starting node add nothing to its burst of connections.
+    pub(crate) fn take_due(&mut self, peers: &BTreeSet<NodeId>, now_us: u64) -> Vec<NodeId> {
+        self.due_us.retain(|node_id, _| peers.contains(node_id));
+        self.failures.retain(|node_id, _| peers.contains(node_id));
+        let interval_us = PROBE_INTERVAL_US.max(peers.len() as u64 * INTERVAL_PER_PEER_US);
+        let mut due = Vec::new();
+        for node_id in peers {
+            let due_us = self.due_us.entry(node_id.clone()).or_insert(now_us + INTERVAL_PER_PEER_US);
+            if now_us >= *due_us {
+                *due_us = now_us + interval_us;
+                due.push(node_id.clone());
+            }
+        }
+        due
+    }
+
+    pub(crate) fn record(&mut self, node_id: NodeId, result: Result<(), String>) {
+        match result {
+            Ok(()) => drop(self.failures.remove(&node_id)),
+            Err(error) => {
+                let failure = self.failures.entry(node_id).or_default();
+                *failure = ProbeFailure { count: FAILURES_UNTIL_BROKEN.min(failure.count + 1), error };
+            }
+        }
+    }
+
+    pub(crate) fn failures(&self) -> &BTreeMap<NodeId, ProbeFailure> {
+        &self.failures
+    }
+}
