@@ -90,10 +90,13 @@ impl Server {
     }
 
     /// Returns true if the keys that eviction needs may be in slots that are paused or wait to be trimmed.
-    /// Those keys are soon deleted or evictable again, so they must not cause an OOM error.
+    /// Those keys are soon deleted or evictable again, so they must not cause an OOM error. But only the
+    /// metadata group can end either state, so memory would grow without limit while it is unreachable.
     fn is_eviction_delayed(&self) -> bool {
-        let is_trimming = self.cluster.node().is_some_and(|node| node.has_slots_to_trim());
-        (is_trimming || self.keyspace.has_paused_slots()) && self.keyspace.has_evictable_keys()
+        let Some(node) = self.cluster.node() else { return false };
+        (node.has_slots_to_trim() || self.keyspace.has_paused_slots())
+            && node.has_current_topology()
+            && self.keyspace.has_evictable_keys()
     }
 
     pub(super) fn memory_cron(&mut self) {

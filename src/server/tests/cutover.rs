@@ -8,6 +8,7 @@ use crate::testing::TestServer;
 use aikv_cluster::ids::SlotRange;
 use aikv_db::client_id::ClientIndex;
 use aikv_sys::util::hash_slot::SLOTS;
+use std::sync::atomic::Ordering;
 
 fn primary() -> (TestServer, ClientIndex) {
     let mut server = node();
@@ -75,6 +76,16 @@ fn pause_suspends_eviction_and_neither_causes_nor_hides_oom() {
         server.perform_evictions();
         assert_eq!(server.keyspace.stats.evicted, u64::from(is_evictable));
     }
+}
+
+#[test]
+fn pause_that_cannot_end_does_not_suspend_maxmemory() {
+    let (mut server, client) = primary();
+    server.run(client, "SET key 1 EX 100");
+    pause(&mut server);
+    server.run(client, "CONFIG SET maxmemory-policy volatile-lru maxmemory 1");
+    server.cluster.expect_node().raft_status.is_topology_stale.store(true, Ordering::Relaxed);
+    assert!(server.perform_evictions() == MemoryStatus::Exhausted);
 }
 
 #[test]
