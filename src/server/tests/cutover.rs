@@ -6,6 +6,7 @@ use crate::server::Server;
 use crate::server::memory::MemoryStatus;
 use crate::testing::TestServer;
 use aikv_cluster::ids::SlotRange;
+use aikv_config::YesNoLocal;
 use aikv_db::client_id::ClientIndex;
 use aikv_sys::util::hash_slot::SLOTS;
 use std::sync::atomic::Ordering;
@@ -86,6 +87,16 @@ fn pause_that_cannot_end_does_not_suspend_maxmemory() {
     server.run(client, "CONFIG SET maxmemory-policy volatile-lru maxmemory 1");
     server.cluster.expect_node().raft_status.is_topology_stale.store(true, Ordering::Relaxed);
     assert!(server.perform_evictions() == MemoryStatus::Exhausted);
+}
+
+#[test]
+fn debug_reload_does_not_end_a_pause() {
+    let (mut server, client) = primary();
+    server.config.enable_debug_command = YesNoLocal::Yes;
+    pause(&mut server);
+    let reply = server.request(client, "DEBUG RELOAD");
+    assert!(reply.starts_with("-TRYAGAIN"), "{reply}");
+    assert!(server.keyspace.has_paused_slots());
 }
 
 #[test]

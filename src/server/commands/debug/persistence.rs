@@ -14,6 +14,7 @@ use aikv_sys::file::{DiskFault, FileOperation};
 use aikv_sys::log;
 
 const SAVE_FAILED: CmdError = CmdError::new("ERR Error trying to save the RDB dump, check server logs");
+const IN_CUTOVER: CmdError = CmdError::new("TRYAGAIN A slot migration is in its cutover");
 const LOAD_FAILED: CmdError = CmdError::new("ERR Error trying to load the RDB dump, check server logs");
 
 /// `DEBUG RELOAD [MERGE] [NOFLUSH] [NOSAVE]`: saves the RDB file, empties the dataset and loads the file.
@@ -37,6 +38,10 @@ pub(crate) fn reload(ctx: &mut ServerCtx<'_>) -> CmdResult {
     }
     if ctx.server.is_loading() {
         return Err(LOADING);
+    }
+    // Routing postpones other flushes during a cutover, but DEBUG is not flagged as a write.
+    if ctx.server.cluster.node().is_some_and(|node| node.routing.is_in_cutover()) {
+        return Err(IN_CUTOVER);
     }
     ctx.propagate = Propagate::Never;
     let server = &mut *ctx.server;
