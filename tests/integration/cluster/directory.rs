@@ -148,6 +148,19 @@ fn missing_members_are_noticed_after_a_crash_too() {
     }
 }
 
+/// The backup is from the same run as the record of the clean stop, and has a shorter log.
+#[test]
+fn backup_of_a_running_node_can_be_copied_over_the_stopped_one() {
+    let (dir, backup) = (stopped_node(), tempfile::tempdir().unwrap());
+    let (node_dir, mut node) = (dir.path().join("cluster"), try_start(dir.path()).unwrap());
+    wait_until("a write", || node.connect().line("SET newest 3") == Reply::Text("OK".into()));
+    copy_dir(&node_dir, backup.path());
+    assert_eq!(node.connect().line("SET newest mistake"), Reply::Text("OK".into()));
+    node.shut_down(b"NOSAVE");
+    copy_dir(backup.path(), &node_dir);
+    assert_keys_and_stop(try_start(dir.path()).unwrap(), "after the restore");
+}
+
 #[test]
 fn marker_allows_deleting_only_the_members_that_it_names() {
     let dir = stopped_node();

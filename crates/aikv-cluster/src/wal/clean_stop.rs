@@ -40,8 +40,12 @@ pub fn record_clean_stop(dir: &Path, identity: &NodeIdentity) -> io::Result<()> 
 }
 
 /// Fails if a log ends earlier than it did at the stop. `identity` is the content of the node file. The
-/// record of another run proves nothing, and is left by a copy over this directory.
+/// record proves nothing unless that file is from the same stop. A backup that is copied over this directory
+/// leaves the record, and brings the node file of another run, or of this run before the stop.
 pub(super) fn check_ends(dir: &Path, identity: &NodeIdentity) -> io::Result<()> {
+    if !identity.boot_id.is_empty() {
+        return Ok(());
+    }
     let path = dir.join(CLEAN_STOP_FILE);
     let text = file::read_text(&path)?.unwrap_or_default();
     for line in text.strip_prefix(&header(identity)).unwrap_or_default().lines() {
