@@ -140,7 +140,7 @@ impl Reactor<System> {
     /// Fails if a certificate cannot be loaded or an address cannot be bound. The error names the file or
     /// address.
     pub(crate) fn start(mut server: Server, signals: Signals) -> io::Result<Reactor<System>> {
-        server.env.load_tls(&server.config).map_err(io::Error::other)?;
+        server.env.load_tls(&server.config, aikv_tls::TlsContext::load).map_err(io::Error::other)?;
         let poller = Epoll::new(open_uring(&server.config))?;
         let mut listeners = Listeners::default();
         listeners.bind(&server.config, poller.registry())?;

@@ -10,6 +10,7 @@ use aikv_testkit::{
     Client, Reply, ServerProcess, TEST_TIMEOUT, read_log, reference, serial_guard, wait_until,
 };
 use aikv_tls::{TlsContext, TlsStream, describe_error};
+use rcgen::ExtendedKeyUsagePurpose::{self, ClientAuth, ServerAuth};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, date_time_ymd};
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
@@ -237,6 +238,44 @@ fn certificate_reload_keeps_connections_open() {
     assert!(error.starts_with(start), "{error}");
     assert_eq!(server.process.connect().line("CONFIG GET maxclients"), reply(&["maxclients", "10000"]));
     assert_eq!(first.inline("PING"), "+PONG");
+}
+
+#[test]
+fn cluster_node_keeps_its_certificate_if_the_new_one_excludes_a_role() {
+    let (dir, issuer) = certificate_dir();
+    let stranger = create_ca(dir.path(), "stranger");
+    let issue = |issuer: &Issuer, file: &str, usage: &[ExtendedKeyUsagePurpose]| {
+        let mut params = params("renewed");
+        params.extended_key_usages = usage.to_vec();
+        certificate(dir.path(), issuer, file, &params);
+    };
+    let server = start_tls(dir.path(), &["--tls-cluster", "yes"]);
+    let set =
+        |options: &str| server.process.connect().line(&format!("CONFIG SET {options}")).text().to_owned();
+    let present = |option, file| set(&format!("{option}-cert-file {file}.crt {option}-key-file {file}.key"));
+
+    issue(&issuer, "server", &[ServerAuth]);
+    server.process.signal(libc::SIGHUP);
+    wait_until("the refusal", || read_log(dir.path()).contains("excludes clientAuth"));
+    let client = connect_tls(server.tls_port, &client_context(dir.path(), "ca", "client"));
+    assert_eq!(client.stream().0.peer_names(TlsAuthClientsUser::CommonName).unwrap(), [b"server"]);
+
+    issue(&issuer, "outgoing", &[ClientAuth]);
+    assert_eq!(present("tls-client", "outgoing"), "OK");
+    assert!(present("tls", "outgoing").contains("excludes serverAuth"));
+    issue(&stranger, "foreign", &[ServerAuth]);
+    assert!(present("tls-client", "foreign").contains("excludes clientAuth"));
+    assert!(!read_log(dir.path()).contains("not signed by a CA"));
+    assert_eq!(present("tls", "foreign"), "OK");
+    wait_until("the warning", || read_log(dir.path()).contains("not signed by a CA"));
+    assert_eq!(set("tls-cluster no tls-client-cert-file foreign.crt tls-client-key-file foreign.key"), "OK");
+
+    // A start has no old certificate to keep.
+    drop(server);
+    assert_eq!(
+        start_tls(dir.path(), &["--tls-cluster", "yes"]).process.connect().line("PING").text(),
+        "PONG"
+    );
 }
 
 fn reply(args: &[&str]) -> Reply {

@@ -11,6 +11,7 @@ mod client_only;
 mod error;
 mod expiry;
 mod pem;
+mod self_check;
 mod stream;
 #[cfg(test)]
 mod tests;
@@ -30,6 +31,7 @@ use rustls::pki_types::CertificateDer;
 use rustls::server::NoServerSessionStorage;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{ClientConfig, ServerConfig, SupportedProtocolVersion};
+use self_check::Misuse;
 use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 pub use stream::{TlsStream, describe_error};
@@ -54,6 +56,19 @@ impl TlsContext {
     /// # Errors
     /// Returns a one-line message for the operator that names the option at fault.
     pub fn load(config: &Config) -> Result<Option<TlsContext>, TlsError> {
+        TlsContext::read(config, Misuse::Warn)
+    }
+
+    /// Like [`TlsContext::load`], for a running server, which can keep its old context.
+    ///
+    /// # Errors
+    /// With `tls-cluster`, also fails if the usage of a certificate excludes a role in which the node
+    /// presents it.
+    pub fn reload(config: &Config) -> Result<Option<TlsContext>, TlsError> {
+        TlsContext::read(config, Misuse::Refuse)
+    }
+
+    fn read(config: &Config, misuse: Misuse) -> Result<Option<TlsContext>, TlsError> {
         if config.tls_port == 0 && !config.tls_replication && !config.tls_cluster {
             return Ok(None);
         }
@@ -62,11 +77,15 @@ impl TlsContext {
         let provider = Arc::new(ciphers::provider(&config.tls_ciphers, &config.tls_ciphersuites)?);
         let trust = load_trust_store(config, &provider)?;
         let certified_key = load_identity(config, &provider, TlsRole::Server)?;
-        let client_key = if config.tls_client_cert_file.is_empty() || config.tls_client_key_file.is_empty() {
-            certified_key.clone()
-        } else {
+        let client_key = if has_client_identity(config) {
             load_identity(config, &provider, TlsRole::Client)?
+        } else {
+            certified_key.clone()
         };
+        if let Some(trust) = trust.as_ref().filter(|_| config.tls_cluster) {
+            let identities = [(TlsRole::Server, &*certified_key), (TlsRole::Client, &*client_key)];
+            self_check::check(config, trust, &provider, identities, misuse)?;
+        }
         let accept = |auth| {
             server_config(config, auth, &provider, &versions, trust.clone(), certified_key.clone())
                 .map(Arc::new)
@@ -116,27 +135,30 @@ pub struct CertWatcher {
     last_check: MonoMs,
     /// Versions of the files when they were last loaded.
     loaded: FileVersions,
-    /// Versions seen by the previous check, so that a broken file triggers only one reload attempt.
-    last_seen: FileVersions,
+    /// The error of the last automatic reload, if none has succeeded since.
+    last_error: Option<String>,
 }
 
 impl CertWatcher {
     /// Records the versions that were read just before a successful load.
     pub fn mark_loaded(&mut self, versions: FileVersions) {
         self.loaded = versions;
+        self.last_error = None;
     }
 
-    /// Returns true if the current file versions differ both from the loaded versions and from the versions
-    /// that the previous check saw. Checks at most once per `period_ms`; 0 disables checking.
+    /// Records a failed reload. Returns false if the previous attempt has failed in the same way.
+    pub fn record_failure(&mut self, error: &str) -> bool {
+        self.last_error.replace(error.to_owned()).as_deref() != Some(error)
+    }
+
+    /// Returns true if the current file versions differ from the loaded versions, so that a failed reload is
+    /// retried. Checks at most once per `period_ms`; 0 disables checking.
     pub fn poll_changed(&mut self, config: &Config, period_ms: u64, now: MonoMs) -> bool {
         if period_ms == 0 || now < self.last_check.plus_ms(period_ms) {
             return false;
         }
         self.last_check = now;
-        let current = file_versions(config);
-        let is_new = current != self.loaded && current != self.last_seen;
-        self.last_seen = current;
-        is_new
+        file_versions(config) != self.loaded
     }
 }
 
@@ -145,6 +167,11 @@ impl CertWatcher {
 enum TlsRole {
     Server,
     Client,
+}
+
+/// Returns false if the server presents `tls-cert-file` in both roles.
+fn has_client_identity(config: &Config) -> bool {
+    !config.tls_client_cert_file.is_empty() && !config.tls_client_key_file.is_empty()
 }
 
 /// Loads a certificate chain and its private key, and checks that they match.

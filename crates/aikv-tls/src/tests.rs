@@ -343,3 +343,15 @@ fn long_unfinished_handshakes_share_a_budget() {
     drop(held);
     assert!(start(16_000).is_some());
 }
+
+#[test]
+fn failed_automatic_reload_is_retried_and_reported_once() {
+    let (_dir, config, _) = context("");
+    let mut watcher = CertWatcher::default();
+    let poll = |watcher: &mut CertWatcher, ms| watcher.poll_changed(&config, 1000, MonoMs::from_ms(ms));
+    assert!(poll(&mut watcher, 1000) && watcher.record_failure("no descriptor"));
+    assert!(!poll(&mut watcher, 1500));
+    assert!(poll(&mut watcher, 2000) && !watcher.record_failure("no descriptor"));
+    watcher.mark_loaded(file_versions(&config));
+    assert!(!poll(&mut watcher, 3000) && watcher.record_failure("no descriptor"));
+}

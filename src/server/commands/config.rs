@@ -25,6 +25,7 @@ use aikv_db::resp::Args;
 use aikv_persistence::manager::Persistence;
 use aikv_sys::log;
 use aikv_sys::process;
+use aikv_tls::TlsContext;
 use std::collections::BTreeMap;
 use std::path::Path;
 
@@ -423,10 +424,10 @@ impl Server {
             }
             ApplyHook::Tls => {
                 self.config.check_service_ports().map_err(|conflict| conflict.reason)?;
-                self.env.load_tls(&self.config).map_err(tls_error)
+                self.env.load_tls(&self.config, TlsContext::reload).map_err(tls_error)
             }
             ApplyHook::TlsPort => {
-                self.env.load_tls(&self.config).map_err(tls_error)?;
+                self.env.load_tls(&self.config, TlsContext::reload).map_err(tls_error)?;
                 self.env.apply_listeners(&self.config, "Unable to listen on this port. Check server logs.")
             }
             ApplyHook::Maxclients => apply_maxclients(&self.config),
