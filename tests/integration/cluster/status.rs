@@ -93,4 +93,7 @@ fn shards_are_summed_and_a_node_out_of_reach_is_labeled() {
     assert_status(port, "--wait 100", 0, "SHARD");
     assert_status(port, "--client-addresses", 0, "online (cluster's view)");
     assert_status(port, "--client-addresses --wait 0", 1, "Another server answers");
+    cluster.run_ok(1, &format!("CONFIG SET cluster-announce-client-port {}", free_port()));
+    wait_until("the problem", || status(port, "--client-addresses").contains("DEGRADED"));
+    assert_status(port, "--client-addresses", 1, "this primary does not reply");
 }

@@ -11,6 +11,8 @@ use std::fmt;
 
 const NO_SPARE_NODE: &str = "tolerates no failure; it needs three running voters that reach each other, and \
                              a follower without cluster-replica-no-failover";
+/// The one warning that is a problem. The old connections still work, but the next failover needs new ones.
+const BROKEN_LINK: &str = "broken_link";
 /// In a large cluster, every node repeats the same warning. Only `--json` then names them all.
 const MAX_NAMED_SUBJECTS: usize = 5;
 
@@ -156,7 +158,8 @@ impl Status {
             let Some((name, text)) = info.field(&format!("health_warning{index}")).split_once(' ') else {
                 break;
             };
-            add_finding(&mut self.warnings, address, Some(name), text);
+            let findings = if name == BROKEN_LINK { &mut self.problems } else { &mut self.warnings };
+            add_finding(findings, address, Some(name), text);
         }
     }
 
@@ -281,6 +284,9 @@ impl Judge {
         match survey.replies.get(&member.node_id) {
             _ if member.state != "online" => Some(member.state.clone()),
             Some(Err(_)) if self.evidence == Evidence::DirectReply => Some("no direct answer".to_owned()),
+            Some(Err(_)) if group.is_primary(member) && survey.can_reach_listed_addresses() => {
+                Some("this primary does not reply, although other nodes do".to_owned())
+            }
             Some(Ok(info)) if info.number("raft_recovering") == 1 => Some("recovering".to_owned()),
             // The metadata group has permanent learners.
             _ if group.is_shard() && !member.is_voter => Some("still joining a shard".to_owned()),
@@ -341,6 +347,31 @@ mod tests {
             [Evidence::ClusterView, Evidence::DirectReply].map(verdict),
             [Verdict::Ok, Verdict::Degraded]
         );
+    }
+
+    #[test]
+    fn silent_primary_is_a_problem_only_if_another_listed_address_answers() {
+        let verdict = |address: &str, slots| {
+            let mut survey = survey(10, None);
+            survey.info = Info::from("health_status:ok\nraft_node_id:a".to_owned());
+            survey.address = address.to_owned();
+            survey.groups[0].slots = slots;
+            survey.groups[0].members[1].role = Some("leader".to_owned());
+            Judge::new(Evidence::ClusterView).assess(&survey).verdict
+        };
+        assert_eq!(verdict("a:1", 16384), Verdict::Degraded);
+        assert_eq!([verdict("published:1", 16384), verdict("a:1", 0)], [Verdict::Ok; 2]);
+    }
+
+    #[test]
+    fn broken_link_is_a_problem_unlike_other_warnings() {
+        let mut survey = survey(10, Some(10));
+        let info = "health_status:ok\nhealth_warnings:2\nhealth_warning0:relay_failing earlier\n\
+                    health_warning1:broken_link cannot connect";
+        survey.replies.insert("b".to_owned(), Ok(Info::from(info.to_owned())));
+        let status = Judge::new(Evidence::ClusterView).assess(&survey);
+        assert_eq!((status.verdict, status.warnings.len()), (Verdict::Degraded, 1));
+        assert_eq!(status.problems[0].to_string(), "b:1: cannot connect");
     }
 
     #[test]

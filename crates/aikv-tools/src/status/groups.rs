@@ -36,6 +36,11 @@ impl Group {
         self.members.iter().filter(|member| self.is_shard() && !member.is_witness)
     }
 
+    /// Returns true if clients need `member` for some slots.
+    pub(super) fn is_primary(&self, member: &Member) -> bool {
+        self.slots > 0 && member.role.as_deref() == Some("leader")
+    }
+
     /// Returns true if the group is meant to survive a restart, but would not.
     pub(super) fn lacks_spare_node(&self) -> bool {
         self.slots > 0 && self.data_members().count() > 1 && self.failures_tolerated == 0

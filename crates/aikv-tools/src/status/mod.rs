@@ -25,7 +25,8 @@ const SHORT_TIMEOUT: Duration = Duration::from_secs(2);
 const LONG_TIMEOUT: Duration = Duration::from_secs(10);
 
 const AFTER_HELP: &str = "\
-Exits with 0 if the server is healthy, and every member is online and has caught up. Warnings do not count.
+Exits with 0 if the server is healthy, and every member is online and has caught up. Warnings do not count,
+but a broken link between nodes does, and so does a primary that does not answer while other nodes do.
 With --wait, each shard that has slots and replicas must also tolerate a failure. In a rolling restart, use
 --wait before and after each node, the leader last. An ACL user needs +info +cluster|raft.
 

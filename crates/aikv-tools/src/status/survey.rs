@@ -83,6 +83,16 @@ impl Survey {
         Ok(Survey { address: address.to_string(), info, groups, replies })
     }
 
+    /// Returns true if a node has replied at the address that the cluster lists for it. From outside a
+    /// container network none does, and the named server is reached at another address.
+    pub(super) fn can_reach_listed_addresses(&self) -> bool {
+        let was_dialed = |member: &&Member| {
+            member.node_id != self.info.field("raft_node_id") || member.address == self.address
+        };
+        let members = self.groups.iter().flat_map(Group::data_members);
+        members.filter(was_dialed).any(|member| self.info_of(member).is_some())
+    }
+
     /// Returns `None` if the member's node has not replied.
     pub(super) fn info_of(&self, member: &Member) -> Option<&Info> {
         self.replies.get(&member.node_id)?.as_ref().ok()
