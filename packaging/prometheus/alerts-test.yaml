@@ -262,6 +262,27 @@ tests:
 
   - interval: 1m
     input_series:
+      - {series: 'aikv_warnings{job="bad",instance="a",kind="broken_link"}', values: 1x10}
+      - {series: 'aikv_warnings{job="bad",instance="b",kind="broken_link"}', values: 1x10}
+      - {series: 'aikv_warnings{job="good",instance="c",kind="broken_link"}', values: 0x10}
+      - {series: 'aikv_warnings{job="bad",instance="a",kind="relay_failing"}', values: 1x10}
+      - {series: 'aikv_warnings{job="good",instance="c",kind="relay_failing"}', values: 0 0 0 0 1 1 0}
+    alert_rule_test:
+      - alertname: AiKvBrokenLink
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: bad, kind: broken_link}
+            exp_annotations:
+              summary: "Two nodes of bad cannot connect, so a failover may fail. CLUSTER RAFT names them."
+      - alertname: AiKvRelayFailing
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: bad, instance: a, kind: relay_failing}
+            exp_annotations:
+              summary: "a cannot relay clients, or cannot open its Sentinel port. Check INFO health."
+
+  - interval: 1m
+    input_series:
       - {series: 'aikv_cluster_unfit_nodes{job="bad",instance="a"}', values: 1x30}
       - {series: 'aikv_cluster_unfit_nodes{job="good",instance="b"}', values: 0x30}
       - {series: 'aikv_cluster_setting_differs{job="bad",instance="a",node="c",setting="users"}', values: 1x30}
@@ -272,7 +293,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: bad}
             exp_annotations:
-              summary: "A node of bad has a wrong clock or lacks the password. CLUSTER RAFT names it."
+              summary: "A node of bad has a wrong clock, lacks the password or cannot be dialed. See CLUSTER RAFT."
       - alertname: AiKvSettingDiffers
         eval_time: 20m
         exp_alerts:

@@ -221,7 +221,22 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "A node of {{ $labels.job }} has a wrong clock or lacks the password. CLUSTER RAFT names it."
+          summary: "A node of {{ $labels.job }} has a wrong clock, lacks the password or cannot be dialed. See CLUSTER RAFT."
+
+      - alert: AiKvBrokenLink
+        expr: max without (instance, pod) (aikv_warnings{kind="broken_link"}) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Two nodes of {{ $labels.job }} cannot connect, so a failover may fail. CLUSTER RAFT names them."
+
+      # A failover raises this warning for a minute.
+      - alert: AiKvRelayFailing
+        expr: aikv_warnings{kind="relay_failing"} > 0
+        for: 3m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} cannot relay clients, or cannot open its Sentinel port. Check INFO health."
 
       - alert: AiKvSettingDiffers
         expr: max without (instance, pod, node) (aikv_cluster_setting_differs) > 0
