@@ -263,6 +263,8 @@ impl Cluster {
             ctx.search.maybe_end_catch_up();
         }
         node.raft_status.repl_offset.store(ctx.repl_stream.end_offset().0, Ordering::Relaxed);
+        let relay_drops = self.service.relay_status().drops.load(Ordering::Relaxed);
+        node.raft_status.relay_drops.store(relay_drops, Ordering::Relaxed);
         node.raft_status.is_loading.store(is_loading, Ordering::Relaxed);
         node.limit_received_messages(ctx.config);
         node.raft_status.set_priority(ctx.config.replica_priority);

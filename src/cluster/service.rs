@@ -12,7 +12,8 @@ use super::shard_replicas::unknown_primary;
 use super::state::ClusterState;
 use crate::lifecycle::Lifecycle;
 use aikv_clients::client::{Client, Clients, ConnInfo};
-use aikv_cluster::ids::NodeId;
+use aikv_cluster::health::ClusterHealth;
+use aikv_cluster::ids::{NodeId, RelayDrops};
 use aikv_cluster::topology::{PortPair, Topology, TopologyMode};
 use aikv_config::{Config, PrimaryAddress};
 use aikv_db::client_id::{ClientId, ClientIndex};
@@ -27,8 +28,13 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 /// Grace period for a newly relayed client. During this time, the client stays connected even if the follower
 /// that relays it is not known to be running. A follower that has just started can relay clients before its
-/// first status report arrives.
+/// first status report arrives. Until then, the last report can also have a higher [`RelayDrops`], if the
+/// follower's clock was set back.
 const FIRST_REPORT_MS: u64 = 2_000;
+
+/// The TCP keepalive of a connection between a follower and the leader, in place of `tcp-keepalive`. It keeps
+/// the connection in the tables of firewalls, and closes it if only one end has forgotten it.
+pub(crate) const RELAY_KEEPALIVE_S: u32 = 15;
 
 /// How long a warning shows a failure to connect to the leader.
 const DIAL_FAILURE_SHOWN_MS: u64 = 60_000;
@@ -50,6 +56,8 @@ pub(crate) struct RelayStatus {
     pub is_port_closed: AtomicBool,
     /// Another node is known to be the leader.
     pub has_leader: AtomicBool,
+    /// The [`RelayDrops`] that this node reports.
+    pub drops: AtomicU64,
     /// Connections that are relayed or waiting.
     pub connections: AtomicUsize,
     /// Connections that a leader has accepted from this node.
@@ -129,8 +137,17 @@ pub(crate) struct RelayedBy {
     pub node_id: NodeId,
     /// The secret with which that follower recognizes a returned session.
     pub marker: String,
+    /// The count in the preamble. `None` if the follower's build sends none.
+    pub drops: Option<RelayDrops>,
     /// When this node accepted the client.
     pub since: MonoMs,
+}
+
+impl RelayedBy {
+    /// Returns true if the follower reports that it has closed its end, even if no FIN has arrived.
+    fn is_dropped(&self, health: &ClusterHealth) -> bool {
+        self.drops.zip(health.relay_drops(&self.node_id)).is_some_and(|(own, reported)| own < reported)
+    }
 }
 
 /// The state of the service and reader ports. Unlike [`ClusterState`], it outlives `CLUSTER RESET`.
@@ -165,17 +182,25 @@ impl ServiceState {
         self.relayed.get(&id)
     }
 
-    /// Returns the clients whose relaying follower is not in `running_nodes`, and forgets the closed clients.
+    /// Returns the TCP keepalive of a client's socket.
+    pub(crate) fn keepalive_s(&self, client: Option<&Client>, config: &Config) -> u32 {
+        let is_relayed = client.is_some_and(|client| self.relayed.contains_key(&client.id));
+        if is_relayed { RELAY_KEEPALIVE_S } else { config.tcp_keepalive }
+    }
+
+    /// Returns the clients whose relaying follower is not running or has dropped them, and forgets the closed
+    /// clients.
     pub(crate) fn unreachable_clients(
         &mut self,
         clients: &Clients,
         now: MonoMs,
-        running_nodes: &[NodeId],
+        health: &ClusterHealth,
     ) -> Vec<ClientIndex> {
-        let mut unreachable = Vec::new();
+        let (running_nodes, mut unreachable) = (health.running_nodes(), Vec::new());
         self.relayed.retain(|id, by| {
             let Some(index) = clients.index_of(*id) else { return false };
-            if !running_nodes.contains(&by.node_id) && now.ms_since(by.since) >= FIRST_REPORT_MS {
+            let is_lost = !running_nodes.contains(&by.node_id) || by.is_dropped(health);
+            if is_lost && now.ms_since(by.since) >= FIRST_REPORT_MS {
                 unreachable.push(index);
             }
             true

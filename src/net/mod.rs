@@ -291,10 +291,12 @@ impl<H: Host> Reactor<H> {
 
     /// Starts to serve a new client, on an I/O thread if there is one.
     fn attach_client(&mut self, index: ClientIndex, stream: H::Socket) {
+        let Server { cluster, clients, config, .. } = &self.server;
+        let keepalive_s = cluster.service().keepalive_s(clients.get(index), config);
         if self.io_threads.is_active() {
-            return self.assign_to_worker(index, stream);
+            return self.assign_to_worker(index, stream, keepalive_s);
         }
-        stream.set_tcp_options(self.server.config.tcp_keepalive);
+        stream.set_tcp_options(keepalive_s);
         self.attach_connection(index, Connection::new(stream));
     }
 

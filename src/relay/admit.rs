@@ -160,7 +160,8 @@ fn serve<L: Link>(server: &mut Server, mut conn: ServiceConn<L>) -> Admission<L>
     };
     let (index, id) = (client.index, client.id);
     if let Route::Dialed(node_id) | Route::Accepted(Follower { node_id, .. }) = conn.session.route {
-        let by = RelayedBy { node_id, marker: conn.session.origin.marker, since: server.time.now.mono() };
+        let ClientOrigin { marker, drops, .. } = conn.session.origin;
+        let by = RelayedBy { node_id, marker, drops, since: server.time.now.mono() };
         server.cluster.service_mut().record_relayed_client(id, by);
     }
     Admission::Serve(index, conn.link)
@@ -228,6 +229,7 @@ fn detach(server: &Server, term: Term, outgoing: OutgoingSession) -> DetachedSes
     origin.session = Some(session);
     origin.is_awaited = is_awaited;
     origin.marker = by.map(|by| by.marker.clone()).unwrap_or_default();
+    origin.drops = by.and_then(|by| by.drops);
     let follower = by.map(|by| Follower { node_id: by.node_id.clone(), term });
     DetachedSession { origin, route: follower.map_or(Route::Direct, Route::Accepted), pending }
 }

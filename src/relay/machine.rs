@@ -15,7 +15,7 @@ use crate::server::Server;
 use crate::server::cluster::sessions::PendingBytes;
 use crate::server::connections::MAXCLIENTS_REACHED;
 use aikv_clients::client::ConnInfo;
-use aikv_cluster::ids::Term;
+use aikv_cluster::ids::{RelayDrops, Term};
 use aikv_cluster::timing::Timing;
 use aikv_db::handle::{Handle, HandleIssuer, HandleTable};
 use aikv_sys::clock::MonoMs;
@@ -91,6 +91,8 @@ pub struct Relay<N: Network> {
     leader: Option<Leader>,
     /// The timing of the last leader.
     timing: Timing,
+    /// The count for new preambles. Every session with a lower one is draining or has left its leader.
+    drops: RelayDrops,
     failed_dial: Option<FailedDial>,
     drain: Option<Drain<N>>,
     report: Option<Report<N>>,
@@ -126,6 +128,7 @@ impl<N: Network> Relay<N> {
             main_state: MainThreadState::default(),
             leader: None,
             timing: Timing::default(),
+            drops: RelayDrops(server.time.clock.wall_ms().unsigned_abs()),
             failed_dial: None,
             drain: None,
             report: None,
@@ -168,6 +171,7 @@ impl<N: Network> Relay<N> {
             self.linger();
         }
         self.limit_closing();
+        self.publish_drops();
         self.send_report();
         if self.main_state.is_draining {
             self.send_drain_notice();
@@ -227,6 +231,7 @@ impl<N: Network> Relay<N> {
         if is_same {
             return;
         }
+        self.drops.0 += 1;
         self.failed_dial = None;
         self.begin_report();
         if former.is_some() {
@@ -336,6 +341,14 @@ impl<N: Network> Relay<N> {
 
     fn publish_connection_count(&self) {
         self.status.connections.store(self.connection_count(), Relaxed);
+    }
+
+    /// Waits for the end of the drain, because the leader would discard the replies that it still owes.
+    fn publish_drops(&self) {
+        let is_draining = |key: &SessionKey| matches!(self.sessions[*key].stage, Stage::Draining(_));
+        if self.status.drops.load(Relaxed) != self.drops.0 && !self.unsettled.iter().any(is_draining) {
+            self.status.drops.store(self.drops.0, Relaxed);
+        }
     }
 
     fn drain(&mut self, key: SessionKey, limit_ms: u64) {
@@ -582,6 +595,7 @@ impl<N: Network> Relay<N> {
         }
         session.check_for_hangup(now);
         session.origin.marker = new_marker();
+        session.origin.drops = Some(self.drops);
         let dial = self.net.dial(Preamble::encode(&session.origin), LinkId::Leader(key.token()))?;
         session.stage = Stage::Dialing(dial, now.plus_ms(self.timing.scale(DIAL_TIMEOUT_MS)));
         Ok(())

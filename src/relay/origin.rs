@@ -4,6 +4,7 @@
 use super::Link;
 use super::notice::Notice;
 use aikv_clients::client::{ConnInfo, PortKind};
+use aikv_cluster::ids::RelayDrops;
 use aikv_config::TlsAuthClientsUser;
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
@@ -21,6 +22,9 @@ pub(super) struct ClientOrigin {
     /// The secret that must precede a session that the leader returns on this connection. Each dial sets
     /// a new one.
     pub(super) marker: String,
+    /// The follower's count at the dial. The leader closes the connection once that follower reports a higher
+    /// one. `None` if the follower's build sends none.
+    pub(super) drops: Option<RelayDrops>,
     /// The session that the previous leader has returned, if the client is not new.
     pub(super) session: Option<String>,
     /// If the client has closed its connection while it waited for a leader, the length of that wait. The

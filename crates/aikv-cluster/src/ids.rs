@@ -53,6 +53,13 @@ integer_newtype! {
 }
 
 integer_newtype! {
+    /// Counts the times that a follower has dropped all of its relayed connections. The count starts at the
+    /// Unix time in milliseconds, so that it also grows at a restart.
+    #[derive(Default)]
+    RelayDrops(pub u64)
+}
+
+integer_newtype! {
     /// Identifies a Raft group. Metadata groups have even IDs, and a shard's group has the shard's odd ID.
     GroupId(pub u64)
 }

@@ -136,7 +136,12 @@ impl<S> IoThreads<S> {
 
 impl<H: Host> Reactor<H> {
     /// Gives a new connection to the worker with the fewest clients.
-    pub(in crate::net) fn assign_to_worker(&mut self, index: ClientIndex, stream: H::Socket) {
+    pub(in crate::net) fn assign_to_worker(
+        &mut self,
+        index: ClientIndex,
+        stream: H::Socket,
+        keepalive_s: u32,
+    ) {
         let workers = self.server.stats.io_workers.iter_mut().enumerate();
         let (worker, stats) = workers.min_by_key(|(_, stats)| stats.clients).expect("there are workers");
         stats.clients += 1;
@@ -156,12 +161,8 @@ impl<H: Host> Reactor<H> {
             ack_requested: 0,
         };
         self.io_threads.links.insert(index, link);
-        let adoption = Adoption {
-            index,
-            stream,
-            keepalive_s: self.server.config.tcp_keepalive,
-            user_field: self.server.config.tls_auth_clients_user,
-        };
+        let adoption =
+            Adoption { index, stream, keepalive_s, user_field: self.server.config.tls_auth_clients_user };
         self.io_threads.workers[worker].outgoing.push(ToWorker::Adopt(Box::new(adoption)));
     }
 

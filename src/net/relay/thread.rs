@@ -3,7 +3,7 @@
 
 use super::sentinel::{FIRST_SENTINEL_TOKEN, SentinelPort};
 use super::{MainThreadMsg, MainThreadSender, RelayMsg};
-use crate::cluster::service::RelayStatus;
+use crate::cluster::service::{RELAY_KEEPALIVE_S, RelayStatus};
 use crate::net::accept::{ACCEPTS_MAX, Acceptor};
 use crate::net::cluster::{RelayDial, RelayTarget};
 use crate::net::listener::Listeners;
@@ -57,7 +57,11 @@ impl Network for Sockets {
     }
 
     fn watch(&mut self, stream: &mut Stream, id: LinkId) -> io::Result<()> {
-        stream.set_tcp_options(self.keepalive_s);
+        stream.set_tcp_options(if matches!(id, LinkId::Leader(_)) {
+            RELAY_KEEPALIVE_S
+        } else {
+            self.keepalive_s
+        });
         let token = match id {
             LinkId::Client(key) => Token(LINK_KINDS * key),
             LinkId::Leader(key) => Token(LINK_KINDS * key + 1),

@@ -64,7 +64,7 @@ impl Server {
         self.with_users(|users| users.update_stored_users());
         let Some(node) = self.cluster.node_mut().filter(|_| self.config.is_ha_mode()) else { return };
         node.send_message_position();
-        let running_nodes = node.raft_status.health().running_nodes();
+        let health = node.raft_status.health();
         let has_current_data = node.has_applied_acl_changes(&self.lifecycle);
         if node.shard.term().is_none() || !node.is_in_data_shard() {
             self.with_sessions(|sessions| sessions.close_service_clients(CloseReason::LeaderChange));
@@ -72,11 +72,11 @@ impl Server {
         if has_current_data {
             self.with_persistence(Persistence::retire_outdated_rdb);
         }
-        // Disconnect the clients that were relayed by a follower that is no longer running. TCP would take
-        // minutes to notice the loss. In that time, a client blocked in a command such as BLPOP would pop
-        // elements that no application receives.
+        // Disconnect the clients that were relayed by a follower that is no longer running, or that has
+        // dropped them. TCP is slow to notice the loss. In that time, a client blocked in a command such as
+        // BLPOP would pop elements that no application receives.
         let now = self.time.now.mono();
-        let unreachable = self.cluster.service_mut().unreachable_clients(&self.clients, now, &running_nodes);
+        let unreachable = self.cluster.service_mut().unreachable_clients(&self.clients, now, &health);
         for index in unreachable {
             self.close_client(index, CloseMode::Now);
         }

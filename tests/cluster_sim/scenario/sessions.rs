@@ -355,6 +355,50 @@ fn sessions_survive_a_failed_handover_and_the_new_term_after_it() {
     });
 }
 
+/// Checks that a worker of node 1 takes no job after `drop_relays`, and that a later one does.
+fn check_forgotten_worker(drop_relays: fn()) -> Result<(), String> {
+    let _forgotten = Connection::with(1, "BLPOP jobs 0");
+    let mut bystander = Connection::with(2, "BLPOP other 0");
+    sleep_ms(2_500);
+    world(|world| world.forget_relayed_connections(1));
+    drop_relays();
+    sleep_ms(1);
+    expect_within(5_000, "open service ports", || world(World::is_service_healthy))?;
+    let mut worker = Connection::with(1, "BLPOP jobs 0");
+    sleep_ms(4_000);
+    for (key, client) in [("jobs", &mut worker), ("other", &mut bystander)] {
+        call(0, &["RPUSH", key, "job"])?;
+        let reply = client.receive(1_000);
+        assert!(matches!(reply, Some(RespReply::Array(_))), "{key}: {reply:?}");
+    }
+    Ok(())
+}
+
+#[test]
+fn relay_that_its_follower_has_dropped_takes_no_job() {
+    run_seeds(2, |seed| {
+        run_service(seed, || check_forgotten_worker(|| world(|world| world.interrupt_relay(1))))
+    });
+}
+
+#[test]
+fn relay_of_a_quickly_restarted_follower_takes_no_job() {
+    fn restart() {
+        world(|world| world.kill(1));
+        world(|world| world.boot(1));
+    }
+    run_seeds(2, |seed| {
+        run_service(seed, || {
+            // The new process must outrank a count that has grown.
+            for _ in 0..5 {
+                world(|world| world.interrupt_relay(1));
+                sleep_ms(1);
+            }
+            check_forgotten_worker(restart)
+        })
+    });
+}
+
 fn has_failover_ended(operator: &mut Connection) -> bool {
     operator.send(&["INFO", "replication"]);
     operator.receive(5_000).expect("the connection stays open").text().contains(":no-failover")

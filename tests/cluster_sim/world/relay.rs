@@ -146,6 +146,21 @@ impl World {
             && (0..self.nodes.len()).any(|idx| self.lease_us(idx) > 0)
     }
 
+    /// Acts like a firewall that has forgotten the node's relayed connections.
+    pub fn forget_relayed_connections(&mut self, idx: usize) {
+        let relay = &mut self.nodes[idx].relay.as_mut().expect("the node has a relay").relay;
+        for (_, socket) in relay.network().watched.iter().filter(|(id, _)| matches!(id, LinkId::Leader(_))) {
+            socket.filter();
+        }
+    }
+
+    /// Makes the node's relay, and nothing else, lose its leader for a moment.
+    pub fn interrupt_relay(&mut self, idx: usize) {
+        let relay = self.nodes[idx].relay.as_mut().expect("the node has a relay");
+        relay.leader = None;
+        relay.relay.set_leader(None, LeaderChange::Unplanned);
+    }
+
     pub fn server_mut(&mut self, idx: usize) -> &mut Server {
         &mut self.nodes[idx].server.as_mut().expect("the server is between iterations").server
     }

@@ -47,6 +47,8 @@ struct Socket {
     is_broken: bool,
     is_dropped: bool,
     resets_on_drop: bool,
+    /// A firewall drops all packets of this socket.
+    is_filtered: bool,
     /// Any packet has arrived or been acknowledged.
     has_event: bool,
     /// Like `has_event`, but only for the changes that epoll must report.
@@ -68,7 +70,9 @@ impl Socket {
 
     fn has_packet_for(&self, peer: &Socket) -> bool {
         let has_eof = self.sends == Ending::Eof && !peer.has_received_eof;
-        !self.is_broken && (!self.unsent.is_empty() || has_eof || self.sends == Ending::Reset)
+        !self.is_broken
+            && !self.is_filtered
+            && (!self.unsent.is_empty() || has_eof || self.sends == Ending::Reset)
     }
 
     fn can_send_to(&self, peer: &Socket) -> bool {
@@ -131,6 +135,13 @@ pub struct SocketRef {
 impl SocketRef {
     fn get(&self) -> RefMut<'_, Socket> {
         RefMut::map(self.ends.borrow_mut(), |ends| &mut ends[self.side])
+    }
+
+    /// Drops the connection's packets from now on, in both directions.
+    pub fn filter(&self) {
+        for socket in self.ends.borrow_mut().iter_mut() {
+            socket.is_filtered = true;
+        }
     }
 
     pub fn has_edge(&self) -> bool {

@@ -29,7 +29,7 @@ pub(crate) use monitor::{HealthLog, HealthMonitor};
 pub(crate) use probes::LinkProbes;
 pub use probes::{PROBE_BYTES, ProbeFailure};
 
-use crate::ids::{GroupId, LogIndex, MemberId, NodeId, ShardId, Term};
+use crate::ids::{GroupId, LogIndex, MemberId, NodeId, RelayDrops, ShardId, Term};
 use crate::topology::Topology;
 use crate::version::NodeVersions;
 use serde::{Deserialize, Serialize};
@@ -169,6 +169,8 @@ pub struct LinkReport {
     pub(crate) receiving_members: BTreeSet<MemberId>,
     /// The members of this node's groups that it leads, and that receive no entries from it.
     pub(crate) starved_members: BTreeSet<MemberId>,
+    /// The node has closed all relayed connections whose preamble has a lower count.
+    pub(crate) relay_drops: RelayDrops,
 }
 
 /// One member of a group.
@@ -463,6 +465,11 @@ impl ClusterHealth {
     pub(crate) fn is_undialable(&self, node_id: &NodeId) -> bool {
         let mut members = self.groups.values().flat_map(|group| &group.members);
         members.any(|member| member.is_undialable && member.node_id == *node_id)
+    }
+
+    /// Returns the count in the node's last report, or `None` if its build sends none.
+    pub fn relay_drops(&self, node_id: &NodeId) -> Option<RelayDrops> {
+        Some(self.nodes.get(node_id)?.links.as_ref()?.relay_drops)
     }
 
     /// Returns the nodes that have recently reported as members of the metadata group.

@@ -306,6 +306,8 @@ pub struct SharedRaftStatus {
     pub watch_followers: AtomicBool,
     /// The replication offset, for the node's report. Written by the main thread.
     pub repl_offset: AtomicU64,
+    /// The [`RelayDrops`](crate::ids::RelayDrops) for the node's report. Written by the main thread.
+    pub relay_drops: AtomicU64,
     /// True while the node is loading its data. The node's health report includes this flag. Written by the
     /// main thread.
     pub is_loading: AtomicBool,

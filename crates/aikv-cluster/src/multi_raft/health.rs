@@ -195,7 +195,7 @@ impl MultiRaft {
             is_stopping: state.is_stopping,
             is_behind: !self.groups.data().has_caught_up(),
             metrics_address: status.metrics_address.get().copied(),
-            links: Some(self.link_report()),
+            links: Some(self.link_report(status)),
         }
     }
 

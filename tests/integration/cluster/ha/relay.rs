@@ -169,6 +169,19 @@ fn short_connections_leave_no_port_of_the_follower_in_time_wait() {
 }
 
 #[test]
+fn both_ends_of_a_relay_have_a_keepalive_even_if_clients_have_none() {
+    let service = ServiceCluster::start(&["--tcp-keepalive", "0"]);
+    let leader = service.leader(&[0, 1, 2]);
+    let port: u16 = service.cluster.cluster_ports[leader].parse().expect("a port");
+    let _client = service.connect((leader + 1) % 3);
+    wait_until("two keepalive timers", || {
+        let table = std::fs::read_to_string("/proc/net/tcp").expect("read the socket table");
+        let has_keepalive = |line: &&str| line.contains(&format!(":{port:04X} ")) && line.contains(" 02:");
+        table.lines().filter(has_keepalive).count() >= 2
+    });
+}
+
+#[test]
 fn failure_to_relay_is_reported_and_leaves_the_node_ready() {
     let ports = [(); 3].map(|()| free_port());
     let service = ServiceCluster::start_with(|index| vec!["--metrics-port".into(), ports[index].to_string()]);

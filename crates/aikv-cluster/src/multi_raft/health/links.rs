@@ -1,10 +1,11 @@
 //! Reacts to links that carry heartbeats, but no new connections or no large messages.
 
 use crate::health::{LinkProbes, LinkReport};
-use crate::ids::{MemberId, NodeId};
-use crate::multi_raft::{MultiRaft, MultiRaftReady};
+use crate::ids::{MemberId, NodeId, RelayDrops};
+use crate::multi_raft::{MultiRaft, MultiRaftReady, SharedRaftStatus};
 use crate::raft_group::RaftGroup;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::Ordering::Relaxed;
 
 /// A leader that its peers cannot dial hands over at most once in this time, in case the fault follows the
 /// leadership.
@@ -31,7 +32,7 @@ impl MultiRaft {
         self.health.links.received_us.insert(node_id.clone(), self.now_us);
     }
 
-    pub(super) fn link_report(&self) -> LinkReport {
+    pub(super) fn link_report(&self, status: &SharedRaftStatus) -> LinkReport {
         let links = &self.health.links;
         let is_receiving = |group: &&RaftGroup| {
             let leader = group.leader_id().and_then(|id| self.routes.get(&id));
@@ -43,6 +44,7 @@ impl MultiRaft {
             probe_failures: links.probes.failures().clone(),
             receiving_members: groups().filter(is_receiving).map(RaftGroup::id).collect(),
             starved_members: groups().flat_map(RaftGroup::starved_members).collect(),
+            relay_drops: RelayDrops(status.relay_drops.load(Relaxed)),
         }
     }
 
