@@ -14,6 +14,7 @@ pub mod ha;
 pub mod harness;
 mod health;
 mod import;
+mod link_probe;
 mod membership;
 mod rebalance;
 mod repair;
