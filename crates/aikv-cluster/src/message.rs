@@ -298,11 +298,11 @@ fn push_log_id(bytes: &mut Vec<u8>, log_id: LogId) {
     push_u64s(bytes, &[log_id.term.0, log_id.index.0]);
 }
 
-/// Appends a message type and a payload that extends to the end of the message.
 fn push_postcard(bytes: &mut Vec<u8>, value: &impl serde::Serialize) {
     *bytes = postcard::to_extend(value, std::mem::take(bytes)).expect("all lengths are known");
 }
 
+/// Appends a message type and a payload that extends to the end of the message.
 fn push_json(bytes: &mut Vec<u8>, kind: u8, payload: &impl serde::Serialize) {
     bytes.push(kind);
     serde_json::to_writer(bytes, payload).expect("all map keys are strings or integers");
