@@ -461,6 +461,15 @@ impl ClusterHealth {
             && group.members.iter().any(can_dial)
     }
 
+    /// Returns how many nodes probe `node_id`: the other members of the groups in which it votes, except
+    /// those that only follow the metadata group.
+    pub(crate) fn count_dialers(&self, node_id: &NodeId) -> usize {
+        let groups = self.groups.iter().filter(|(_, group)| group.voters().any(|it| it.node_id == *node_id));
+        let dialers =
+            groups.flat_map(|(id, group)| group.members.iter().filter(|it| it.is_voter || !id.is_meta()));
+        dialers.map(|member| &member.node_id).filter(|id| *id != node_id).collect::<BTreeSet<_>>().len()
+    }
+
     /// Returns true if no other voter of an HA cluster can open a connection to the node.
     pub(crate) fn is_undialable(&self, node_id: &NodeId) -> bool {
         let mut members = self.groups.values().flat_map(|group| &group.members);

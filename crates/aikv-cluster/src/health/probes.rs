@@ -10,8 +10,11 @@ use std::collections::{BTreeMap, BTreeSet};
 pub const PROBE_BYTES: usize = 4096;
 /// Interval between two probes of one link.
 const PROBE_INTERVAL_US: u64 = 10_000_000;
-/// A node with many peers probes each one less often, so that its traffic has a limit.
-const INTERVAL_PER_PEER_US: u64 = 2_000_000;
+/// The links of a node with many peers are probed less often, so that on average it starts at most one probe
+/// in this time, and accepts at most one. With TLS, a probe transfers about 12 kB.
+const INTERVAL_PER_PEER_US: u64 = 3_000_000;
+/// The first probe of a peer waits, so that it adds nothing to a starting node's burst of connections.
+const FIRST_PROBE_DELAY_US: u64 = 2_000_000;
 /// A link is broken after this many failures in a row. A restart or a lost packet causes fewer.
 const FAILURES_UNTIL_BROKEN: u32 = 3;
 
@@ -37,17 +40,22 @@ pub(crate) struct LinkProbes {
 }
 
 impl LinkProbes {
-    /// Returns those of `peers` that must be probed now, and forgets all other nodes. The first probe of a
-    /// peer waits a moment, so that the probes of a starting node add nothing to its burst of connections.
-    pub(crate) fn take_due(&mut self, peers: &BTreeSet<NodeId>, now_us: u64) -> Vec<NodeId> {
+    /// Returns those of `peers` that must be probed now, and forgets all other nodes. `count_dialers` returns
+    /// how many nodes probe a peer.
+    pub(crate) fn take_due(
+        &mut self,
+        peers: &BTreeSet<NodeId>,
+        count_dialers: impl Fn(&NodeId) -> usize,
+        now_us: u64,
+    ) -> Vec<NodeId> {
         self.due_us.retain(|node_id, _| peers.contains(node_id));
         self.failures.retain(|node_id, _| peers.contains(node_id));
-        let interval_us = PROBE_INTERVAL_US.max(peers.len() as u64 * INTERVAL_PER_PEER_US);
         let mut due = Vec::new();
         for node_id in peers {
-            let due_us = self.due_us.entry(node_id.clone()).or_insert(now_us + INTERVAL_PER_PEER_US);
+            let due_us = self.due_us.entry(node_id.clone()).or_insert(now_us + FIRST_PROBE_DELAY_US);
             if now_us >= *due_us {
-                *due_us = now_us + interval_us;
+                let links = peers.len().max(count_dialers(node_id)) as u64;
+                *due_us = now_us + PROBE_INTERVAL_US.max(links * INTERVAL_PER_PEER_US);
                 due.push(node_id.clone());
             }
         }
@@ -66,5 +74,24 @@ impl LinkProbes {
 
     pub(crate) fn failures(&self) -> &BTreeMap<NodeId, ProbeFailure> {
         &self.failures
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns how many probes a node starts in five minutes.
+    fn count_probes(peers: usize, dialers: usize) -> usize {
+        let peers = (0..peers).map(|index| NodeId::from(index.to_string())).collect();
+        let mut probes = LinkProbes::default();
+        (0..300).map(|second| probes.take_due(&peers, |_| dialers, second * 1_000_000).len()).sum()
+    }
+
+    #[test]
+    fn busier_end_of_a_link_limits_its_probes() {
+        assert_eq!(count_probes(2, 2), 2 * 30);
+        assert_eq!(count_probes(10, 2), 100);
+        assert_eq!(20 * count_probes(1, 20), 100);
     }
 }

@@ -51,7 +51,8 @@ impl MultiRaft {
     pub(in crate::multi_raft) fn links_cron(&mut self, ready: &mut MultiRaftReady) {
         let (peers, links) = (self.nodes_to_probe(), &mut self.health.links);
         links.received_us.retain(|_, at_us| self.now_us < *at_us + RECEIVING_US);
-        ready.probes.extend(links.probes.take_due(&peers, self.now_us));
+        let count_dialers = |node_id: &NodeId| self.health.latest.count_dialers(node_id);
+        ready.probes.extend(links.probes.take_due(&peers, count_dialers, self.now_us));
         self.hand_over_if_undialable(ready);
         self.step_down_if_starving(ready);
     }
