@@ -5,7 +5,7 @@
 use aikv::testing::server::cluster::NodeBootstrap;
 use aikv::testing::server::environment::NetOp;
 use aikv::testing::{SEED, START_MS, TestServer, config_with};
-use aikv_clients::acl::{ReplicatedUsers, StoredUsers};
+use aikv_clients::acl::{ReplicatedUsers, StoredUsers, UserRecord};
 use aikv_clients::client::{CloseMode, ConnInfo, PortKind};
 use aikv_cluster::multi_raft::{MemberBatch, MultiRaft, MultiRaftReady};
 use aikv_cluster::node_file::NodeIdentity;
@@ -67,8 +67,8 @@ fn declared_user_stays_deleted_after_a_snapshot_that_has_forgotten_it() {
         let client = server.connect();
         server.request(client, "ACL SETUSER declared");
         let acl = &mut server.acl;
-        acl.set_configured_users(acl.users().clone());
-        acl.record_replicated(b"declared", b"");
+        acl.set_file_users(acl.users().clone());
+        acl.record_replicated(b"declared", UserRecord::Deleted);
         acl.stored = StoredUsers::Recovering(acl.replicated.clone());
         acl.replicated = ReplicatedUsers::decode(&Vec::from_iter((0..deletions).map(|i| format!("{i} ''"))));
         acl.on_caught_up();

@@ -283,6 +283,22 @@ tests:
 
   - interval: 1m
     input_series:
+      - {series: 'aikv_warnings{job="aikv",instance="a",kind="edit_overridden"}', values: 1x30}
+      - {series: 'aikv_warnings{job="aikv",instance="b",kind="users_not_applied"}', values: 1x30}
+      - {series: 'aikv_warnings{job="aikv",instance="c",kind="edit_overridden"}', values: 0x15 1x15}
+    alert_rule_test:
+      - alertname: AiKvSettingNotApplied
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: aikv, instance: a, kind: edit_overridden}
+            exp_annotations:
+              summary: "A change of a user or option has no effect on a. aikv status names it."
+          - exp_labels: {severity: warning, job: aikv, instance: b, kind: users_not_applied}
+            exp_annotations:
+              summary: "A change of a user or option has no effect on b. aikv status names it."
+
+  - interval: 1m
+    input_series:
       - {series: 'aikv_cluster_unfit_nodes{job="bad",instance="a"}', values: 1x30}
       - {series: 'aikv_cluster_unfit_nodes{job="good",instance="b"}', values: 0x30}
       - {series: 'aikv_cluster_setting_differs{job="bad",instance="a",node="c",setting="users"}', values: 1x30}

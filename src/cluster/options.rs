@@ -1,9 +1,13 @@
 //! The options that were set on the service port, or with `cluster-wide-settings`. They are part of the
 //! replicated state, and override the configuration of every node.
 
-use aikv_config::{Config, OPTIONS, OptionSpec, Scope, lookup};
+use aikv_config::{Config, EditWatch, EntryDigests, OPTIONS, OptionSpec, Scope, SetError, lookup};
 use aikv_sys::log;
+use aikv_sys::util::checksum::crc64;
 use std::collections::BTreeMap;
+
+/// The first word of an option's line in the stored copy.
+const DIGESTS: &str = "option-digests";
 
 /// The values of options by name, as CONFIG SET takes them.
 #[derive(Clone, Default)]
@@ -39,6 +43,7 @@ pub(crate) struct ClusterOptions {
     replicated: OptionValues,
     /// The configuration as of the start or the last CONFIG REWRITE.
     configured: Box<Config>,
+    edits: EditWatch,
 }
 
 impl ClusterOptions {
@@ -50,14 +55,52 @@ impl ClusterOptions {
         *self.configured = config.clone();
     }
 
+    pub(crate) fn configured(&self) -> &Config {
+        &self.configured
+    }
+
+    /// Returns the replicated options that this release knows.
+    pub(crate) fn overridden(&self) -> impl Iterator<Item = &'static OptionSpec> {
+        self.replicated.iter().filter_map(|(name, _)| lookup(name).filter(|option| option.is_replicated()))
+    }
+
+    /// Returns `config` with the configured values of the overridden options, as CONFIG REWRITE saves it.
+    ///
+    /// # Errors
+    /// Fails if another option in `config` depends on an overridden value, so that no start would succeed.
+    pub(crate) fn without_overrides(&self, config: &Config) -> Result<Config, SetError> {
+        let mut saved = config.clone();
+        saved.set(&Vec::from_iter(self.configured_values(self.overridden()).iter()))?;
+        Ok(saved)
+    }
+
+    /// Returns the names of the options whose edit in the files has no effect.
+    pub(crate) fn edited_names(&self) -> &[Vec<u8>] {
+        self.edits.edited()
+    }
+
+    /// Takes the lines of [`ClusterOptions::update_stored_copy`] from an earlier run.
+    pub(crate) fn recover_stored_copy(&mut self, lines: &[String]) {
+        self.edits = EditWatch::decode(DIGESTS, lines);
+    }
+
+    /// Compares the files with the overrides, and returns the lines that the node must store.
+    pub(crate) fn update_stored_copy(&mut self) -> Vec<String> {
+        let digests = |(name, own): (Vec<u8>, Vec<u8>)| {
+            let digests = EntryDigests { cluster: crc64(&self.replicated.0[&name]), files: crc64(&own) };
+            (name, digests)
+        };
+        self.edits.update(self.configured_values(self.overridden()).0.into_iter().map(digests));
+        self.edits.encode(DIGESTS)
+    }
+
     /// Replaces the replicated options, and returns the values that the server must put into effect. An
     /// option that is no longer replicated returns to its configured value.
     pub(crate) fn replace(&mut self, values: OptionValues) -> OptionValues {
+        let mut effective = self.configured_values(self.overridden());
         let old = std::mem::replace(&mut self.replicated, values);
-        let find = |name: &[u8]| lookup(name).filter(|option| option.is_replicated());
-        let mut effective = self.configured_values(old.iter().filter_map(|(name, _)| find(name)));
         for (name, value) in &self.replicated.0 {
-            let Some(option) = find(name) else {
+            let Some(option) = lookup(name).filter(|option| option.is_replicated()) else {
                 log::warn!("Ignoring the replicated option {}. Upgrade this node", name.escape_ascii());
                 continue;
             };
@@ -66,8 +109,7 @@ impl ClusterOptions {
                 let (name, value, own) = (option.name, value.escape_ascii(), own.escape_ascii());
                 log::warn!(
                     "The replicated option {name} '{value}' overrides this node's configuration ('{own}'). \
-                     Update the configuration, or run CONFIG UNSET {name} on the service port, or in a \
-                     sharded cluster with cluster-wide-settings"
+                     To return to the files, run CONFIG UNSET {name}"
                 );
             }
             effective.0.insert(name.clone(), value.clone());

@@ -6,6 +6,7 @@
 
 use super::options::OptionValues;
 use super::session_move::{Announcement, HandoverId, MovedScripts};
+use aikv_clients::acl::CommandCounts;
 use aikv_cluster::ids::NodeId;
 use aikv_db::propagation::ReplOffset;
 use aikv_db::resp::Args;
@@ -19,6 +20,7 @@ const GETACK: &[u8] = b"GETACK";
 /// Starts the kind of every record, also in future releases.
 const KIND_PREFIX: &[u8] = b"aikv-";
 const ACL_USER: &[u8] = b"aikv-acl-user";
+const ACL_COUNTS: &[u8] = b"aikv-acl-counts";
 const OPTIONS: &[u8] = b"aikv-options";
 const HANDOVER: &[u8] = b"aikv-handover";
 const SCRIPTS: &[u8] = b"aikv-scripts";
@@ -32,6 +34,8 @@ const UNIX_MS: &[u8] = b"unix-ms";
 pub(crate) enum PrivateRecord<'a> {
     /// `aikv-acl-user <name> <rules>`: a user after a change on the service port.
     AclUser { name: &'a [u8], rules: &'a [u8] },
+    /// `aikv-acl-counts <password changes> <loads>`: follows the users of a command that raises a count.
+    AclCounts(CommandCounts),
     /// `aikv-options [<name> <value> ...]`: all replicated options. Raft snapshots store this record too.
     Options(OptionValues),
     /// `aikv-handover <handover ID> <node ID>[,<node ID> ...]`.
@@ -77,6 +81,10 @@ impl<'a> PrivateRecord<'a> {
     fn encode_as<T>(&self, option: &[u8], write: impl FnOnce(&[&[u8]]) -> T) -> T {
         match self {
             PrivateRecord::AclUser { name, rules } => write(&[REPLCONF, option, ACL_USER, name, rules]),
+            PrivateRecord::AclCounts(counts) => {
+                let [passwords, loads] = [counts.password_changes, counts.loads].map(|n| n.to_string());
+                write(&[REPLCONF, option, ACL_COUNTS, passwords.as_bytes(), loads.as_bytes()])
+            }
             PrivateRecord::Options(values) => {
                 let mut args = vec![REPLCONF, option, OPTIONS];
                 args.extend(values.iter().flat_map(|(name, value)| [name, value]));
@@ -131,6 +139,9 @@ impl<'a> PrivateRecord<'a> {
         let has_one_pair = args.len() == 5;
         Some(match kind {
             ACL_USER if has_one_pair => PrivateRecord::AclUser { name: args.get(3), rules: args.get(4) },
+            ACL_COUNTS if has_one_pair => {
+                PrivateRecord::AclCounts(CommandCounts { password_changes: number(3)?, loads: number(4)? })
+            }
             OPTIONS => {
                 let pairs = (4..args.len()).step_by(2).map(|i| (args.get(i - 1), args.get(i)));
                 PrivateRecord::Options(OptionValues::from_pairs(pairs))
@@ -206,6 +217,8 @@ mod tests {
         let (id, options) = (HandoverId(7), OptionValues::from_pairs([(&b"hz"[..], &b"20"[..])].into_iter()));
         let scripts = |count| PrivateRecord::Scripts(MovedScripts { id, bodies: vec![&b"x"[..]; count] });
         assert_encoding(PrivateRecord::AclUser { name: b"u", rules: b"on ~*" }, "aikv-acl-user|u|on ~*");
+        let counts = CommandCounts { password_changes: 2, loads: 3 };
+        assert_encoding(PrivateRecord::AclCounts(counts), "aikv-acl-counts|2|3");
         assert_encoding(PrivateRecord::Options(options), "aikv-options|hz|20");
         assert_encoding(PrivateRecord::Options(OptionValues::default()), "aikv-options");
         let relays = ["a", "b"].map(NodeId::from).into();

@@ -95,7 +95,6 @@ impl Server {
         self.apply_all();
         self.with_users(|users| users.load_users())?;
         self.cluster.options_mut().set_configured(&self.config);
-        self.acl.set_configured_users(self.acl.users().clone());
         // The limits for unauthenticated clients depend on the default user.
         self.refresh_derived_state();
         self.stats.memory.startup = aikv_sys::alloc::used_memory();

@@ -22,9 +22,9 @@ pub(super) struct UserAdmin<'a> {
     pub clients: &'a mut Clients,
     pub repl_stream: &'a mut ReplStream,
     pub table: &'a CommandTable,
-    pub cluster: &'a Cluster,
+    pub cluster: &'a mut Cluster,
     pub lifecycle: &'a Lifecycle,
-    pub config: &'a Config,
+    pub config: &'a mut Config,
     pub effects: &'a mut Effects,
 }
 
@@ -37,9 +37,9 @@ impl Server {
             clients: &mut self.clients,
             repl_stream: &mut self.repl_stream,
             table: &self.table,
-            cluster: &self.cluster,
+            cluster: &mut self.cluster,
             lifecycle: &self.lifecycle,
-            config: &self.config,
+            config: &mut self.config,
             effects: &mut effects,
         });
         self.apply_effects(effects);
@@ -60,12 +60,12 @@ impl UserAdmin<'_> {
     }
 
     /// Replaces all users (ACL LOAD) and updates or disconnects their clients.
-    pub(crate) fn change_all_users(&mut self, users: Users, running: &mut Client) {
+    pub(crate) fn change_all_users(&mut self, users: Users) {
         let old = self.acl.users().clone();
         self.acl.replace_all(users, self.config);
         let new = self.acl.users().clone();
         let change_of = |name: &[u8]| old.contains_key(name).then(|| new.get(name).cloned());
-        self.refresh_users(Some(running), &change_of);
+        self.refresh_users(None, &change_of);
     }
 
     /// Removes a user and disconnects its clients. Returns false if the user does not exist.
@@ -98,9 +98,9 @@ impl UserAdmin<'_> {
         self.effects.refresh_derived_state();
     }
 
-    /// Applies the changes of its user that a client has missed during a busy script. Other nodes can make
-    /// those with `cluster-wide-settings`.
-    pub(super) fn refresh_after_script(&mut self, client: &mut Client) {
+    /// Applies the changes of its user that a client has missed while it was checked out, as during its own
+    /// ACL LOAD or a busy script.
+    pub(crate) fn refresh_running_client(&mut self, client: &mut Client) {
         let Some(old) = client.user() else { return };
         let new = self.acl.user(&old.name).cloned();
         if new.as_ref() != Some(old) && self.refresh_user(client, &|_| Some(new.clone())) == KeepClient::No {
@@ -152,16 +152,32 @@ impl UserAdmin<'_> {
         let lines = self.config.users.clone();
         self.acl.add_configured(&lines, all_channels).map_err(|error| error.to_string())?;
         if self.config.has_external_password() {
-            self.acl.prefer_external_password();
             self.apply_password(None);
+            self.acl.set_environment_password();
         }
+        let mut users = self.acl.users().clone();
         if !self.config.aclfile.is_empty() {
-            let users = read_acl_file(self.acl, self.config)
+            users = read_acl_file(self.acl, self.config)
                 .map_err(|e| format!("Aborting startup because of ACL errors: {e}"))?;
-            self.acl.replace_all(users, self.config);
+            self.acl.replace_all(users.clone(), self.config);
         }
+        self.acl.set_file_password(self.config);
+        self.acl.set_file_users(users);
         Ok(())
     }
+}
+
+/// Returns the user `name` as the ACL file declares it now. Without a readable file, returns the user as it
+/// was last loaded or saved. Parses only that user's line, because ACL UNSET can name many users.
+pub(crate) fn read_file_user(acl: &Acl, config: &Config, name: &[u8]) -> Option<Arc<User>> {
+    let declares_user = |line: &&[u8]| {
+        line.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty()).nth(1) == Some(name)
+    };
+    let users = std::fs::read(&config.aclfile).ok().and_then(|text| {
+        let lines = Vec::from_iter(text.split(|byte| *byte == b'\n').filter(declares_user)).join(&b'\n');
+        acl.parse_file(&config.aclfile, &lines, config.new_users_have_all_channels()).ok()
+    });
+    users.as_ref().unwrap_or(acl.file_users()).get(name).cloned()
 }
 
 /// Reads and parses the ACL file.

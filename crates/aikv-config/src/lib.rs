@@ -12,6 +12,7 @@ mod compound;
 mod data_files;
 mod debug;
 pub mod docs;
+mod edits;
 mod enums;
 mod environment;
 mod error;
@@ -33,6 +34,7 @@ pub use compound::{
 pub use data_files::{KEPT_DIR_PREFIX, LOCK_FILE};
 pub(crate) use debug::DebugSettings;
 pub use debug::REPLY_PEAK_RESET_MS;
+pub use edits::{EditWatch, EntryDigests};
 pub use enums::*;
 pub(crate) use environment::ExternalValue;
 pub use environment::read_secret;

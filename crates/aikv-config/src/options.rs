@@ -21,7 +21,7 @@ use super::ignored::*;
 use super::setting::*;
 use super::{
     ALLOW_SAME_VALUE, ApplyHook, ClusterVersion, DENY_LOADING, HIDDEN, IMMUTABLE, LOCAL_IF_SHARDED,
-    MODIFIABLE, MULTI_ARG, PROTECTED, SENSITIVE, Scope, VOLATILE,
+    MODIFIABLE, MULTI_ARG, NEVER_REWRITTEN, PROTECTED, SENSITIVE, Scope, VOLATILE,
 };
 use aikv_timeseries::{DuplicatePolicy, Encoding};
 use checks::*;
@@ -762,10 +762,11 @@ options_with_ignored! {
         /// So does CONFIG SET for the options with the scope `cluster`, except `cluster-election-timeout`.
         /// Every node follows such changes, whatever its own value of this option.
         "cluster-wide-settings" cluster_wide_settings: bool = false, YesNo, MODIFIABLE;
-        /// Use only the configured users, and ignore the ACL changes that were made on the service port or
-        /// with `cluster-wide-settings`. This restores access after a lost password.
+        /// Stop following the cluster-wide ACL commands, and permit local changes of every user. This is for
+        /// a lost password, or an emergency without a quorum. Turning it off applies the cluster's users
+        /// again. CONFIG REWRITE never saves it.
         "cluster-ignore-replicated-acl" cluster_ignore_replicated_acl: bool = false, YesNo,
-            IMMUTABLE | ALLOW_SAME_VALUE;
+            MODIFIABLE | NEVER_REWRITTEN, apply: ApplyHook::ReplicatedAcl;
         /// Client addresses through which this node founds or finds its cluster. Implies `cluster-enabled`.
         /// A name may have many addresses. A seed without a port uses this node's port. With `tls-cluster`,
         /// seeds name TLS ports. Requires `cluster-secret-file`.

@@ -30,6 +30,8 @@ pub(crate) const VOLATILE: OptionFlags = 64;
 pub(crate) const ALLOW_SAME_VALUE: OptionFlags = 128;
 /// Despite its scope and `cluster-wide-settings`, the option changes only one node of a sharded cluster.
 pub(crate) const LOCAL_IF_SHARDED: OptionFlags = 256;
+/// CONFIG REWRITE leaves the option alone, because it is meant for an emergency.
+pub(crate) const NEVER_REWRITTEN: OptionFlags = 512;
 
 /// The reach of an option or an administrative command. The scope decides how the service port of
 /// `cluster-mode ha` treats a request. The node port accepts every scope.
@@ -105,6 +107,8 @@ pub enum ApplyHook {
     ProcTitle,
     /// Resizes the replication backlog.
     ReplBacklog,
+    /// Applies the cluster's users again, unless they are ignored now.
+    ReplicatedAcl,
     /// Updates the password of the default user.
     RequirePass,
     /// The save points have changed.

@@ -44,7 +44,7 @@ impl Health {
 pub struct Warning {
     /// Several warnings can have the same kind, such as one for each node.
     pub kind: WarningKind,
-    /// One sentence with the next step. Contains no user data.
+    /// One sentence with the next step. Contains no keys, values or secrets.
     pub text: String,
 }
 
@@ -85,6 +85,10 @@ pub enum WarningKind {
     UnfitNode,
     /// Two nodes differ in a setting.
     SettingDiffers,
+    /// An edit of a user or option in this node's files has no effect.
+    EditOverridden,
+    /// This node has not applied a cluster-wide change of users.
+    UsersNotApplied,
     /// A slot has been `MIGRATING` or `IMPORTING` for a minute.
     OpenSlot,
     /// An atomic slot migration from this node has made no progress for a minute.
@@ -92,7 +96,7 @@ pub enum WarningKind {
 }
 
 impl WarningKind {
-    pub(crate) const ALL: [WarningKind; 19] = [
+    pub(crate) const ALL: [WarningKind; 21] = [
         Self::WritesRefused,
         Self::ClientsPaused,
         Self::ImportMode,
@@ -110,6 +114,8 @@ impl WarningKind {
         Self::BrokenLink,
         Self::UnfitNode,
         Self::SettingDiffers,
+        Self::EditOverridden,
+        Self::UsersNotApplied,
         Self::OpenSlot,
         Self::MigrationStalled,
     ];
@@ -134,6 +140,8 @@ impl WarningKind {
             WarningKind::BrokenLink => "broken_link",
             WarningKind::UnfitNode => "unfit_node",
             WarningKind::SettingDiffers => "setting_differs",
+            WarningKind::EditOverridden => "edit_overridden",
+            WarningKind::UsersNotApplied => "users_not_applied",
             WarningKind::OpenSlot => "open_slot",
             WarningKind::MigrationStalled => "migration_stalled",
         }

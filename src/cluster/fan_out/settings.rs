@@ -13,7 +13,7 @@ use super::definitions::MAX_CONFLICTS;
 use crate::cluster::route_error::topology_error;
 use crate::cluster::state::ClusterState;
 use crate::cluster::{Cluster, ClusterCtx};
-use aikv_clients::acl::Users;
+use aikv_clients::acl::{UserChange, UserRecord};
 use aikv_cluster::fan_out::Audience;
 use aikv_cluster::ids::{ProposalId, Revision};
 use aikv_cluster::multi_raft::ClusterRequest;
@@ -21,40 +21,70 @@ use aikv_cluster::topology::settings::{SettingsChange, SharedSettings};
 use aikv_cluster::topology::{Topology, TopologyChange, TopologyError};
 use aikv_db::client_id::ClientId;
 use aikv_db::command::CmdError;
-use aikv_db::resp::Args;
-use std::collections::VecDeque;
+use aikv_db::resp::{Args, Reply};
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-const NO_QUORUM: CmdError = CmdError::new(
-    "CLUSTERDOWN This node reaches no majority of its cluster, so nothing was changed. To change only this \
-     node, first run CONFIG SET cluster-wide-settings no",
-);
-const TIMED_OUT: CmdError = CmdError::new(
-    "ERR Timed out waiting for a majority of the cluster nodes; the change may still take effect. To change \
-     only this node, first run CONFIG SET cluster-wide-settings no",
-);
+/// How to change one node while the cluster has no quorum.
+const EMERGENCY_STEPS: &str = "To change only this node, first run CONFIG SET cluster-wide-settings no \
+    cluster-ignore-replicated-acl yes. Repeat a change of a user cluster-wide before you turn the second \
+    option off, because that applies the cluster's users again";
+
+fn no_quorum_error() -> CmdError {
+    CmdError::text(format!(
+        "CLUSTERDOWN This node reaches no majority of its cluster, so nothing was changed. {EMERGENCY_STEPS}"
+    ))
+}
+
+fn timeout_error() -> CmdError {
+    CmdError::text(format!(
+        "ERR Timed out waiting for a majority of the cluster nodes; the change may still take effect. \
+         {EMERGENCY_STEPS}"
+    ))
+}
 
 /// Computes the effect of a command from the committed settings, and changes nothing.
 pub(crate) type Drafter = fn(&ClusterCtx<'_>, &SharedSettings, Args<'_>) -> Result<Draft, CmdError>;
 
-/// The effect that a command would have.
-pub(crate) struct Draft {
-    pub change: SettingsChange,
-    pub local: LocalEffect,
-}
-
-/// The further effects of a committed command on the node that received it. Even a command that changes
-/// nothing in the topology ends the local changes of the entries that it names.
+/// The effect that a command would have. Even a command that changes nothing in the topology ends the local
+/// changes of the entries that it names, on the node that received it.
 #[derive(Default)]
-pub(crate) struct LocalEffect {
-    pub user_names: Vec<Vec<u8>>,
-    pub option_names: Vec<&'static str>,
+pub(crate) struct Draft {
+    pub users: UserChange,
+    /// Identifies an ACL SETUSER, so that its repetition is recognized.
+    pub command_digest: String,
+    /// `None` unsets the option.
+    pub options: BTreeMap<&'static str, Option<Vec<u8>>>,
     /// The new `requirepass`, by which this node admits other nodes.
     pub requirepass: Option<Vec<u8>>,
-    /// The users of the file that ACL LOAD has read.
-    pub configured_users: Option<Users>,
     /// The reply of ACL DELUSER. `None` stands for OK.
     pub deleted_count: Option<usize>,
+}
+
+impl Draft {
+    fn to_change(&self, settings: &SharedSettings) -> SettingsChange {
+        let mut change = settings.begin_change();
+        for (name, record) in &self.users.records {
+            match record {
+                UserRecord::Rules(rules) => change.set_user(name, rules.clone(), self.command_digest.clone()),
+                UserRecord::Deleted => change.delete_user(name),
+                UserRecord::Unset => change.unset_user(name),
+            }
+        }
+        for (name, value) in &self.options {
+            change.set_option(name, value.clone());
+        }
+        change.sets_password = self.users.sets_password;
+        change.loads_files = self.users.file_users.is_some();
+        change
+    }
+
+    pub(crate) fn write_reply(&self, reply: &mut Reply) {
+        match self.deleted_count {
+            Some(count) => reply.len_int(count),
+            None => reply.ok(),
+        }
+    }
 }
 
 struct QueuedCommand {
@@ -69,12 +99,12 @@ struct QueuedCommand {
 enum Attempt {
     /// A no-op, after which the topology is current.
     Barrier,
-    Change(LocalEffect),
+    Change(Box<Draft>),
 }
 
 /// The result of a command that has left the queue.
 pub(crate) enum Decision {
-    Committed(ClusterCall, LocalEffect),
+    Committed(ClusterCall, Box<Draft>),
     Failed(ClientId, CmdError),
 }
 
@@ -134,14 +164,14 @@ impl ClusterState {
         call: &ClusterCall,
     ) -> Result<Option<Draft>, CmdError> {
         if !self.has_current_topology() {
-            return Err(NO_QUORUM);
+            return Err(no_quorum_error());
         }
         if !self.is_following_settings() {
             return Ok(None);
         }
         let settings = &self.topology().settings;
         let draft = drafter(ctx, settings, call.args.as_args())?;
-        settings.check_size(&draft.change).map_err(topology_error)?;
+        settings.check_size(&draft.to_change(settings)).map_err(topology_error)?;
         Ok(Some(draft))
     }
 
@@ -158,7 +188,10 @@ impl ClusterState {
     fn propose_settings(&mut self, proposal_id: ProposalId, draft: Option<Draft>) {
         assert!(self.settings.attempt.is_none(), "one command is proposed at a time");
         let (attempt, change) = match draft {
-            Some(Draft { change, local }) => (Attempt::Change(local), TopologyChange::Configure(change)),
+            Some(draft) => {
+                let change = draft.to_change(&self.topology().settings);
+                (Attempt::Change(Box::new(draft)), TopologyChange::Configure(change))
+            }
             None => (Attempt::Barrier, TopologyChange::Noop),
         };
         self.settings.attempt = Some(attempt);
@@ -182,14 +215,14 @@ impl ClusterState {
         let command = self.settings.queue.front_mut().expect("the command is still queued");
         let error = match (result, attempt) {
             (Ok(()), Attempt::Barrier) => return None,
-            (Ok(()), Attempt::Change(local)) => {
-                return Some(Decision::Committed(self.dequeue_settings(), local));
+            (Ok(()), Attempt::Change(draft)) => {
+                return Some(Decision::Committed(self.dequeue_settings(), draft));
             }
             (Err(TopologyError::SettingsChanged), _) if command.conflicts < MAX_CONFLICTS => {
                 command.conflicts += 1;
                 return None;
             }
-            (Err(TopologyError::NoQuorum), _) => TIMED_OUT,
+            (Err(TopologyError::NoQuorum), _) => timeout_error(),
             (Err(error), _) => topology_error(error.clone()),
         };
         Some(Decision::Failed(self.dequeue_settings().client_id, error))
@@ -208,7 +241,7 @@ impl Cluster {
         drafter: Drafter,
     ) -> Result<(), CmdError> {
         if self.is_waiting_for_cluster() {
-            return Err(NO_QUORUM);
+            return Err(no_quorum_error());
         }
         let node = self.expect_node();
         let draft = node.draft_settings(ctx, drafter, &call)?;

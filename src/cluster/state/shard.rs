@@ -43,6 +43,8 @@ pub struct ShardState {
     is_snapshot_missing: bool,
     /// Index of the last applied Raft entry. `None` if the data has changed by other means since then.
     applied_index: Option<LogIndex>,
+    /// The commit index at the last load of a snapshot, which can be older than the data that it replaced.
+    replay_end: Option<LogIndex>,
     /// The entry that could not be applied. The keyspace may contain a part of it.
     halted_index: Option<LogIndex>,
     /// A client has blocked in WAIT or WAITAOF during this iteration.
@@ -65,6 +67,7 @@ impl ShardState {
             apply_queue: VecDeque::new(),
             is_snapshot_missing: false,
             applied_index: None,
+            replay_end: None,
             halted_index: None,
             has_new_replica_wait: false,
         }
@@ -81,6 +84,7 @@ impl ShardState {
         assert_ne!(self.member_id, member_id, "the queued tasks belong to another member");
         self.member_id = member_id;
         self.applied_index = None;
+        self.replay_end = None;
         self.apply_queue.clear();
     }
 
@@ -286,9 +290,15 @@ impl ShardState {
     }
 
     /// Records that the snapshot at `index` replaces the keyspace, which is the only end of a halt.
-    pub(crate) fn record_snapshot_load(&mut self, index: LogIndex) {
+    pub(crate) fn record_snapshot_load(&mut self, index: LogIndex, commit_index: LogIndex) {
         self.halted_index = None;
+        self.replay_end = Some(commit_index);
         self.record_applied(index);
+    }
+
+    /// Returns true while the node may be passing through states that it has had before.
+    pub(crate) fn is_replaying(&self) -> bool {
+        self.applied_index.zip(self.replay_end).is_some_and(|(applied, end)| applied < end)
     }
 
     pub(crate) fn halt(&mut self, index: LogIndex) {

@@ -26,6 +26,7 @@ use aikv_sys::log;
 use std::fs::File;
 use std::io::{self, Seek};
 use std::path::Path;
+use std::sync::atomic::Ordering;
 
 /// A larger Raft entry goes to the parser in parts.
 const PARSED_PART_BYTES: usize = 256 << 10;
@@ -275,7 +276,9 @@ impl Server {
         self.empty_for_full_resync();
         self.cluster.service_mut().moves.announced = None;
         self.search.begin_catch_up();
-        self.cluster.expect_node().shard.record_snapshot_load(snapshot.last_included.index);
+        let node = self.cluster.expect_node();
+        let commit_index = LogIndex(node.raft_status.commit_index.load(Ordering::Relaxed));
+        node.shard.record_snapshot_load(snapshot.last_included.index, commit_index);
         let Some(mut file) = file else {
             // The whole log follows, so the offsets must start where they did on the other members.
             self.reset_repl_stream(new_repl_id(), ReplOffset(0));

@@ -6,144 +6,152 @@
 //!
 //! A node accepts clients on its node port before it has loaded its snapshot and applied its log. The
 //! node therefore stores a copy of the replicated users in its directory. After a restart, the node uses that
-//! copy until it has caught up with the log.
+//! copy until it has caught up with the log. The copy also has the digests by which the node notices that an
+//! edit of its files loses to an override.
 //!
-//! A sharded cluster takes its replicated users from the topology instead; see `shared_settings`.
+//! A sharded cluster takes its replicated users from the topology instead; see `shared_settings`. The rest of
+//! this file serves both modes.
 
-use super::shared_settings::warn_of_local_change;
 use crate::cluster::private_record::PrivateRecord;
-use crate::server::users::UserAdmin;
-use aikv_clients::acl::{DEFAULT_USER, ReplicatedUsers, StoredUsers, User, Users};
+use crate::server::users::{UserAdmin, read_acl_file, read_file_user};
+use aikv_clients::acl::{
+    Acl, CommandCounts, DEFAULT_USER, ReplicatedUsers, StoredUsers, User, UserChange, UserRecord, Users,
+};
 use aikv_clients::client::{Client, CloseMode};
 use aikv_cluster::node_file::USERS_FILE;
 use aikv_db::client_id::ClientIndex;
 use aikv_db::resp::OwnedArgs;
 use aikv_sys::{file, log};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::path::Path;
 
+/// A line of the server log names at most this many users.
+pub(crate) const MAX_LOGGED_NAMES: usize = 100;
+
+/// Commands on this node.
 impl UserAdmin<'_> {
-    /// Replicates the current state of the user `name`, if `client` has changed it on the service port.
-    pub(crate) fn replicate_user(&mut self, client: &Client, name: &[u8]) {
-        if !client.conn.is_service() {
-            if self.cluster.is_sharded(self.config) && self.acl.is_replicated(name) {
-                warn_of_local_change(name);
-            }
-            return;
+    /// Applies and replicates the change that `client` makes on the service port.
+    pub(crate) fn replicate_change(&mut self, change: UserChange, client: &mut Client) {
+        let mut propagate = |record: PrivateRecord<'_>| {
+            self.repl_stream.also_propagate(client.db, record.encode(OwnedArgs::from_slices));
+        };
+        for (name, record) in &change.records {
+            self.acl.record_replicated(name, record.clone());
+            propagate(PrivateRecord::AclUser { name, rules: record.as_bytes() });
         }
-        let rules = self.acl.rules_to_replicate(name);
-        self.acl.record_replicated(name, &rules);
-        self.acl.warn_if_overridden(name);
-        self.acl.mark_stored_users_outdated();
-        let args = PrivateRecord::AclUser { name, rules: &rules }.encode(OwnedArgs::from_slices);
-        self.repl_stream.also_propagate(client.db, args);
+        if change.sets_password || change.file_users.is_some() {
+            let counts = &mut self.acl.replicated.counts;
+            counts.password_changes += u64::from(change.sets_password);
+            counts.loads += u64::from(change.file_users.is_some());
+            propagate(PrivateRecord::AclCounts(*counts));
+        }
+        self.apply_own_change(change);
+        self.refresh_running_client(client);
     }
 
+    /// Puts a recorded change into effect on the node that has received its command, even if that node
+    /// ignores the cluster's users.
+    pub(super) fn apply_own_change(&mut self, change: UserChange) {
+        if let Some(users) = change.file_users {
+            self.acl.take_new_load();
+            self.load_file_users(users);
+        }
+        for name in change.records.keys() {
+            self.apply_record(name);
+        }
+        self.update_stored_users();
+    }
+
+    /// Implements ACL LOAD for this node. The overridden users stay as they are.
+    pub(crate) fn load_file_users(&mut self, users: Users) {
+        self.acl.has_failed_load = false;
+        self.acl.set_file_users(users.clone());
+        let mut users = self.acl.with_default_user(users, self.config);
+        if !self.config.cluster_ignore_replicated_acl {
+            let kept_default = self.acl.has_kept_default_user().then_some(DEFAULT_USER);
+            for name in self.acl.overrides().map(|(name, _)| name).chain(kept_default) {
+                users.remove(name);
+                users.extend(self.acl.resolve_user(name).map(|user| (name.to_vec(), user)));
+            }
+            log_overridden_users(self.acl);
+        }
+        self.change_all_users(users);
+    }
+
+    /// Catches up with the cluster's users after `cluster-ignore-replicated-acl` was turned off.
+    pub(crate) fn resume_following(&mut self) {
+        for name in Vec::from_iter(self.acl.records().into_keys().map(<[u8]>::to_vec)) {
+            self.follow_record(&name);
+        }
+        self.acl.mark_stored_users_outdated();
+        self.update_stored_users();
+    }
+}
+
+/// Commands on other nodes.
+impl UserAdmin<'_> {
     /// Applies an ACL change from the Raft log to the user `name`. A standalone server that replicates from a
     /// cluster node ignores the change, because in Redis each replica has its own users.
-    pub(crate) fn apply_replicated_user(&mut self, name: &[u8], rules: &[u8]) {
+    pub(crate) fn apply_replicated_user(&mut self, name: &[u8], record: &[u8]) {
         if self.config.is_ha_mode() {
-            self.acl.record_replicated(name, rules);
+            let was_overridden = self.acl.is_overridden(name);
+            self.acl.record_replicated(name, UserRecord::from_bytes(record));
+            if was_overridden || self.acl.is_overridden(name) {
+                self.follow_record(name);
+            }
+        }
+    }
+
+    /// Applies the counts from the Raft log. A new load happens in [`UserAdmin::update_stored_users`].
+    pub(crate) fn apply_command_counts(&mut self, counts: CommandCounts) {
+        if self.config.is_ha_mode() {
+            self.change_records(|acl| acl.replicated.counts = counts);
             self.acl.mark_stored_users_outdated();
-            self.refresh_replicated_user(name);
         }
     }
 
     /// Switches to the replicated users of a Raft snapshot. This also undoes uncommitted changes.
     pub(super) fn restore_replicated_users(&mut self, users: ReplicatedUsers) {
         if self.config.is_ha_mode() {
-            let names = self.acl.replicated.names().chain(users.names()).cloned().collect();
-            self.switch_replicated_users(users, &names);
+            self.switch_replicated_users(users);
         }
     }
 
-    /// Replaces the replicated users, and puts those in `changed` into effect.
-    pub(super) fn switch_replicated_users(&mut self, users: ReplicatedUsers, changed: &BTreeSet<Vec<u8>>) {
-        let old = std::mem::replace(&mut self.acl.replicated, users);
-        self.acl.keep_needed_deletions(&old);
-        self.refresh_replicated_users(changed);
-        if !changed.is_empty() {
-            self.acl.mark_stored_users_outdated();
-        }
+    pub(super) fn switch_replicated_users(&mut self, users: ReplicatedUsers) {
+        self.change_records(|acl| acl.replace_replicated(users));
     }
 
-    pub(super) fn refresh_replicated_users<'n>(&mut self, names: impl IntoIterator<Item = &'n Vec<u8>>) {
-        for name in names {
-            self.refresh_replicated_user(name);
-        }
-    }
-
-    /// Loads the copy of the replicated users that this node stored in `dir` when it last ran. These users
-    /// apply until the node has caught up.
-    pub(super) fn recover_stored_users(&mut self, dir: &Path) {
-        if !self.config.is_ha_mode() {
-            // After CLUSTER RESET, the users of the former cluster stay in effect until a restart.
-            self.acl.keep_current_users();
-            self.acl.stored = StoredUsers::Current;
-        }
-        let path = dir.join(USERS_FILE);
-        let text = std::fs::read_to_string(&path).unwrap_or_else(|error| {
-            if error.kind() != ErrorKind::NotFound {
-                log::warn!("Ignoring the copy of the replicated users in {}: {error}", path.display());
-            }
-            String::new()
-        });
-        let lines: Vec<String> = text.lines().map(str::to_owned).collect();
-        self.override_with_stored_users(ReplicatedUsers::decode(&lines));
-    }
-
-    /// Makes `users` override the ACL changes that were applied from the Raft log.
-    fn override_with_stored_users(&mut self, users: ReplicatedUsers) {
-        let mut names: BTreeSet<Vec<u8>> = users.names().cloned().collect();
-        let old = std::mem::replace(&mut self.acl.stored, StoredUsers::Recovering(users));
-        if let StoredUsers::Recovering(old) = old {
-            names.extend(old.names().cloned());
-        }
-        self.refresh_replicated_users(&names);
-    }
-
-    /// Keeps the copy of the replicated users in the node directory current. After a restart, this function
-    /// first waits until the node has caught up, and then switches from the stored copy to the users from the
-    /// Raft log.
-    pub(super) fn update_stored_users(&mut self) {
-        let Some(node) = self.cluster.node() else { return };
-        let has_caught_up = || {
-            if self.config.is_ha_mode() {
-                node.has_applied_acl_changes(self.lifecycle)
-            } else {
-                node.is_following_settings()
-            }
+    /// Runs `change`, and updates the users whose override it has begun, changed or ended. The passwords of
+    /// the default user also depend on other state.
+    fn change_records(&mut self, change: impl FnOnce(&mut Acl)) {
+        let overrides = |acl: &Acl| {
+            BTreeMap::from_iter(acl.overrides().map(|(name, record)| (name.to_vec(), record.clone())))
         };
-        match self.acl.stored {
-            StoredUsers::Current => return,
-            StoredUsers::Recovering(_) if !has_caught_up() => return,
-            StoredUsers::Recovering(_) => {
-                self.acl.on_caught_up();
-                self.override_with_stored_users(ReplicatedUsers::default());
-            }
-            StoredUsers::Outdated => {}
-        }
-        self.acl.stored = StoredUsers::Current;
-        let (path, lines) = (node.dir().join(USERS_FILE), self.acl.replicated.encode());
-        if lines.is_empty() && matches!(file::exists(&path), Ok(false)) {
-            return;
-        }
-        if let Err(error) = file::write_atomically(&path, lines.join("\n").as_bytes()) {
-            log::warn!("Failed to write the copy of the replicated users to {}: {error}", path.display());
-            file::remove_if_exists(&path);
+        let old = overrides(self.acl);
+        change(self.acl);
+        let new = overrides(self.acl);
+        let is_affected = |name: &&Vec<u8>| *name == DEFAULT_USER || old.get(*name) != new.get(*name);
+        for name in BTreeSet::from_iter(old.keys().chain(new.keys()).filter(is_affected)) {
+            self.follow_record(name);
         }
     }
 
-    fn refresh_replicated_user(&mut self, name: &[u8]) {
-        if self.config.cluster_ignore_replicated_acl {
-            return;
+    fn follow_record(&mut self, name: &[u8]) {
+        if !self.config.cluster_ignore_replicated_acl {
+            self.apply_record(name);
+        }
+    }
+
+    /// Puts the user into effect as its sources define it, which ends any local change.
+    fn apply_record(&mut self, name: &[u8]) {
+        if self.acl.record(name) == Some(&UserRecord::Unset) {
+            self.return_to_files(name);
         }
         let resolved = self.acl.resolve_user(name);
         if self.acl.user(name) == resolved.as_ref() {
             return;
         }
-        self.acl.warn_if_overridden(name);
         match resolved {
             Some(user) => {
                 // As in Redis, removing a password normally leaves the user's sessions open. While this node
@@ -159,6 +167,14 @@ impl UserAdmin<'_> {
         }
     }
 
+    fn return_to_files(&mut self, name: &[u8]) {
+        self.acl.set_file_user(name, read_file_user(self.acl, self.config, name));
+        if name == DEFAULT_USER {
+            self.config.requirepass = self.cluster.options().configured().requirepass.clone();
+            self.acl.return_default_user_to_files();
+        }
+    }
+
     fn close_clients_of_user(&mut self, name: &[u8]) {
         let is_session = |client: &&Client| {
             client.is_authenticated() && client.user().is_some_and(|user| user.name == name)
@@ -170,26 +186,95 @@ impl UserAdmin<'_> {
         }
     }
 
-    /// Implements ACL LOAD. On the service port, the file replaces the users of the whole cluster. On the
-    /// node port, the file replaces only the users that were never changed on the service port.
-    pub(crate) fn load_users_from_file(&mut self, users: Users, client: &mut Client) {
-        let keeps_default = client.conn.is_service() && self.acl.keeps_default_user(&users);
-        let mut users = self.acl.with_default_user(users, self.config);
-        self.acl.set_configured_users(users.clone());
-        if keeps_default {
-            users.extend(self.acl.resolve_user(DEFAULT_USER).map(|user| (DEFAULT_USER.to_vec(), user)));
+    /// Loads this node's ACL file if a cluster-wide ACL LOAD has arrived.
+    fn follow_loads(&mut self) {
+        let is_following = !self.config.cluster_ignore_replicated_acl;
+        if !is_following || !self.acl.take_new_load() || self.config.aclfile.is_empty() {
+            return;
         }
-        let all_names = self.acl.names_affected_by(&users);
-        if !client.conn.is_service() && !self.config.cluster_ignore_replicated_acl {
-            let resolve = |name: &Vec<u8>| Some((name.clone(), self.acl.resolve_user(name)?));
-            users = all_names.iter().filter_map(resolve).collect();
-            for name in &all_names {
-                self.acl.warn_if_overridden(name);
+        let is_recovering = matches!(self.acl.stored, StoredUsers::Recovering(_));
+        match read_acl_file(self.acl, self.config) {
+            // The command may be older than the start, which has loaded the same file.
+            Ok(users) if is_recovering && users == *self.acl.file_users() => {}
+            Ok(users) => self.load_file_users(users),
+            Err(error) => {
+                log::warn!("A cluster-wide ACL LOAD has failed on this node, which keeps its users: {error}");
+                self.acl.has_failed_load = true;
             }
         }
-        self.change_all_users(users, client);
-        for name in all_names.iter().filter(|_| client.conn.is_service()) {
-            self.replicate_user(client, name);
+    }
+}
+
+/// The stored copy.
+impl UserAdmin<'_> {
+    /// Loads the copy of the replicated users that this node stored in `dir` when it last ran. These users
+    /// apply until the node has caught up.
+    pub(super) fn recover_stored_users(&mut self, dir: &Path) {
+        if !self.config.is_ha_mode() {
+            // After CLUSTER RESET, the users of the former cluster stay in effect until a restart.
+            self.acl.replicated = ReplicatedUsers::default();
+            self.acl.stored = StoredUsers::Current;
         }
+        let path = dir.join(USERS_FILE);
+        let text = std::fs::read_to_string(&path).unwrap_or_else(|error| {
+            if error.kind() != ErrorKind::NotFound {
+                log::warn!("Ignoring the copy of the replicated users in {}: {error}", path.display());
+            }
+            String::new()
+        });
+        let lines: Vec<String> = text.lines().map(str::to_owned).collect();
+        self.cluster.options_mut().recover_stored_copy(&lines);
+        self.change_records(|acl| acl.recover_stored_copy(&lines));
+        if self.acl.has_kept_default_user() && !self.config.cluster_ignore_replicated_acl {
+            let user = self.acl.resolve_user(DEFAULT_USER).expect("the default user always exists");
+            self.change_user(User::clone(&user), None);
+        }
+    }
+
+    /// Acts on the changes of users and options that the node has applied: loads the ACL file if the cluster
+    /// demands that, looks for edits that lose, and writes the stored copy. Waits while the node passes
+    /// through old states. After a restart, it first switches from the stored copy to the replicated users.
+    pub(crate) fn update_stored_users(&mut self) {
+        let Some(node) = self.cluster.node() else { return };
+        let is_ready = match self.acl.stored {
+            StoredUsers::Current => false,
+            _ if !self.config.is_ha_mode() => node.is_following_settings(),
+            StoredUsers::Recovering(_) => node.has_applied_acl_changes(self.lifecycle),
+            StoredUsers::Outdated => !node.shard.is_replaying() && !self.lifecycle.is_loading(),
+        };
+        if !is_ready {
+            return;
+        }
+        let path = node.dir().join(USERS_FILE);
+        if matches!(self.acl.stored, StoredUsers::Recovering(_)) {
+            self.change_records(Acl::on_caught_up);
+        }
+        self.follow_loads();
+        let lines = [self.acl.update_stored_copy(), self.cluster.options_mut().update_stored_copy()];
+        store_copy(&path, &lines.concat().join("\n"));
+    }
+}
+
+/// Saves the fsync if the file has the text already.
+fn store_copy(path: &Path, text: &str) {
+    let is_current = match std::fs::read_to_string(path) {
+        Ok(old) => old == text,
+        Err(error) => error.kind() == ErrorKind::NotFound && text.is_empty(),
+    };
+    if !is_current && let Err(error) = file::write_atomically(path, text.as_bytes()) {
+        log::warn!("Failed to write the copy of the replicated users to {}: {error}", path.display());
+        file::remove_if_exists(path);
+    }
+}
+
+fn log_overridden_users(acl: &Acl) {
+    let names = acl.names_that_differ_from_files().take(MAX_LOGGED_NAMES);
+    let names = Vec::from_iter(names.map(|name| format!("'{}'", name.escape_ascii())));
+    if !names.is_empty() {
+        log::warn!(
+            "ACL LOAD has left these users as they are, because cluster-wide commands override the file: {}. \
+             To return a user to the file, run ACL UNSET",
+            names.join(", ")
+        );
     }
 }

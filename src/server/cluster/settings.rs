@@ -1,7 +1,6 @@
 //! A server's settings at a failover: cluster-wide options and loaded scripts carry over, and
 //! temporary modes end.
 
-use super::shared_settings::warn_of_local_change;
 use crate::cluster::data_files::{BACKLOG_FIELD, OPTIONS_FIELD, SCRIPT_FIELD, USER_FIELD, read_aux_fields};
 use crate::cluster::options::OptionValues;
 use crate::cluster::private_record::PrivateRecord;
@@ -37,7 +36,14 @@ pub(crate) fn replicate_options(ctx: &mut ServerCtx<'_>, options: &[&OptionSpec]
     if ctx.server.cluster.is_sharded(&ctx.server.config) {
         let replicated = ctx.server.cluster.options().replicated();
         for option in options.iter().filter(|option| replicated.contains(option)) {
-            warn_of_local_change(option.name.as_bytes());
+            log::limited!(
+                Warn,
+                "local change",
+                "The change of '{}' applies only to this node, and ends at its next restart despite CONFIG \
+                 REWRITE, because the cluster has its own value. To change all nodes, set \
+                 cluster-wide-settings",
+                option.name
+            );
         }
     }
     let mut options = options.iter().filter(|option| option.is_replicated()).peekable();
@@ -62,6 +68,7 @@ pub(crate) fn adopt_options(server: &mut Server, values: OptionValues) {
     if server.config.is_ha_mode() {
         let effective = server.cluster.options_mut().replace(values);
         put_into_effect(server, &effective);
+        server.acl.mark_stored_users_outdated();
     }
 }
 

@@ -4,12 +4,13 @@
 
 use super::settings::put_into_effect;
 use crate::cluster::fan_out::coordinator::ClusterCall;
-use crate::cluster::fan_out::settings::{Decision, Drafter, LocalEffect};
+use crate::cluster::fan_out::settings::{Decision, Draft, Drafter};
 use crate::cluster::options::OptionValues;
 use crate::server::{Server, ServerCtx};
-use aikv_clients::acl::ReplicatedUsers;
+use aikv_clients::acl::{CommandCounts, ReplicatedUsers, UserRecord};
 use aikv_clients::client::{BlockReason, Client};
 use aikv_cluster::topology::TopologyError;
+use aikv_cluster::topology::settings::SharedSettings;
 use aikv_db::client_id::ClientId;
 use aikv_db::command::Outcome;
 use aikv_db::command::error::{CmdError, CmdResult};
@@ -28,8 +29,36 @@ impl ServerCtx<'_> {
         self.server.config.cluster_wide_settings && self.server.cluster.is_sharded(&self.server.config)
     }
 
-    /// Runs the command for the whole cluster, and blocks its client. `subjects` are for the server log.
+    /// Returns true if this command changes users for the whole cluster, in either mode.
+    pub(crate) fn is_cluster_wide(&self) -> bool {
+        self.client.conn.is_service() || self.has_cluster_wide_settings()
+    }
+
+    /// Checks that the UNSET of `container` can end an override. On shards, that needs no option.
+    ///
+    /// # Errors
+    /// Fails on a standalone server, and on a node port in HA mode.
+    pub(crate) fn check_can_unset(&self, container: &str) -> Result<(), CmdError> {
+        if self.client.conn.is_service() || self.server.cluster.is_sharded(&self.server.config) {
+            return Ok(());
+        }
+        Err(CmdError::text(format!(
+            "ERR {container} UNSET is allowed only on the service port, or in a sharded cluster"
+        )))
+    }
+
+    /// Runs the command for the whole cluster. On shards, that blocks its client. In HA mode, the command
+    /// may change only users. `subjects` are for the server log.
     pub(crate) fn change_cluster_settings(&mut self, drafter: Drafter, subjects: &[&str]) -> CmdResult {
+        if self.client.conn.is_service() {
+            let (settings, args) = (SharedSettings::default(), self.args);
+            let draft = self.server.with_cluster(|_, ctx| drafter(ctx, &settings, args))?;
+            assert!(draft.options.is_empty(), "HA mode replicates the options that the leader has set");
+            self.log_change(subjects);
+            draft.write_reply(&mut self.client.reply);
+            self.server.with_users(|users| users.replicate_change(draft.users, self.client));
+            return Ok(Outcome::Done);
+        }
         if self.server.unit.deny_blocking {
             return Err(IN_TRANSACTION);
         }
@@ -42,16 +71,14 @@ impl ServerCtx<'_> {
     }
 }
 
-/// Logs that a change on this node alone overrides the cluster's user or option `name` only for a while.
-pub(super) fn warn_of_local_change(name: &[u8]) {
-    log::limited!(
-        Warn,
-        "local change",
-        "The change of '{}' applies only to this node, and ends at its next restart despite ACL SAVE or \
-         CONFIG REWRITE, because the cluster has its own value. To change all nodes, set \
-         cluster-wide-settings",
-        name.escape_ascii()
-    );
+fn replicated_users(settings: &SharedSettings) -> ReplicatedUsers {
+    let mut users = ReplicatedUsers::default();
+    for (name, rules) in settings.users() {
+        users.insert(name, rules.map_or(UserRecord::Unset, UserRecord::from_bytes));
+    }
+    users.lacks_old_deletions = settings.has_forgotten_deletions();
+    users.counts = CommandCounts { password_changes: settings.password_changes(), loads: settings.loads() };
+    users
 }
 
 impl Server {
@@ -72,10 +99,7 @@ impl Server {
                     );
                 }
             }
-            let (mut users, changed) =
-                (ReplicatedUsers::from_records(new.users()), new.users_changed_since(old));
-            users.lacks_old_deletions = new.has_forgotten_deletions();
-            self.with_users(|admin| admin.switch_replicated_users(users, &changed));
+            self.with_users(|admin| admin.switch_replicated_users(replicated_users(new)));
             let options = self.cluster.options_mut().update(OptionValues::from_pairs(new.options()), &[]);
             put_into_effect(self, &options);
         }
@@ -94,28 +118,22 @@ impl Server {
     fn on_settings_decided(&mut self, decision: Decision) {
         match decision {
             Decision::Failed(client_id, error) => self.reply_to_settings_change(client_id, Err(error)),
-            Decision::Committed(call, local) => {
+            Decision::Committed(call, draft) => {
                 let mut reply = Reply::new(call.proto);
-                match local.deleted_count {
-                    Some(count) => reply.len_int(count),
-                    None => reply.ok(),
-                }
+                draft.write_reply(&mut reply);
                 self.with_cluster(|cluster, ctx| cluster.confirm_settings(ctx, call, reply.take()));
-                self.apply_local_effect(local);
+                self.apply_local_effect(*draft);
             }
         }
     }
 
-    fn apply_local_effect(&mut self, local: LocalEffect) {
-        if let Some(users) = local.configured_users {
-            self.acl.set_configured_users(users);
-        }
-        if let Some(password) = local.requirepass {
+    fn apply_local_effect(&mut self, draft: Draft) {
+        if let Some(password) = draft.requirepass {
             self.config.set(&[(b"requirepass", &password)]).expect("the draft has checked the password");
         }
-        self.with_users(|admin| admin.refresh_replicated_users(&local.user_names));
-        let replicated = self.cluster.options().replicated().clone();
-        let options = self.cluster.options_mut().update(replicated, &local.option_names);
+        self.with_users(|admin| admin.apply_own_change(draft.users));
+        let (replicated, names) = (self.cluster.options().replicated().clone(), draft.options.into_keys());
+        let options = self.cluster.options_mut().update(replicated, &Vec::from_iter(names));
         put_into_effect(self, &options);
     }
 

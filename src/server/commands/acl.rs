@@ -1,12 +1,15 @@
 //! The ACL command. The `acl` module implements the rules, and `server::exec::auth` applies them to clients.
 
 use crate::cluster::ClusterCtx;
-use crate::cluster::fan_out::settings::{Draft, LocalEffect};
+use crate::cluster::fan_out::settings::{Draft, Drafter};
+use crate::server::cluster::replicated_acl::MAX_LOGGED_NAMES;
 use crate::server::exec::auth::{DenialDetail, denial_message};
 use crate::server::search::IndexAccess;
-use crate::server::users::read_acl_file;
+use crate::server::users::{read_acl_file, read_file_user};
 use crate::server::{ServerCtx, ServerHandler};
-use aikv_clients::acl::{AclLog, CommandCatalog, DEFAULT_USER, RuleListError, Selector, has_spaces};
+use aikv_clients::acl::{
+    AclLog, CommandCatalog, DEFAULT_USER, RuleListError, Selector, User, UserChange, UserRecord, has_spaces,
+};
 use aikv_clients::client::info::quoted_name;
 use aikv_cluster::topology::settings::SharedSettings;
 use aikv_db::command::Outcome;
@@ -18,7 +21,6 @@ use aikv_db::resp::{Args, Reply};
 use aikv_sys::clock::UnixMs;
 use aikv_sys::log;
 use aikv_sys::util::digest::sha256_hex;
-use std::collections::BTreeSet;
 
 const NON_ADMIN: Flags = Flags::NOSCRIPT.with(Flags::LOADING).with(Flags::STALE);
 const ADMIN: Flags = NON_ADMIN.with(Flags::ADMIN);
@@ -185,6 +187,19 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     ),
     (
         Spec {
+            name: "acl|unset",
+            scope: Some(Scope::Cluster),
+            arity: -3,
+            since: "aikv 0.1.0",
+            summary: "Returns users that were changed cluster-wide to each node's files.",
+            complexity: PER_USER,
+            usage: "username [username ...]",
+            ..BASE_SPEC
+        },
+        ServerHandler::Server(unset),
+    ),
+    (
+        Spec {
             name: "acl|users",
             scope: Some(Scope::Cluster),
             arity: 2,
@@ -208,40 +223,65 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
 
 // ---- Users ----
 
-/// The log line of a cluster-wide ACL DELUSER names at most this many users.
-const MAX_LOGGED_NAMES: usize = 100;
+/// Checks that a command for this node alone may turn the user `name` into `new`. `None` is a deletion.
+///
+/// # Errors
+/// Fails if that would change an overridden user, because the next restart would undo the change.
+pub(super) fn check_local_change(
+    ctx: &ServerCtx<'_>,
+    name: &[u8],
+    new: Option<&User>,
+) -> Result<(), CmdError> {
+    let (acl, config) = (&ctx.server.acl, &ctx.server.config);
+    if config.cluster_ignore_replicated_acl
+        || !acl.is_overridden(name)
+        || acl.user(name).map(|user| &**user) == new
+    {
+        return Ok(());
+    }
+    let place = if config.is_ha_mode() { "on the service port" } else { "with cluster-wide-settings yes" };
+    Err(CmdError::text(format!(
+        "ERR A cluster-wide command overrides the user {}, so this node cannot change it alone. Run this \
+         command {place}, or return the user to the files with ACL UNSET. Without a quorum, first run CONFIG \
+         SET cluster-ignore-replicated-acl yes, and repeat the change cluster-wide before you turn that off",
+        quoted_name(name)
+    )))
+}
 
 fn setuser(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let name = ctx.args.get(2);
     if has_spaces(name) {
         return Err(CmdError::new("ERR Usernames can't contain spaces or null characters"));
     }
-    if ctx.has_cluster_wide_settings() {
+    if ctx.is_cluster_wide() {
         return ctx.change_cluster_settings(draft_setuser, &[&quoted_name(name)]);
     }
     let rules: Vec<&[u8]> = ctx.args.iter().skip(3).collect();
     let all_channels = ctx.server.config.new_users_have_all_channels();
     let user = ctx.server.acl.user_with_rules(name, &rules, all_channels).map_err(rules_error)?;
+    check_local_change(ctx, name, Some(&user))?;
     ctx.log_change(&[&quoted_name(name)]);
-    ctx.server.with_users(|users| {
-        users.change_user(user, Some(ctx.client));
-        users.replicate_user(ctx.client, name);
-    });
+    ctx.server.with_users(|users| users.change_user(user, Some(ctx.client)));
     ctx.client.reply.ok();
     Ok(Outcome::Done)
 }
 
-/// Tools for Redis Cluster send the command to every node. A repetition therefore changes nothing, although
-/// it would otherwise fail to remove a password, or add a selector again.
+/// Tools for Redis Cluster send the command to every node. A repetition therefore has the result of the first
+/// command, although it would otherwise fail to remove a password, or add a selector again.
 fn draft_setuser(ctx: &ClusterCtx<'_>, settings: &SharedSettings, args: Args<'_>) -> Result<Draft, CmdError> {
     let (name, rules) = (args.get(2), Vec::from_iter(args.iter().skip(3)));
-    let (mut change, digest) = (settings.begin_change(), sha256_hex(&encode_list(args.iter().skip(2))));
-    if !settings.is_latest_command(name, &digest) {
-        let (base, all_channels) = (ctx.acl.user_to_change(name), ctx.config.new_users_have_all_channels());
-        let user = ctx.acl.apply_rules(name, base.as_ref(), &rules, all_channels).map_err(rules_error)?;
-        change.set_user(name, user.describe(), digest);
-    }
-    Ok(Draft { change, local: LocalEffect { user_names: vec![name.to_vec()], ..LocalEffect::default() } })
+    let mut draft =
+        Draft { command_digest: sha256_hex(&encode_list(args.iter().skip(2))), ..Draft::default() };
+    let user = match ctx.acl.cluster_user(name) {
+        Some(user) if settings.is_latest_command(name, &draft.command_digest) => user,
+        _ => {
+            let (base, all_channels) =
+                (ctx.acl.user_to_change(name), ctx.config.new_users_have_all_channels());
+            ctx.acl.apply_rules(name, base.as_ref(), &rules, all_channels).map_err(rules_error)?
+        }
+    };
+    ctx.acl.add_to_change(&mut draft.users, user, rules.iter().any(|rule| User::is_password_rule(rule)));
+    Ok(draft)
 }
 
 fn rules_error(error: RuleListError) -> CmdError {
@@ -260,40 +300,58 @@ fn deluser(ctx: &mut ServerCtx<'_>) -> CmdResult {
     if ctx.args.iter().skip(2).any(|name| name == DEFAULT_USER) {
         return Err(CmdError::new("ERR The 'default' user cannot be removed"));
     }
-    let args = ctx.args;
-    if ctx.has_cluster_wide_settings() {
-        let names = Vec::from_iter(args.iter().skip(2).take(MAX_LOGGED_NAMES).map(quoted_name));
-        return ctx
-            .change_cluster_settings(draft_deluser, &Vec::from_iter(names.iter().map(|name| &name[..])));
+    if ctx.is_cluster_wide() {
+        return change_named_users(ctx, draft_deluser);
     }
+    let args = ctx.args;
+    args.iter().skip(2).try_for_each(|name| check_local_change(ctx, name, None))?;
     for name in args.iter().skip(2) {
         if ctx.server.acl.user(name).is_some() {
             ctx.log_change(&[&quoted_name(name)]);
         }
     }
     let removed = ctx.server.with_users(|users| {
-        let removed = args.iter().skip(2).filter(|name| users.remove_user(name, Some(ctx.client))).count();
-        for name in args.iter().skip(2) {
-            users.replicate_user(ctx.client, name);
-        }
-        removed
+        args.iter().skip(2).filter(|name| users.remove_user(name, Some(ctx.client))).count()
     });
     ctx.client.reply.len_int(removed);
     Ok(Outcome::Done)
 }
 
-fn draft_deluser(ctx: &ClusterCtx<'_>, settings: &SharedSettings, args: Args<'_>) -> Result<Draft, CmdError> {
-    let names: BTreeSet<Vec<u8>> = args.iter().skip(2).map(<[u8]>::to_vec).collect();
-    let mut change = settings.begin_change();
-    for name in &names {
-        change.delete_user(name);
+/// Runs a cluster-wide command whose arguments are the names of users.
+fn change_named_users(ctx: &mut ServerCtx<'_>, drafter: Drafter) -> CmdResult {
+    let names = Vec::from_iter(ctx.args.iter().skip(2).take(MAX_LOGGED_NAMES).map(quoted_name));
+    ctx.change_cluster_settings(drafter, &Vec::from_iter(names.iter().map(|name| &name[..])))
+}
+
+/// Returns the change that gives `record` to each user in `args`.
+fn change_to(record: &UserRecord, args: Args<'_>) -> UserChange {
+    let records = args.iter().skip(2).map(|name| (name.to_vec(), record.clone())).collect();
+    UserChange { records, ..UserChange::default() }
+}
+
+fn draft_deluser(ctx: &ClusterCtx<'_>, _: &SharedSettings, args: Args<'_>) -> Result<Draft, CmdError> {
+    let users = change_to(&UserRecord::Deleted, args);
+    let exists = |name: &&Vec<u8>| ctx.acl.user(name).is_some() || ctx.acl.user_to_change(name).is_some();
+    Ok(Draft { deleted_count: Some(users.records.keys().filter(exists).count()), users, ..Draft::default() })
+}
+
+fn unset(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    ctx.check_can_unset("ACL")?;
+    change_named_users(ctx, draft_unset)
+}
+
+fn draft_unset(ctx: &ClusterCtx<'_>, _: &SharedSettings, args: Args<'_>) -> Result<Draft, CmdError> {
+    let users = change_to(&UserRecord::Unset, args);
+    if users.records.contains_key(DEFAULT_USER)
+        && ctx.acl.user_to_change(DEFAULT_USER).is_some_and(|user| !user.is_open())
+        && ctx.acl.is_open_without_override(read_file_user(ctx.acl, ctx.config, DEFAULT_USER).as_ref())
+    {
+        return Err(CmdError::new(
+            "ERR The files of this node give the user 'default' no password. First save the password on each \
+             node with CONFIG REWRITE, or with ACL SAVE if it has an aclfile",
+        ));
     }
-    let exists = |name: &&Vec<u8>| ctx.acl.user(name).is_some() || ctx.acl.resolve_user(name).is_some();
-    let deleted_count = Some(names.iter().filter(exists).count());
-    Ok(Draft {
-        change,
-        local: LocalEffect { user_names: Vec::from_iter(names), deleted_count, ..LocalEffect::default() },
-    })
+    Ok(Draft { users, ..Draft::default() })
 }
 
 fn getuser(ctx: &mut ServerCtx<'_>) -> CmdResult {
@@ -386,12 +444,16 @@ fn load(ctx: &mut ServerCtx<'_>) -> CmdResult {
     if ctx.server.config.aclfile.is_empty() {
         return Err(NO_ACL_FILE);
     }
-    if ctx.has_cluster_wide_settings() {
+    if ctx.is_cluster_wide() {
         return ctx.change_cluster_settings(draft_load, &[]);
     }
     let users = read_acl_file(&ctx.server.acl, &ctx.server.config).map_err(load_error)?;
     ctx.log_change(&[]);
-    ctx.server.with_users(|admin| admin.load_users_from_file(users, ctx.client));
+    ctx.server.with_users(|admin| {
+        admin.load_file_users(users);
+        admin.update_stored_users();
+        admin.refresh_running_client(ctx.client);
+    });
     ctx.client.reply.ok();
     Ok(Outcome::Done)
 }
@@ -400,24 +462,9 @@ fn load_error(error: String) -> CmdError {
     CmdError::text(format!("ERR {error}"))
 }
 
-/// As on the service port, the file replaces the users of the whole cluster.
-fn draft_load(ctx: &ClusterCtx<'_>, settings: &SharedSettings, _: Args<'_>) -> Result<Draft, CmdError> {
+fn draft_load(ctx: &ClusterCtx<'_>, _: &SharedSettings, _: Args<'_>) -> Result<Draft, CmdError> {
     let users = read_acl_file(ctx.acl, ctx.config).map_err(load_error)?;
-    let keeps_default = ctx.acl.keeps_default_user(&users);
-    let users = ctx.acl.with_default_user(users, ctx.config);
-    let (user_names, mut change) =
-        (Vec::from_iter(ctx.acl.names_affected_by(&users)), settings.begin_change());
-    for name in &user_names {
-        match users.get(name) {
-            Some(_) if keeps_default && name == DEFAULT_USER => {}
-            Some(user) => change.set_user(name, user.describe(), String::new()),
-            None => change.delete_user(name),
-        }
-    }
-    Ok(Draft {
-        change,
-        local: LocalEffect { user_names, configured_users: Some(users), ..LocalEffect::default() },
-    })
+    Ok(Draft { users: ctx.acl.change_for_load(users), ..Draft::default() })
 }
 
 fn save(ctx: &mut ServerCtx<'_>) -> CmdResult {
@@ -434,6 +481,7 @@ fn save(ctx: &mut ServerCtx<'_>) -> CmdResult {
         return Err(SAVE_FAILED);
     }
     ctx.server.acl.on_users_saved();
+    ctx.server.with_users(|admin| admin.update_stored_users());
     ctx.client.reply.ok();
     Ok(Outcome::Done)
 }
@@ -583,6 +631,8 @@ fn help(ctx: &mut ServerCtx<'_>) -> CmdResult {
             "    Save the users to the ACL file.",
             "SETUSER <username> <rule> [<rule> ...]",
             "    Create a user or modify its rules.",
+            "UNSET <username> [<username> ...]",
+            "    Return users that were changed cluster-wide to each node's files.",
             "USERS",
             "    Return the names of all users.",
             "WHOAMI",

@@ -1,7 +1,8 @@
 //! CONFIG GET, SET, UNSET, REWRITE and RESETSTAT, and the hooks that put changed options into effect.
 
+use super::acl::check_local_change;
 use crate::cluster::ClusterCtx;
-use crate::cluster::fan_out::settings::{Draft, LocalEffect};
+use crate::cluster::fan_out::settings::Draft;
 use crate::cluster::state::ClusterState;
 use crate::environment::{Environment, NetOp};
 use crate::server::cluster::settings::{check_scope, propagate_options, replicate_options};
@@ -9,7 +10,7 @@ use crate::server::crash_report::apply_crash_log;
 use crate::server::exec::cold::check_tier_dir;
 use crate::server::process::{apply_jemalloc_thread, apply_watchdog};
 use crate::server::{Server, ServerCtx, ServerHandler};
-use aikv_clients::acl::{self, DEFAULT_USER, User};
+use aikv_clients::acl::{self, DEFAULT_USER, User, UserChange};
 use aikv_cluster::topology::settings::SharedSettings;
 use aikv_config::{
     ApplyHook, Config, ConfigCaller, ConfigChange, ConfigSyntax, OptionSpec, PendingApply, RewriteScope,
@@ -180,23 +181,46 @@ fn config_set(ctx: &mut ServerCtx<'_>) -> CmdResult {
         check_cluster_wide(&ctx.server.config, &pairs, caller)?;
         return ctx.change_cluster_settings(draft_set, &names);
     }
+    let password = pairs.iter().find(|(name, _)| is_keyword(name, REQUIREPASS));
+    if let Some(pair) = password.filter(|_| !ctx.client.conn.is_service()) {
+        check_local_password(ctx, *pair)?;
+    }
     let pending = set_options(ctx.server, &pairs, caller).map_err(|error| set_error(&error))?;
     ctx.log_change(&names);
     replicate_options(ctx, &options);
-    // On the service port, apply `requirepass` even if its value is unchanged. An earlier Raft leader may
-    // have replicated another password for the default user, so this node's `requirepass` may not be the
-    // password in effect.
-    let overrides_replicated = ctx.client.conn.is_service()
-        && ctx.server.acl.is_replicated(DEFAULT_USER)
-        && options.iter().any(|option| option.name == REQUIREPASS);
-    if overrides_replicated || pending.iter().any(|hook| hook.apply == ApplyHook::RequirePass) {
-        ctx.server.with_users(|users| {
+    let has_hook = |apply| pending.iter().any(|hook| hook.apply == apply);
+    ctx.server.with_users(|users| {
+        // The cluster's password may differ from this node's `requirepass`, so an unchanged value counts too.
+        if password.is_some() && ctx.client.conn.is_service() {
+            users.replicate_change(password_change(users.acl, users.config), ctx.client);
+        } else if has_hook(ApplyHook::RequirePass) {
             users.apply_password(Some(ctx.client));
-            users.replicate_user(ctx.client, DEFAULT_USER);
-        });
-    }
+        }
+        if has_hook(ApplyHook::ReplicatedAcl) {
+            users.resume_following();
+            users.refresh_running_client(ctx.client);
+        }
+    });
     ctx.client.reply.ok();
     Ok(Outcome::Done)
+}
+
+/// Checks that this node alone may set `requirepass`. As in Redis, setting the current value has no effect.
+fn check_local_password(ctx: &ServerCtx<'_>, pair: (&[u8], &[u8])) -> Result<(), CmdError> {
+    let (acl, mut config) = (&ctx.server.acl, ctx.server.config.clone());
+    let is_changed = !config.set(&[pair]).map_err(|error| set_error(&error))?.pending.is_empty();
+    if !is_changed && acl.overriding_password(pair.1).is_none() {
+        return Ok(());
+    }
+    check_local_change(ctx, DEFAULT_USER, Some(&acl.default_with_password(&config)))
+}
+
+/// Returns the cluster-wide change that gives the default user the `requirepass` of `config`.
+fn password_change(acl: &acl::Acl, config: &Config) -> UserChange {
+    let user = acl.user_to_change(DEFAULT_USER).expect("the default user always exists");
+    let mut change = UserChange::default();
+    acl.add_to_change(&mut change, acl.with_password(User::clone(&user), config), true);
+    change
 }
 
 /// Checks a CONFIG SET for all nodes as far as this node can, and changes nothing.
@@ -220,27 +244,20 @@ fn check_cluster_wide(
 }
 
 /// `requirepass` becomes the password of the default user, because the topology holds no secret options.
-fn draft_set(ctx: &ClusterCtx<'_>, settings: &SharedSettings, args: Args<'_>) -> Result<Draft, CmdError> {
+fn draft_set(ctx: &ClusterCtx<'_>, _: &SharedSettings, args: Args<'_>) -> Result<Draft, CmdError> {
     let (pairs, mut config) = (pairs_to_set(ctx.acl, ctx.config, args), ctx.config.clone());
     config.set(&pairs).map_err(|error| set_error(&error))?;
-    let (mut change, mut local) = (settings.begin_change(), LocalEffect::default());
+    let mut draft = Draft::default();
     for option in pairs.iter().filter_map(|(name, _)| lookup(name)) {
         if option.is_replicated() {
-            change.set_option(option.name, Some(option.value(&config).text().into_bytes()));
-            local.option_names.push(option.name);
+            draft.options.insert(option.name, Some(option.value(&config).text().into_bytes()));
         } else {
             assert_eq!(option.name, REQUIREPASS, "no other secret is cluster-wide");
-            let user = ctx.acl.resolve_user(DEFAULT_USER).expect("the default user always exists");
-            change.set_user(
-                DEFAULT_USER,
-                ctx.acl.with_password(User::clone(&user), &config).describe(),
-                String::new(),
-            );
-            local.user_names.push(DEFAULT_USER.to_vec());
-            local.requirepass = Some(config.requirepass.as_bytes().to_vec());
+            draft.users = password_change(ctx.acl, &config);
+            draft.requirepass = Some(config.requirepass.as_bytes().to_vec());
         }
     }
-    Ok(Draft { change, local })
+    Ok(draft)
 }
 
 /// Sets options atomically and puts them into effect, except for `requirepass`. Returns their hooks.
@@ -286,6 +303,9 @@ pub(crate) fn set_options(
 fn options_to_unset(args: Args<'_>) -> Result<BTreeMap<&'static str, &'static OptionSpec>, CmdError> {
     let find = |name| match lookup(name).filter(|option| option.is_replicated()) {
         Some(option) => Ok((option.name, option)),
+        None if is_keyword(name, REQUIREPASS) => {
+            Err(CmdError::new("ERR 'requirepass' sets the password of a user. Run ACL UNSET default"))
+        }
         None => {
             let name = clip(name, MAX_QUOTED_BYTES).escape_ascii();
             Err(CmdError::text(format!("ERR '{name}' is not an option that can be unset")))
@@ -294,25 +314,16 @@ fn options_to_unset(args: Args<'_>) -> Result<BTreeMap<&'static str, &'static Op
     args.iter().skip(2).map(find).collect()
 }
 
-fn draft_unset(_: &ClusterCtx<'_>, settings: &SharedSettings, args: Args<'_>) -> Result<Draft, CmdError> {
-    let (option_names, mut change) =
-        (Vec::from_iter(options_to_unset(args)?.into_keys()), settings.begin_change());
-    for name in &option_names {
-        change.set_option(name, None);
-    }
-    Ok(Draft { change, local: LocalEffect { option_names, ..LocalEffect::default() } })
+fn draft_unset(_: &ClusterCtx<'_>, _: &SharedSettings, args: Args<'_>) -> Result<Draft, CmdError> {
+    let options = options_to_unset(args)?.into_keys().map(|name| (name, None)).collect();
+    Ok(Draft { options, ..Draft::default() })
 }
 
 fn config_unset(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    if !ctx.client.conn.is_service() && !ctx.has_cluster_wide_settings() {
-        return Err(CmdError::new(
-            "ERR CONFIG UNSET is allowed only on the service port, or in a sharded cluster with \
-             cluster-wide-settings",
-        ));
-    }
+    ctx.check_can_unset("CONFIG")?;
     let options = options_to_unset(ctx.args)?;
     let names = Vec::from_iter(options.keys().copied());
-    if ctx.has_cluster_wide_settings() {
+    if !ctx.client.conn.is_service() {
         return ctx.change_cluster_settings(draft_unset, &names);
     }
     let mut values = ctx.server.cluster.options().replicated().clone();
@@ -366,12 +377,19 @@ fn rewrite(ctx: &mut ServerCtx<'_>, scope: RewriteScope) -> CmdResult {
     let old = aikv_sys::file::read(path).map_err(|e| failed(e.to_string()))?;
     let syntax = ConfigSyntax::detect(path, &old);
     ctx.server.config.users = ctx.server.acl.directives(&ctx.server.config);
-    let new = ctx.server.config.rewrite(&old, syntax, scope).map_err(|e| failed(e.to_string()))?;
+    let options = ctx.server.cluster.options();
+    let overridden = Vec::from_iter(options.overridden().map(|option| option.name));
+    let saved = options.without_overrides(&ctx.server.config).map_err(|error| {
+        failed(format!("the file would be invalid without the cluster-wide options: {error}"))
+    })?;
+    let new = saved.rewrite(&old, syntax, scope, &overridden).map_err(|e| failed(e.to_string()))?;
     aikv_sys::file::write_atomically(path, &new).map_err(|e| failed(e.to_string()))?;
-    ctx.server.cluster.options_mut().set_configured(&ctx.server.config);
-    if ctx.server.config.aclfile.is_empty() {
+    ctx.server.cluster.options_mut().set_configured(&saved);
+    ctx.server.acl.set_file_password(&saved);
+    if saved.aclfile.is_empty() {
         ctx.server.acl.on_users_saved();
     }
+    ctx.server.with_users(|admin| admin.update_stored_users());
     log::info!("CONFIG REWRITE executed with success.");
     ctx.client.reply.ok();
     Ok(Outcome::Done)

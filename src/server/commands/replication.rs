@@ -410,6 +410,7 @@ fn apply_private_record(ctx: &mut ServerCtx<'_>, record: PrivateRecord<'_>) {
             ctx.server.with_users(|users| users.apply_replicated_user(name, rules));
             ctx.client.reply.ok();
         }
+        PrivateRecord::AclCounts(counts) => ctx.server.with_users(|users| users.apply_command_counts(counts)),
         PrivateRecord::Options(values) => adopt_options(ctx.server, values),
         PrivateRecord::Handover(announcement) => {
             ctx.server.cluster.service_mut().moves.announced = Some(announcement);

@@ -2,6 +2,7 @@
 //! result. See `docs/design/monitoring.md`.
 
 mod migrations;
+pub(super) mod overrides;
 pub(super) mod risks;
 pub(super) mod warnings;
 

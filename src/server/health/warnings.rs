@@ -2,6 +2,7 @@
 //! pays nothing for it. Several alerts in `packaging/prometheus/alerts.yaml` fire on these warnings.
 
 use super::migrations::MigrationWatch;
+use super::overrides::check_overrides;
 use super::risks::{impaired_nodes, node_risks, placement_risks};
 use crate::lifecycle::PauseReason;
 use crate::memory::cache_limit::can_evict;
@@ -9,6 +10,7 @@ use crate::memory::eviction::unevictable_percent;
 use crate::server::Server;
 use crate::server::connections::client_limit;
 use aikv_clients::client::{Clients, ConnInfo};
+use aikv_cluster::health::node_name;
 use aikv_cluster::multi_raft::disk_reserve_bytes;
 use aikv_cluster::topology::Topology;
 use aikv_config::Config;
@@ -122,6 +124,8 @@ impl Server {
             found.extend(impaired_nodes(node));
             found.extend_from_slice(self.warnings.check_placement(node.topology()));
             found.extend(node_risks(node));
+            let name = node_name(node.topology(), node.my_id());
+            found.extend(check_overrides(&self.acl, self.cluster.options(), &self.config, &name));
             found.extend(self.warnings.migrations.check(node, now.mono()));
         }
         if let Some(reason) = service.reader.closure().filter(|_| self.config.has_reader_port()) {

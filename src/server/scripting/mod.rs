@@ -556,7 +556,7 @@ impl Server {
                 if requested_mode != initial_mode {
                     client.reply_mode = requested_mode.after_command();
                 }
-                self.with_users(|users| users.refresh_after_script(&mut client));
+                self.with_users(|users| users.refresh_running_client(&mut client));
                 self.clients.check_in(client);
             }
             None => {

@@ -11,6 +11,7 @@ mod halts;
 mod links;
 mod liveness;
 mod operator;
+mod overrides;
 mod promises;
 mod readers;
 mod repair;

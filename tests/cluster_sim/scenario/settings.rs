@@ -17,7 +17,7 @@ use std::collections::BTreeSet;
 const SIZE: usize = 4;
 
 /// Runs a scenario on two shards. The node with the index [`SIZE`] runs too, as a cluster of one.
-fn run_with(options: &[(&'static str, &'static str)], scenario: impl Fn()) {
+pub fn run_with(options: &[(&'static str, &'static str)], scenario: impl Fn()) {
     run_seeds(2, |seed| {
         let layout = |shards, members| ScenarioConfig {
             merges: false,
@@ -44,18 +44,18 @@ fn connect(idx: usize) -> Conn {
     Conn::open(idx, PortKind::Node)
 }
 
-fn ask(idx: usize, line: &str) -> String {
+pub fn ask(idx: usize, line: &str) -> String {
     connect(idx).ask(line)
 }
 
 /// Returns the rules of a user on a running node. They are empty if there is no such user.
-fn rules(idx: usize, name: &str) -> Option<String> {
+pub fn rules(idx: usize, name: &str) -> Option<String> {
     let rules =
         world(|world| Some(world.server(idx)?.acl.user(name.as_bytes()).map(|user| user.describe())))?;
     Some(String::from_utf8(rules.unwrap_or_default()).unwrap())
 }
 
-fn can_log_in(idx: usize, credentials: &str) -> bool {
+pub fn can_log_in(idx: usize, credentials: &str) -> bool {
     ask(idx, &format!("AUTH {credentials}")) == "OK"
 }
 
@@ -63,7 +63,7 @@ fn max_len(idx: usize) -> u64 {
     world(|world| world.server(idx).unwrap().config.slowlog_max_len) as u64
 }
 
-fn restart(idx: usize) {
+pub fn restart(idx: usize) {
     world(|world| world.kill(idx));
     world(|world| world.boot(idx));
 }
@@ -150,26 +150,21 @@ fn refused_command_changes_nothing() {
 }
 
 #[test]
-fn local_change_does_not_spread_and_ends_at_a_restart() {
+fn local_change_of_an_option_does_not_spread_and_ends_at_a_restart() {
     run(|| {
-        assert_eq!([ask(0, "ACL SETUSER app on >shared"), ask(0, "CONFIG SET slowlog-max-len 7")], ["OK"; 2]);
+        assert_eq!(ask(0, "CONFIG SET slowlog-max-len 7"), "OK");
         let change_locally = || {
-            let lines = [
-                "CONFIG SET cluster-wide-settings no",
-                "ACL SETUSER app >local",
-                "CONFIG SET slowlog-max-len 8",
-                "CONFIG SET cluster-wide-settings yes",
-            ];
-            assert_eq!(lines.map(|line| ask(2, line)), ["OK"; 4]);
+            let pairs = ["cluster-wide-settings no", "slowlog-max-len 8", "cluster-wide-settings yes"];
+            assert_eq!(pairs.map(|pair| ask(2, &format!("CONFIG SET {pair}"))), ["OK"; 3]);
         };
         change_locally();
         assert_eq!([ask(0, "ACL SETUSER other"), ask(0, "CONFIG SET maxmemory-samples 9")], ["OK"; 2]);
-        assert!(can_log_in(2, "app local") && max_len(2) == 8 && max_len(0) == 7);
-        assert_eq!([ask(2, "ACL SETUSER app +get"), ask(2, "CONFIG SET slowlog-max-len 7")], ["OK"; 2]);
-        assert!((0..SIZE).all(|idx| !can_log_in(idx, "app local") && max_len(idx) == 7));
+        assert_eq!([max_len(0), max_len(2)], [7, 8]);
+        assert_eq!(ask(2, "CONFIG SET slowlog-max-len 7"), "OK");
+        assert!((0..SIZE).all(|idx| max_len(idx) == 7));
         change_locally();
         restart(2);
-        assert!(!can_log_in(2, "app local") && can_log_in(2, "app shared"));
+        assert_eq!(max_len(2), 7);
     });
 }
 
@@ -241,19 +236,6 @@ fn first_change_of_the_default_user_keeps_its_local_password() {
     });
 }
 
-#[test]
-fn acl_load_replaces_the_users_of_all_nodes_but_keeps_the_default_user() {
-    let file = tempfile::NamedTempFile::new().unwrap();
-    run_with(&[("aclfile", file.path().display().to_string().leak())], || {
-        assert_eq!([ask(0, "ACL SETUSER gone on"), ask(0, "ACL SETUSER default -flushall")], ["OK"; 2]);
-        std::fs::write(&file, "user app on >secret").unwrap();
-        assert_eq!(ask(1, "ACL LOAD"), "OK");
-        assert!((0..SIZE).all(|idx| can_log_in(idx, "app secret") && rules(idx, "gone").unwrap().is_empty()));
-        assert!(ask(0, "FLUSHALL").contains("NOPERM"));
-        std::fs::write(&file, "").unwrap();
-    });
-}
-
 /// Without the record, the user in the file would be back after a restart.
 #[test]
 fn node_that_has_saved_a_user_keeps_its_deletion_after_the_cluster_forgets_it() {
@@ -268,7 +250,7 @@ fn node_that_has_saved_a_user_keeps_its_deletion_after_the_cluster_forgets_it() 
             call(0, &["ACL", "SETUSER", &name]).unwrap();
             call(0, &["ACL", "DELUSER", &name]).unwrap();
         }
-        let has_record = |idx| world(|world| world.server(idx).unwrap().acl.is_replicated(b"app"));
+        let has_record = |idx| world(|world| world.server(idx).unwrap().acl.is_overridden(b"app"));
         assert_eq!([0, 1].map(has_record), [false, true]);
         std::fs::write(&file, "").unwrap();
     });

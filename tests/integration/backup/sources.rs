@@ -168,6 +168,10 @@ fn cluster_wide_settings_are_backed_up_restored_and_kept_through_a_reset() {
     let output = shell
         .run(&format!("aikv import shards --to 127.0.0.1:{} --parts users,options", target.nodes[1].port));
     assert!(output.contains("Restored 2 ACL users and 2 options") && !output.contains("REWRITE"), "{output}");
+    assert!(output.contains("Copied options: maxmemory, maxmemory-policy."), "{output}");
+    // The default user was equal, so it still belongs to the files.
+    let status = shell.run(&format!("aikv status 127.0.0.1:{} --wait 30", target.nodes[1].port));
+    assert!(status.contains("for 1 user and 2 options: app, maxmemory, maxmemory-policy\n"), "{status}");
     target.nodes[0].signal(libc::SIGKILL);
     target.nodes[0].wait_for_exit();
     target.restart(0);

@@ -9,7 +9,7 @@ pub const DISRUPTIVE: &str = "shutdown debug replicaof slaveof failover sync psy
     cluster|meet cluster|reset";
 /// Commands that are sent but fail, because they need another configuration or an earlier request.
 pub const NEVER_ACCEPTED: &str = "cluster module ft.cursor|read ft.cursor|del evalsha evalsha_ro fcall \
-    fcall_ro object|freq config|unset exec himport|set hotkeys|start";
+    fcall_ro object|freq acl|unset config|unset exec himport|set hotkeys|start";
 /// The datasets of the module types, search and scripts.
 pub const BENCHMARKED: &str =
     "index json samples array labels rules json-numbers vectors bf cf cms topk tdigest suggestions scripts";

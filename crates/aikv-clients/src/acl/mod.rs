@@ -9,21 +9,23 @@ mod replicated;
 mod request;
 mod save;
 mod selector;
+mod sources;
 #[cfg(test)]
 mod tests;
 mod user;
 
 pub use catalog::CommandCatalog;
 pub use log::{AclLog, DenialContext, DenialEvent, DenialReason};
-pub use replicated::{ReplicatedUsers, StoredUsers};
+pub use replicated::{CommandCounts, ReplicatedUsers, StoredUsers, UserRecord};
 pub use request::AclRequest;
 pub use selector::Selector;
+pub use sources::UserChange;
 pub use user::{RuleContext, User};
 
 use aikv_config::Config;
 use aikv_sys::util::quote::split_args;
-use replicated::ExternalPassword;
-use std::collections::{BTreeMap, BTreeSet};
+use sources::NodeSources;
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
@@ -133,16 +135,13 @@ pub type Users = BTreeMap<Vec<u8>, Arc<User>>;
 /// The server's ACL state: users, the command catalog and the ACL log.
 pub struct Acl {
     users: Users,
-    /// The users from the configuration or the ACL file, without later changes.
-    configured: Users,
-    /// The users at the last ACL SAVE or CONFIG REWRITE.
-    saved_names: BTreeSet<Vec<u8>>,
+    node: NodeSources,
     /// The users that were changed for the whole cluster. `users` already includes these changes.
     pub replicated: ReplicatedUsers,
     /// The state of this node's file of replicated users.
     pub stored: StoredUsers,
-    /// `None` unless `requirepass` came from the environment.
-    external_password: Option<ExternalPassword>,
+    /// A cluster-wide ACL LOAD has failed on this node, and no load has succeeded since then.
+    pub has_failed_load: bool,
     catalog: CommandCatalog,
     /// Recent denials, for ACL LOG.
     pub log: AclLog,
@@ -153,11 +152,10 @@ impl Acl {
     pub fn new(catalog: CommandCatalog) -> Acl {
         let mut acl = Acl {
             users: Users::new(),
-            configured: Users::new(),
-            saved_names: BTreeSet::new(),
+            node: NodeSources::default(),
             replicated: ReplicatedUsers::default(),
             stored: StoredUsers::Current,
-            external_password: None,
+            has_failed_load: false,
             catalog,
             log: AclLog::default(),
         };
@@ -202,8 +200,7 @@ impl Acl {
     /// Returns true if the default user has a password or is disabled, so that new connections must
     /// authenticate.
     pub fn must_authenticate(&self) -> bool {
-        let default = self.default_user();
-        !default.nopass || !default.enabled
+        !self.default_user().is_open()
     }
 
     /// Returns the user if it is enabled and the password matches.

@@ -61,6 +61,11 @@ impl User {
         &self.passwords
     }
 
+    /// Returns true if anybody can log in as this user.
+    pub fn is_open(&self) -> bool {
+        self.enabled && self.nopass
+    }
+
     /// Returns true if permission checks can be skipped for this user.
     pub(crate) fn is_unrestricted(&self) -> bool {
         self.selectors.iter().any(Selector::is_unrestricted)
@@ -224,6 +229,14 @@ impl User {
             },
         }
         Ok(())
+    }
+
+    /// Returns true if `rule` adds or removes passwords.
+    pub fn is_password_rule(rule: &[u8]) -> bool {
+        matches!(
+            &rule.to_ascii_lowercase()[..],
+            b"nopass" | b"resetpass" | b"reset" | [b'>' | b'#' | b'<' | b'!', ..]
+        )
     }
 
     /// Replaces this user's passwords with those of `other`.

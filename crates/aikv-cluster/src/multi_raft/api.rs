@@ -282,6 +282,8 @@ pub struct SharedRaftStatus {
     pub is_lease_used: AtomicBool,
     /// Size of the last snapshot of this node's data. Written by the main thread.
     pub snapshot_bytes: AtomicU64,
+    /// The commit index of this node's shard, as far as this node knows it.
+    pub commit_index: AtomicU64,
     /// This node is a voter in its shard.
     pub is_voter: AtomicBool,
     /// Member ID of the shard's leader, or 0 if no leader is in contact.

@@ -63,6 +63,7 @@ impl MultiRaft {
     /// progress.
     pub fn publish_status(&mut self, status: &SharedRaftStatus, ready: &mut MultiRaftReady) {
         status.lease_expiry_us.store(self.groups.data().lease_expiry_us().unwrap_or(0), Ordering::Release);
+        status.commit_index.store(self.groups.data().commit_index().0, Ordering::Relaxed);
         let groups = self.groups.current().map(|(_, group)| group);
         self.log_memory.set(groups.map(|group| group.log().list_bytes()).sum());
         self.check_vitals(status, ready);

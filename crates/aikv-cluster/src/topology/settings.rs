@@ -7,7 +7,7 @@ use crate::byte_string::ByteString;
 use crate::ids::Revision;
 use aikv_sys::util::digest::sha256_hex;
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 
 /// Limit for the size of the users and options, and separately for the names of the deleted users. Every
@@ -16,13 +16,16 @@ pub(super) const MAX_SETTINGS_BYTES: usize = 1 << 20;
 /// The number of deletions that the topology remembers. Each node keeps the older ones that its files need.
 const MAX_DELETIONS: usize = 1024;
 
-/// A user that was changed or deleted.
+/// A user that was changed, deleted or unset.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct SharedUser {
-    /// The rules of ACL LIST, which include password hashes. Empty if the user was deleted.
+    /// The rules of ACL LIST, which include password hashes. Empty if the user was deleted or unset.
     rules: ByteString,
     /// The digest of the `ACL SETUSER` that made the latest change, or empty.
     command_digest: String,
+    /// The user was returned to each node's files. Such an entry is forgotten like a deletion.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    is_unset: bool,
 }
 
 impl SharedUser {
@@ -47,6 +50,12 @@ pub struct SharedSettings {
     /// Some older deletions have been dropped.
     has_forgotten_deletions: bool,
     options: BTreeMap<ByteString, ByteString>,
+    /// Counts the commands that have set the passwords of the default user.
+    #[serde(default)]
+    password_changes: u64,
+    /// Counts the ACL LOAD commands.
+    #[serde(default)]
+    loads: u64,
 }
 
 /// A change of [`SharedSettings`]. An empty change only confirms that its base is the current revision.
@@ -57,6 +66,12 @@ pub struct SettingsChange {
     users: BTreeMap<ByteString, SharedUser>,
     /// `None` removes the option.
     options: BTreeMap<ByteString, Option<ByteString>>,
+    /// The change counts toward [`SharedSettings::password_changes`].
+    #[serde(default)]
+    pub sets_password: bool,
+    /// The change counts toward [`SharedSettings::loads`].
+    #[serde(default)]
+    pub loads_files: bool,
 }
 
 impl SettingsChange {
@@ -71,12 +86,18 @@ impl SettingsChange {
 
     /// Sets a user. `command_digest` is what [`SharedSettings::is_latest_command`] will recognize.
     pub fn set_user(&mut self, name: &[u8], rules: Vec<u8>, command_digest: String) {
-        self.users.insert(name.into(), SharedUser { rules: ByteString(rules), command_digest });
+        self.users
+            .insert(name.into(), SharedUser { rules: ByteString(rules), command_digest, is_unset: false });
     }
 
     /// Deletes a user, even one that only a node's files declare.
     pub fn delete_user(&mut self, name: &[u8]) {
         self.users.insert(name.into(), SharedUser::default());
+    }
+
+    /// Returns a user to each node's files.
+    pub fn unset_user(&mut self, name: &[u8]) {
+        self.users.insert(name.into(), SharedUser { is_unset: true, ..SharedUser::default() });
     }
 
     /// Sets an option. `None` returns it to each node's own configuration.
@@ -96,12 +117,25 @@ impl SharedSettings {
         self.revision == Revision::default()
     }
 
-    /// Iterates over the names and rules of the users. The deleted ones have no rules, and come last, with
-    /// the oldest deletion first.
-    pub fn users(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
-        let existing = self.users.iter().filter(|(_, user)| !user.is_deleted());
-        let deleted = self.deleted.iter().map(|name| (&name.0[..], &[][..]));
-        existing.map(|(name, user)| (&name.0[..], &user.rules.0[..])).chain(deleted)
+    /// Iterates over the names and rules of the users. The rules are empty for a deleted user, and `None` for
+    /// an unset one. Those users come last, with the oldest first.
+    pub fn users(&self) -> impl Iterator<Item = (&[u8], Option<&[u8]>)> {
+        let existing = self.users.iter().filter(|(_, user)| !user.is_deleted()).map(|(name, _)| name);
+        existing.chain(&self.deleted).map(|name| (&name.0[..], self.rules(name)))
+    }
+
+    fn rules(&self, name: &ByteString) -> Option<&[u8]> {
+        self.users.get(name).filter(|user| !user.is_unset).map(|user| &user.rules.0[..])
+    }
+
+    /// Returns the number of commands that have set the passwords of the default user.
+    pub fn password_changes(&self) -> u64 {
+        self.password_changes
+    }
+
+    /// Returns the number of ACL LOAD commands.
+    pub fn loads(&self) -> u64 {
+        self.loads
     }
 
     /// Iterates over the names and values of the options.
@@ -114,12 +148,6 @@ impl SharedSettings {
         self.users.get(&name.into()).is_some_and(|user| user.command_digest == command_digest)
     }
 
-    /// Returns the names of the users whose entries differ from those in `old`.
-    pub fn users_changed_since(&self, old: &SharedSettings) -> BTreeSet<Vec<u8>> {
-        let names = self.users.keys().chain(old.users.keys());
-        names.filter(|name| self.users.get(name) != old.users.get(name)).map(|name| name.0.clone()).collect()
-    }
-
     /// Returns the names of the existing users and of the options that `other` has no entry for.
     pub fn missing_in<'a>(&'a self, other: &'a SharedSettings) -> impl Iterator<Item = &'a [u8]> {
         let users =
@@ -130,7 +158,13 @@ impl SharedSettings {
 
     /// Returns an empty change that is based on this revision.
     pub fn begin_change(&self) -> SettingsChange {
-        SettingsChange { base: self.revision, users: BTreeMap::new(), options: BTreeMap::new() }
+        SettingsChange {
+            base: self.revision,
+            users: BTreeMap::new(),
+            options: BTreeMap::new(),
+            sets_password: false,
+            loads_files: false,
+        }
     }
 
     /// Checks the size of a change before it is proposed.
@@ -149,7 +183,8 @@ impl SharedSettings {
     }
 
     fn bytes(&self) -> usize {
-        let entries = self.users().filter(|(_, rules)| !rules.is_empty()).chain(self.options());
+        let users = self.users().filter_map(|(name, rules)| Some((name, rules.filter(|it| !it.is_empty())?)));
+        let entries = users.chain(self.options());
         entries.map(|(name, contents)| name.len() + contents.len()).sum()
     }
 
@@ -157,7 +192,9 @@ impl SharedSettings {
         if change.base != self.revision {
             return Err(TopologyError::SettingsChanged);
         }
-        let mut is_changed = false;
+        self.password_changes += u64::from(change.sets_password);
+        self.loads += u64::from(change.loads_files);
+        let mut is_changed = change.sets_password || change.loads_files;
         for (name, user) in &change.users {
             is_changed |= self.insert_user(name, user);
         }
@@ -204,8 +241,8 @@ impl SharedSettings {
     /// Replaces the rules of each user with their digest, which suffices to check a merge.
     pub fn hide_rules(&mut self) {
         for user in self.users.values_mut().filter(|user| !user.is_deleted()) {
-            let rules = ByteString(sha256_hex(&user.rules.0).into_bytes());
-            *user = SharedUser { rules, command_digest: String::new() };
+            user.rules = ByteString(sha256_hex(&user.rules.0).into_bytes());
+            user.command_digest.clear();
         }
     }
 
@@ -231,7 +268,7 @@ impl SharedSettings {
 
     fn with_entries_of(&self, other: &SharedSettings) -> Result<SharedSettings, TopologyError> {
         let mut merged = self.clone();
-        for (name, user) in &other.users {
+        for (name, user) in other.users.iter().filter(|(_, user)| !user.is_unset) {
             merged.insert_user(name, user);
         }
         merged.options.extend(other.options.clone());
@@ -240,8 +277,8 @@ impl SharedSettings {
     }
 
     fn check_contained_in(&self, other: &SharedSettings) -> Result<(), TopologyError> {
-        let rules = |name| other.users.get(name).map(|user| &user.rules);
-        if let Some((name, _)) = self.users.iter().find(|(name, user)| rules(*name) != Some(&user.rules)) {
+        let differs = |name: &&ByteString| self.rules(name).is_some_and(|own| other.rules(name) != Some(own));
+        if let Some(name) = self.users.keys().find(differs) {
             return Err(TopologyError::UserDiffers(name.0.escape_ascii().to_string()));
         }
         match self.options.iter().find(|(name, value)| other.options.get(name) != Some(value)) {
@@ -301,7 +338,8 @@ mod tests {
         for number in 0..=MAX_DELETIONS {
             assert_eq!(settings.apply(&change(&settings, &[(&number.to_string(), "")])), Ok(()));
         }
-        assert_eq!(settings.users().take(2).collect::<Vec<_>>(), [(&b"kept"[..], &b"on"[..]), (b"1", b"")]);
+        let first = Vec::from_iter(settings.users().take(2));
+        assert_eq!(first, [(&b"kept"[..], Some(&b"on"[..])), (b"1", Some(b""))]);
         assert_eq!(settings.users.len(), MAX_DELETIONS + 1);
         assert!(settings.has_forgotten_deletions());
 
@@ -334,6 +372,6 @@ mod tests {
         let mut settings = with_users(&[("app", "#hash")]);
         assert!(!format!("{settings:?}").contains(&format!("{:?}", b"#hash")));
         settings.hide_rules();
-        assert!(settings.users().all(|(_, rules)| !rules.starts_with(b"#")));
+        assert!(settings.users().all(|(_, rules)| !rules.unwrap().starts_with(b"#")));
     }
 }

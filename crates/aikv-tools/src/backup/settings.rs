@@ -2,8 +2,9 @@
 
 use super::catalog::StoredFile;
 use crate::command_line::Endpoint;
-use crate::connection::{Access, Connection};
+use crate::connection::{Access, Address, Connection};
 use crate::layout::{Info, Layout, is_ha_mode};
+use crate::status::groups;
 use crate::{ToolResult, report, warn};
 use aikv_config::lookup;
 use std::collections::{BTreeMap, BTreeSet};
@@ -68,11 +69,22 @@ pub(crate) fn find_different_user(first: &[u8], second: &[u8]) -> Option<String>
     Some(name.escape_ascii().to_string())
 }
 
+/// Returns the users of each node of the cluster. A node that does not reply has none.
+fn fetch_users_of_all_nodes(seed: &mut Connection, access: &Access) -> Vec<Vec<u8>> {
+    let Ok(view) = seed.call(&[b"CLUSTER", b"RAFT"]) else { return vec![Vec::new()] };
+    let fetch = |member: &groups::Member| {
+        fetch_users(&mut Connection::open(&Address::parse(&member.address)?, access).ok()?).ok()
+    };
+    let groups = groups::parse(&view.into_text(), access.address_kind);
+    groups.iter().flat_map(groups::Group::data_members).map(|it| fetch(it).unwrap_or_default()).collect()
+}
+
 /// The verified settings that the operator has chosen to restore.
 #[derive(Default)]
 pub(crate) struct Settings {
     users: Vec<u8>,
-    options: BTreeMap<String, String>,
+    /// `None` unless the options were selected.
+    options: Option<BTreeMap<String, String>>,
 }
 
 impl Settings {
@@ -88,21 +100,25 @@ impl Settings {
     }
 
     /// Returns an `ACL SETUSER` for each user, given the users of the target. The tool's own user is last,
-    /// because it may lose permissions.
+    /// because it may lose permissions. A user that is equal there and on all `other_nodes` is skipped,
+    /// because a cluster-wide command would take it away from the files.
     fn user_commands<'a>(
         &'a self,
         existing: &'a [u8],
+        other_nodes: &'a [Vec<u8>],
         passwords: Passwords,
         access: &Access,
     ) -> ToolResult<Vec<Vec<&'a [u8]>>> {
         let own_name = if let [name, _] = &access.login[..] { name.as_bytes() } else { b"default" };
-        let mut existing: BTreeMap<_, _> =
-            parse_users(existing).map(|user| (user.name, user.passwords)).collect();
+        let by_name = |lines: &'a [u8]| BTreeMap::from_iter(parse_users(lines).map(|user| (user.name, user)));
+        let (existing, other_nodes) =
+            (by_name(existing), Vec::from_iter(other_nodes.iter().map(|it| by_name(it))));
         let mut commands = Vec::new();
         for mut user in parse_users(&self.users) {
-            match (existing.remove(user.name).filter(|current| *current != user.passwords), passwords) {
+            let current = existing.get(user.name).map(|user| &user.passwords);
+            match (current.filter(|current| **current != user.passwords), passwords) {
                 (None, _) | (_, Passwords::Restore) => {}
-                (Some(current), Passwords::Keep) => user.passwords = current,
+                (Some(current), Passwords::Keep) => user.passwords.clone_from(current),
                 (Some(_), Passwords::Refuse) => {
                     return Err(format!(
                         "The user '{}' has another password on the target than in the backup. Add \
@@ -111,6 +127,9 @@ impl Settings {
                         user.name.escape_ascii()
                     ));
                 }
+            }
+            if other_nodes.iter().chain([&existing]).all(|users| users.get(user.name) == Some(&user)) {
+                continue;
             }
             let head = [b"ACL", &b"SETUSER"[..], user.name, b"reset"];
             let command = head.into_iter().chain(user.passwords).chain(user.rules).collect();
@@ -127,13 +146,13 @@ impl Settings {
     /// Fails if [`Settings::apply`] would refuse a password.
     pub(crate) fn check(&self, target: &Endpoint, passwords: Passwords) -> ToolResult<()> {
         Owners::connect(target)?.nodes.iter_mut().try_for_each(|node| {
-            self.user_commands(&self.existing_users(node)?, passwords, &target.access).map(drop)
+            self.user_commands(&self.existing_users(node)?, &[], passwords, &target.access).map(drop)
         })
     }
 
     pub(crate) fn apply(&self, target: &Endpoint, passwords: Passwords) -> ToolResult<()> {
         let Owners { nodes, sharing } = Owners::connect(target)?;
-        let mut options = self.options.clone();
+        let mut options = self.options.clone().unwrap_or_default();
         if sharing == Sharing::Topology {
             let is_local =
                 |name: &String| lookup(name.as_bytes()).is_some_and(|option| !option.is_cluster_wide());
@@ -145,7 +164,10 @@ impl Settings {
         let config_set: Vec<&[u8]> = [&b"CONFIG"[..], b"SET"].into_iter().chain(pairs).collect();
         for mut node in nodes {
             let existing = self.existing_users(&mut node)?;
-            let users = self.user_commands(&existing, passwords, &target.access)?;
+            let is_shared = sharing != Sharing::None && !self.users.is_empty();
+            let others =
+                if is_shared { fetch_users_of_all_nodes(&mut node, &target.access) } else { Vec::new() };
+            let users = self.user_commands(&existing, &others, passwords, &target.access)?;
             for command in (!options.is_empty()).then_some(&config_set).into_iter().chain(&users) {
                 node.call(command)
                     .map_err(|error| format!("{error}. The settings are only partly restored"))?;
@@ -162,6 +184,14 @@ impl Settings {
             crate::count(parse_users(&self.users).count() as u64, "ACL user"),
             crate::count(options.len() as u64, "option")
         ));
+        if self.options.is_some() {
+            let names = Vec::from_iter(options.into_keys());
+            let names = if names.is_empty() { "none".to_owned() } else { names.join(", ") };
+            report(&format!(
+                "Copied options: {names}. A backup has only those that were set cluster-wide, so copy the \
+                 options in the source's configuration files yourself."
+            ));
+        }
         Ok(())
     }
 }

@@ -15,6 +15,7 @@ const NO_SPARE_NODE: &str = "tolerates no failure; it needs three running voters
 const BROKEN_LINK: &str = "broken_link";
 /// In a large cluster, every node repeats the same warning. Only `--json` then names them all.
 const MAX_NAMED_SUBJECTS: usize = 5;
+const MAX_NAMED_OVERRIDES: usize = 10;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
@@ -34,6 +35,8 @@ pub(super) struct Status {
     pub nodes: Vec<Node>,
     /// `None` unless a node of each shard has replied.
     pub data: Option<Data>,
+    /// `None` if no cluster-wide command overrides the files.
+    pub overrides: Option<Overrides>,
     /// Empty if and only if the verdict is `Ok`.
     pub problems: Vec<Finding>,
     pub warnings: Vec<Finding>,
@@ -109,6 +112,28 @@ impl Data {
             last_backup_age_seconds: largest("last_backup_age_seconds", 0),
             oldest_recoverable_time: largest("oldest_recoverable_time", 1),
         }
+    }
+}
+
+/// The users and options that cluster-wide commands have taken from the files.
+#[derive(Serialize)]
+pub(super) struct Overrides {
+    pub users: u64,
+    pub options: u64,
+    /// The first few, with the users before the options.
+    pub names: Vec<String>,
+}
+
+impl Overrides {
+    fn new(info: &Info) -> Option<Overrides> {
+        let [users, options] =
+            ["replicated_users", "replicated_options"].map(|name| info.field(name).split_terminator(','));
+        let overrides = Overrides {
+            users: info.number("replicated_user_count"),
+            options: options.clone().count() as u64,
+            names: users.chain(options).take(MAX_NAMED_OVERRIDES).map(str::to_owned).collect(),
+        };
+        (overrides.users + overrides.options > 0).then_some(overrides)
     }
 }
 
@@ -227,6 +252,7 @@ impl Judge {
             failures_tolerated: needed.map(|group| group.failures_tolerated).min(),
             nodes: Vec::new(),
             data: None,
+            overrides: Overrides::new(&survey.info),
             problems: Vec::new(),
             warnings: Vec::new(),
             is_only_behind: false,

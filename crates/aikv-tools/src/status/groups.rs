@@ -2,7 +2,7 @@
 
 use crate::connection::AddressKind;
 
-pub(super) struct Group {
+pub(crate) struct Group {
     /// The ID of the shard, or `metadata`.
     pub name: String,
     pub slots: u64,
@@ -12,7 +12,7 @@ pub(super) struct Group {
     pub members: Vec<Member>,
 }
 
-pub(super) struct Member {
+pub(crate) struct Member {
     pub node_id: String,
     pub address: String,
     pub is_witness: bool,
@@ -32,7 +32,7 @@ impl Group {
     }
 
     /// Returns the members that hold a dataset. Each node is one of those in exactly one group.
-    pub(super) fn data_members(&self) -> impl Iterator<Item = &Member> {
+    pub(crate) fn data_members(&self) -> impl Iterator<Item = &Member> {
         self.members.iter().filter(|member| self.is_shard() && !member.is_witness)
     }
 
@@ -53,7 +53,7 @@ impl Group {
 }
 
 /// Skips the lines about versions and risks.
-pub(super) fn parse(reply: &str, kind: AddressKind) -> Vec<Group> {
+pub(crate) fn parse(reply: &str, kind: AddressKind) -> Vec<Group> {
     let mut groups: Vec<Group> = Vec::new();
     for line in reply.lines().take_while(|line| line.starts_with("group=") || line.starts_with(' ')) {
         match (groups.last_mut(), line.strip_prefix("  waiting for ")) {

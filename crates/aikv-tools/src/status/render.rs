@@ -1,6 +1,6 @@
 //! Formats a [`Status`] for a person.
 
-use super::assess::{Data, Node, NodeStats, Status, Verdict};
+use super::assess::{Data, Node, NodeStats, Overrides, Status, Verdict};
 use crate::{count, describe_duration};
 use aikv_sys::util::memsize::human_bytes;
 use jiff::Timestamp;
@@ -11,6 +11,7 @@ const HEADINGS: [&str; 11] =
 pub(super) fn render(status: &Status) -> String {
     let mut paragraphs = vec![headline(status), table(&status.nodes)];
     paragraphs.extend(status.data.as_ref().map(data_line));
+    paragraphs.extend(status.overrides.as_ref().map(overrides_line));
     let errors: Vec<String> = status.nodes.iter().filter_map(|node| node.error.clone()).collect();
     for (title, lines) in [
         ("No direct answer", errors),
@@ -106,4 +107,14 @@ fn data_line(data: &Data) -> String {
         None => "no times recorded".to_owned(),
     };
     format!("Data: {}. Last backup: {backup}. Undo: {undo}.", count(data.keys, "key"))
+}
+
+fn overrides_line(Overrides { users, options, names }: &Overrides) -> String {
+    let more = if users + options > names.len() as u64 { ", ..." } else { "" };
+    format!(
+        "Cluster-wide commands override the files for {} and {}: {}{more}",
+        count(*users, "user"),
+        count(*options, "option"),
+        names.join(", ")
+    )
 }

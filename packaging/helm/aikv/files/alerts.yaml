@@ -245,6 +245,14 @@ groups:
         annotations:
           summary: "The nodes of {{ $labels.job }} differ in {{ $labels.setting }}. CLUSTER RAFT names them."
 
+      # An edit is often followed by its command within minutes.
+      - alert: AiKvSettingNotApplied
+        expr: aikv_warnings{kind=~"edit_overridden|users_not_applied"} > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "A change of a user or option has no effect on {{ $labels.instance }}. aikv status names it."
+
       # Two FAILOVERs and a rolling restart make up to five changes, which `increase` extrapolates to more.
       - alert: AiKvFrequentElections
         expr: round(increase(aikv_raft_leader_changes_seen_total[15m])) > 5

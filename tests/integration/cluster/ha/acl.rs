@@ -86,7 +86,7 @@ fn users_and_selected_database_survive_failover_snapshot_restart_and_an_empty_di
 }
 
 #[test]
-fn replicated_users_override_the_acl_file_until_it_is_loaded_on_the_service_port() {
+fn replicated_users_override_the_acl_file_until_they_are_unset() {
     let dir = tempfile::tempdir().expect("create a temporary directory");
     let mut service = start_with_acl_files(dir.path());
     let names = |names: &[&str]| Reply::Array(names.iter().map(|name| Reply::Text((*name).into())).collect());
@@ -101,7 +101,8 @@ fn replicated_users_override_the_acl_file_until_it_is_loaded_on_the_service_port
     assert_eq!(client.line("ACL USERS"), changed);
     service.cluster.run_ok(follower, "ACL LOAD");
     assert_eq!(service.cluster.run(follower, "ACL USERS"), changed);
-    assert_eq!(client.line("ACL LOAD"), ok());
+    service.cluster.run(follower, "ACL UNSET app").assert_error("only on the service port");
+    assert_eq!(client.line("ACL UNSET app revoked"), ok());
     wait_for_reply(&service, follower, "ACL USERS", &names(&["default", "kept", "revoked"]));
 
     assert_eq!(client.line(&format!("CONFIG SET requirepass {PASSWORD}")), ok());
@@ -132,11 +133,12 @@ fn old_deletions_are_forgotten_unless_a_file_declares_the_user() {
     wait_for_reply(&service, node, "ACL USERS", &client.line("ACL USERS"));
     service.cluster.run_ok(node, "ACL SAVE");
     let names: String = (0..1100).map(|i| format!(" lease-{i}")).collect();
-    assert_eq!(client.line(&format!("ACL DELUSER revoked saved{names}")), Reply::Int(2));
+    assert_eq!(client.line("ACL DELUSER revoked saved"), Reply::Int(2));
+    assert_eq!(client.line(&format!("ACL DELUSER{names}")), Reply::Int(0));
     let path = service.cluster.dirs[node].path().join("cluster/users");
     let copy = || std::fs::read_to_string(&path).unwrap_or_default();
-    wait_until("the copy", || copy().contains("lease-1099"));
-    assert_eq!(copy().lines().count(), 1024 + 2);
+    wait_until("the copy", || copy().contains("lease-999"));
+    assert_eq!(copy().lines().filter(|line| !line.starts_with("user-digests")).count(), 1024 + 2);
     service.cluster.nodes[node].kill();
     assert_eq!(client.line("ACL SETUSER late"), ok());
     service.restart(node, &[]);
@@ -215,8 +217,9 @@ fn password_from_the_environment_replaces_those_replicated_before_the_start() {
     assert_eq!(session.line("AUTH external"), ok());
     session.line("KEYS *").assert_error("NOPERM");
 
-    assert_eq!(client.line("ACL SETUSER default resetpass >later"), ok());
-    wait_for_reply(&service, node, "AUTH later", &ok());
+    // This command leaves the replicated rules as they are.
+    assert_eq!(client.line("ACL SETUSER default >replicated -keys"), ok());
+    wait_for_reply(&service, node, "AUTH replicated", &ok());
     service.cluster.run(node, "AUTH external").assert_error("WRONGPASS");
 }
 

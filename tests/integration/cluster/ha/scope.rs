@@ -46,16 +46,14 @@ fn options_and_scripts_survive_a_failover_and_a_restart() {
     }
 
     assert_eq!(service.connect(leader).line("CONFIG SET requirepass replicated"), ok());
+    let copy = service.cluster.dirs[leader].path().join("cluster/users");
+    wait_until("the copy", || std::fs::read_to_string(&copy).is_ok_and(|text| text.contains("default")));
     service.cluster.nodes[leader].kill();
     service.restart(leader, &["--requirepass", "configured"]);
     let node = &service.cluster.nodes[leader];
-    // The node may have been killed before it stored the change, which it then gets from the log.
     wait_until("the replicated password", || node.connect().line("AUTH replicated") == ok());
     wait_until("the warning", || {
-        node.log()
-            .rsplit("AiKv is starting")
-            .next()
-            .is_some_and(|log| log.contains("user 'default' overrides"))
+        node.log().rsplit("AiKv is starting").next().is_some_and(|log| log.contains("run ACL UNSET default"))
     });
     let mut operator = node.connect();
     assert_eq!(operator.line("AUTH replicated"), ok());

@@ -3,6 +3,7 @@
 use super::{Fields, percent};
 use crate::cluster::shard_replicas::{ShardReplica, unknown_primary};
 use crate::server::Server;
+use crate::server::health::overrides::{MAX_NAMED_ENTRIES, printable_name};
 use aikv_clients::client::PortKind;
 use aikv_metrics::info::{InfoValue, field};
 use aikv_persistence::replication::Failover;
@@ -177,6 +178,12 @@ pub(super) fn cluster(s: &Server, f: &mut Fields) {
     let names: Vec<_> = options.map(|(name, _)| String::from_utf8_lossy(name)).collect();
     if !names.is_empty() {
         f.add("replicated_options", names.join(","));
+    }
+    let users = Vec::from_iter(s.acl.overridden_names());
+    if !users.is_empty() {
+        let names = Vec::from_iter(users.iter().take(MAX_NAMED_ENTRIES).map(|name| printable_name(name)));
+        f.add("replicated_user_count", users.len());
+        f.add("replicated_users", names.join(","));
     }
     if s.config.is_ha_mode() && f.conn.port == PortKind::Node {
         s.cluster.service_info_fields(&s.config, &s.clients, &mut f.info);

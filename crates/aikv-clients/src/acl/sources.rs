@@ -1,0 +1,478 @@
+//! Decides which user is in effect on a cluster node. A cluster-wide command overrides the node's files until
+//! it is unset, and [`Sources::effective_user`] is the one place that knows the exceptions.
+
+use super::replicated::encode_line;
+use super::{Acl, DEFAULT_USER, ReplicatedUsers, StoredUsers, User, UserRecord, Users, merge_selector_args};
+use aikv_config::{Config, EditWatch, EntryDigests};
+use aikv_sys::log;
+use aikv_sys::util::checksum::crc64;
+use aikv_sys::util::digest::sha256_hex;
+use aikv_sys::util::quote::split_args;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// The first words of the node's own lines in the stored copy.
+const DIGESTS: &str = "user-digests";
+const KEPT: &[u8] = b"kept";
+
+/// What the cluster says about a user.
+enum Override {
+    None,
+    Deleted,
+    User(Arc<User>),
+}
+
+/// Everything that decides one user. The last three fields concern only the default user.
+struct Sources<'a> {
+    file: Option<&'a Arc<User>>,
+    cluster: Override,
+    /// A user that has the passwords from the environment.
+    environment: Option<&'a User>,
+    /// A cluster-wide command has set the passwords since this node started.
+    has_newer_password: bool,
+    /// The user as it was when ACL UNSET ended its override.
+    kept: Option<&'a Arc<User>>,
+}
+
+impl Sources<'_> {
+    /// Returns `None` if the user does not exist.
+    fn effective_user(self) -> Option<Arc<User>> {
+        let (mut user, environment) = match self.cluster {
+            Override::Deleted => return None,
+            Override::User(user) => (user, self.environment.filter(|_| !self.has_newer_password)),
+            Override::None => (Arc::clone(self.file?), self.environment),
+        };
+        if let Some(environment) = environment {
+            Arc::make_mut(&mut user).copy_passwords(environment);
+        }
+        Some(self.kept.filter(|_| user.is_open()).map_or(user, Arc::clone))
+    }
+}
+
+/// The sources of users that belong to this node, and how far the node has followed its cluster.
+#[derive(Default)]
+pub(super) struct NodeSources {
+    /// The users in the configuration or the ACL file, as last loaded or saved.
+    files: Users,
+    /// The default user that the configured `requirepass` gives if the files declare none.
+    implied_default: Option<Arc<User>>,
+    environment: Option<User>,
+    /// The count of password changes when the node had caught up after its start. A flag would not do,
+    /// because the node replays its log to undo writes.
+    password_changes_at_start: u64,
+    /// The count of the last cluster-wide ACL LOAD that this node has acted on.
+    applied_loads: u64,
+    /// The default user that stays in effect after ACL UNSET, because the files give it no password.
+    kept_default: Option<Arc<User>>,
+    edits: EditWatch,
+}
+
+/// The effect of one cluster-wide command.
+#[derive(Default)]
+pub struct UserChange {
+    /// The new record of each user that the command changes.
+    pub records: BTreeMap<Vec<u8>, UserRecord>,
+    /// The command sets the passwords of the default user, even if to those that the record has already.
+    pub sets_password: bool,
+    /// For ACL LOAD, the users in the file of the node that runs the command.
+    pub file_users: Option<Users>,
+}
+
+/// The node's files.
+impl Acl {
+    /// Records the users that the configuration or the ACL file declares.
+    pub fn set_file_users(&mut self, users: Users) {
+        self.node.files = users;
+        self.on_files_changed();
+    }
+
+    /// Like [`Acl::set_file_users`], for one user. `None` means that the files do not declare it.
+    pub fn set_file_user(&mut self, name: &[u8], user: Option<Arc<User>>) {
+        match user {
+            Some(user) => self.node.files.insert(name.to_vec(), user),
+            None => self.node.files.remove(name),
+        };
+    }
+
+    /// Returns the users of [`Acl::set_file_users`].
+    pub fn file_users(&self) -> &Users {
+        &self.node.files
+    }
+
+    /// Records the `requirepass` that the next start would use.
+    pub fn set_file_password(&mut self, config: &Config) {
+        let user = self.with_password(self.unrestricted_default_user(), config);
+        self.node.implied_default = Some(Arc::new(user));
+        self.on_files_changed();
+    }
+
+    /// Records that the current users were written to the file from which this node loads its users.
+    pub fn on_users_saved(&mut self) {
+        self.node.edits = EditWatch::default();
+        self.node.kept_default = None;
+        self.set_file_users(self.users.clone());
+    }
+
+    fn on_files_changed(&mut self) {
+        if !self.is_open_without_override(self.node.files.get(DEFAULT_USER)) {
+            self.node.kept_default = None;
+        }
+        self.mark_stored_users_outdated();
+    }
+
+    /// Records that the current passwords of the default user come from the environment.
+    pub fn set_environment_password(&mut self) {
+        self.node.environment = Some(User::clone(self.default_user()));
+    }
+
+    /// Returns true if a restart without an override would admit clients without a password. `declared` is
+    /// the default user in the files.
+    pub fn is_open_without_override(&self, declared: Option<&Arc<User>>) -> bool {
+        let file = declared.or(self.node.implied_default.as_ref());
+        self.node.environment.is_none() && file.is_none_or(|user| user.is_open())
+    }
+
+    /// Ends the override of the default user. The user stays as it is if it would lose its last password.
+    pub fn return_default_user_to_files(&mut self) {
+        self.node.kept_default = self.must_authenticate().then(|| Arc::clone(self.default_user()));
+        self.on_files_changed();
+    }
+
+    /// Returns true while [`Acl::return_default_user_to_files`] has kept the user.
+    pub fn has_kept_default_user(&self) -> bool {
+        self.node.kept_default.is_some() && !self.is_overridden(DEFAULT_USER)
+    }
+
+    fn file_user<'a>(&'a self, files: &'a Users, name: &[u8]) -> Option<&'a Arc<User>> {
+        files.get(name).or(self.node.implied_default.as_ref().filter(|_| name == DEFAULT_USER))
+    }
+}
+
+/// The cluster's records.
+impl Acl {
+    /// Records the result of a cluster-wide command for one user.
+    pub fn record_replicated(&mut self, name: &[u8], record: UserRecord) {
+        self.replicated.insert(name, record);
+        self.replicated.forget_old_records(|name| self.node.files.contains_key(name));
+        self.mark_stored_users_outdated();
+    }
+
+    /// Replaces all records, as from a snapshot.
+    pub fn replace_replicated(&mut self, users: ReplicatedUsers) {
+        let old = std::mem::replace(&mut self.replicated, users);
+        self.replicated.keep_deletions(&old, |name| self.node.files.contains_key(name));
+        self.mark_stored_users_outdated();
+    }
+
+    /// Returns the record that counts for the user `name`.
+    pub fn record(&self, name: &[u8]) -> Option<&UserRecord> {
+        self.recovered().and_then(|users| users.records.get(name)).or(self.replicated.records.get(name))
+    }
+
+    /// Returns all records that count.
+    pub fn records(&self) -> BTreeMap<&[u8], &UserRecord> {
+        let recovered = self.recovered().into_iter().flat_map(|users| &users.records);
+        self.replicated.records.iter().chain(recovered).map(|(name, record)| (&name[..], record)).collect()
+    }
+
+    /// Returns the records that override the files.
+    pub fn overrides(&self) -> impl Iterator<Item = (&[u8], &UserRecord)> {
+        self.records().into_iter().filter(|(_, record)| **record != UserRecord::Unset)
+    }
+
+    /// Returns true if a cluster-wide command has changed or deleted the user, and was not unset.
+    pub fn is_overridden(&self, name: &[u8]) -> bool {
+        self.record(name).is_some_and(|record| *record != UserRecord::Unset)
+    }
+
+    /// Returns the names of the overridden users that exist, or that the files would create.
+    pub fn overridden_names(&self) -> impl Iterator<Item = &[u8]> {
+        let matters = |(name, record): &(&[u8], &UserRecord)| {
+            **record != UserRecord::Deleted || self.node.files.contains_key(*name)
+        };
+        self.overrides().filter(matters).map(|(name, _)| name)
+    }
+
+    /// Returns the user `name` as it is without local changes, or `None` if there is no such user.
+    pub fn resolve_user(&self, name: &[u8]) -> Option<Arc<User>> {
+        let is_default = name == DEFAULT_USER;
+        let sources = Sources {
+            file: self.file_user(&self.node.files, name),
+            cluster: match self.cluster_user(name) {
+                Some(user) => Override::User(Arc::new(user)),
+                None if self.is_overridden(name) && !is_default => Override::Deleted,
+                None => Override::None,
+            },
+            environment: self.node.environment.as_ref().filter(|_| is_default),
+            has_newer_password: self.recovered().is_none()
+                && self.replicated.counts.password_changes > self.node.password_changes_at_start,
+            kept: self.node.kept_default.as_ref().filter(|_| is_default && self.has_kept_default_user()),
+        };
+        sources.effective_user()
+    }
+
+    /// Builds a user from its replicated rules. Rules from a newer release may name unknown commands. The
+    /// user is then disabled, because skipping a rule could grant a permission that the rule denies.
+    pub fn cluster_user(&self, name: &[u8]) -> Option<User> {
+        let UserRecord::Rules(rules) = self.record(name)? else { return None };
+        Some(self.parse_rules(name, rules))
+    }
+
+    fn parse_rules(&self, name: &[u8], rules: &[u8]) -> User {
+        let context = self.rule_context(false);
+        let args: Vec<&[u8]> = rules.split(|byte| *byte == b' ').collect();
+        let mut user = User::new(name, context);
+        let is_valid = merge_selector_args(&args)
+            .is_ok_and(|merged| merged.iter().all(|rule| user.apply(rule, context).is_ok()));
+        if is_valid {
+            return user;
+        }
+        log::warn!(
+            "Disabling the replicated user '{}', because this release does not support its rules. Upgrade \
+             this node",
+            name.escape_ascii()
+        );
+        User::new(name, context)
+    }
+
+    /// Returns what CONFIG GET shows instead of `requirepass` if the cluster has given the default user
+    /// another password: `#` and the hash, as in ACL LIST, or nothing for a user without a password.
+    pub fn overriding_password(&self, requirepass: &[u8]) -> Option<Vec<u8>> {
+        if !self.is_overridden(DEFAULT_USER) && !self.has_kept_default_user() {
+            return None;
+        }
+        let hashes = self.default_user().passwords();
+        let is_current =
+            hashes.contains(&sha256_hex(requirepass)) || (hashes.is_empty() && requirepass.is_empty());
+        (!is_current).then(|| hashes.first().map(|hash| format!("#{hash}").into_bytes()).unwrap_or_default())
+    }
+}
+
+/// Cluster-wide commands.
+impl Acl {
+    /// Returns the user on which a cluster-wide command builds. That is the user in effect, except on a node
+    /// that ignores the cluster's users.
+    pub fn user_to_change(&self, name: &[u8]) -> Option<Arc<User>> {
+        if self.is_overridden(name) { self.resolve_user(name) } else { self.user(name).cloned() }
+    }
+
+    /// Adds `user` to `change`. Unless the command `sets_password`, the cluster's passwords for the default
+    /// user stay, because those of `user` may be from this node's environment.
+    pub fn add_to_change(&self, change: &mut UserChange, mut user: User, sets_password: bool) {
+        if user.name == DEFAULT_USER {
+            match self.cluster_user(DEFAULT_USER).filter(|_| !sets_password) {
+                Some(old) => user.copy_passwords(&old),
+                None => change.sets_password = true,
+            }
+        }
+        change.records.insert(user.name.clone(), UserRecord::Rules(user.describe()));
+    }
+
+    /// Returns the effect of a cluster-wide ACL LOAD, in which the edits in `file_users` replace their
+    /// overrides. A file that lacks the default user does not define it, so that user keeps its password.
+    pub fn change_for_load(&self, file_users: Users) -> UserChange {
+        let mut change = UserChange::default();
+        for (name, digests) in self.override_digests(&file_users) {
+            match file_users.get(&name) {
+                _ if !self.node.edits.is_edited(&name, digests) => {}
+                Some(user) => {
+                    self.add_to_change(&mut change, User::clone(user), self.node.environment.is_none())
+                }
+                None if name == DEFAULT_USER => {}
+                None => _ = change.records.insert(name, UserRecord::Deleted),
+            }
+        }
+        UserChange { file_users: Some(file_users), ..change }
+    }
+
+    /// Returns true once for each cluster-wide ACL LOAD, or for several that have arrived together.
+    pub fn take_new_load(&mut self) -> bool {
+        let loads = self.replicated.counts.loads;
+        std::mem::replace(&mut self.node.applied_loads, loads) < loads
+    }
+}
+
+/// The stored copy, and the edits that lose to an override.
+impl Acl {
+    fn recovered(&self) -> Option<&ReplicatedUsers> {
+        match &self.stored {
+            StoredUsers::Recovering(users) => Some(users),
+            StoredUsers::Outdated | StoredUsers::Current => None,
+        }
+    }
+
+    /// Records that the stored copy must be written again. Does nothing during recovery.
+    pub fn mark_stored_users_outdated(&mut self) {
+        if matches!(self.stored, StoredUsers::Current) {
+            self.stored = StoredUsers::Outdated;
+        }
+    }
+
+    /// Begins the recovery with the lines of [`Acl::update_stored_copy`].
+    pub fn recover_stored_copy(&mut self, lines: &[String]) {
+        let users = ReplicatedUsers::decode(lines);
+        self.node.applied_loads = users.counts.loads;
+        self.node.edits = EditWatch::decode(DIGESTS, lines);
+        let kept = lines.iter().find_map(|line| match &split_args(line.as_bytes())?[..] {
+            [first, name, rules] if first == KEPT => Some(Arc::new(self.parse_rules(name, rules))),
+            _ => None,
+        });
+        self.node.kept_default = kept;
+        self.stored = StoredUsers::Recovering(users);
+        self.on_files_changed();
+    }
+
+    /// Drops the records of the stored copy, because the node has caught up. The caller ends the recovery.
+    pub fn on_caught_up(&mut self) {
+        if let StoredUsers::Recovering(stored) = &mut self.stored {
+            self.replicated
+                .keep_deletions(&std::mem::take(stored), |name| self.node.files.contains_key(name));
+        }
+        self.node.password_changes_at_start = self.replicated.counts.password_changes;
+    }
+
+    /// Compares the files with the overrides, and returns the new lines of the stored copy.
+    pub fn update_stored_copy(&mut self) -> Vec<String> {
+        let digests = self.override_digests(&self.node.files);
+        let node = &mut self.node;
+        node.edits.update(digests.into_iter());
+        // A node that joins a cluster takes over its counts, which can be lower.
+        node.password_changes_at_start =
+            node.password_changes_at_start.min(self.replicated.counts.password_changes);
+        self.stored = StoredUsers::Current;
+        let mut lines = [self.replicated.encode(), node.edits.encode(DIGESTS)].concat();
+        lines.extend(node.kept_default.iter().map(|user| encode_line([KEPT, &user.name, &user.describe()])));
+        lines
+    }
+
+    /// Returns the names of the users whose edit in the files has no effect.
+    pub fn edited_names(&self) -> &[Vec<u8>] {
+        self.node.edits.edited()
+    }
+
+    /// Returns the names of the overridden users that the files define differently.
+    pub fn names_that_differ_from_files(&self) -> impl Iterator<Item = Vec<u8>> {
+        let digests = self.override_digests(&self.node.files).into_iter();
+        digests.filter(|(_, digests)| digests.cluster != digests.files).map(|(name, _)| name)
+    }
+
+    fn override_digests(&self, files: &Users) -> Vec<(Vec<u8>, EntryDigests)> {
+        let digests = |(name, record): (&[u8], &UserRecord)| {
+            // CONFIG REWRITE saves a deletion as a blank user if an included file declares that user.
+            let blank = User::new(name, self.rule_context(false));
+            let file_user = self.file_user(files, name).filter(|user| ***user != blank);
+            let file_rules = file_user.map(|user| user.describe()).unwrap_or_default();
+            let [cluster, files] = [record.as_bytes(), &file_rules].map(|rules| self.digest(name, rules));
+            (name.to_vec(), EntryDigests { cluster, files })
+        };
+        self.overrides().map(digests).collect()
+    }
+
+    /// Ignores the order of the passwords, and all of them if the environment replaces those in the files.
+    fn digest(&self, name: &[u8], rules: &[u8]) -> u64 {
+        let is_password = |word: &&[u8]| word.starts_with(b"#") || *word == b"nopass";
+        let (mut passwords, others): (Vec<&[u8]>, _) =
+            rules.split(|byte| *byte == b' ').partition(is_password);
+        if name == DEFAULT_USER && self.node.environment.is_some() {
+            passwords.clear();
+        }
+        passwords.sort();
+        crc64(&[others, passwords].concat().join(&b' '))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::acl::CommandCatalog;
+
+    const PASSWORDS: [&str; 5] = ["file", "env", "a", "b", "any"];
+
+    /// One node. `cluster` is the replicated state, and `copy` is the stored copy.
+    struct Node {
+        acl: Acl,
+        cluster: ReplicatedUsers,
+        copy: Vec<String>,
+    }
+
+    impl Node {
+        /// Starts with a password from the file, from the environment or from neither.
+        fn start(&mut self, password: &str) {
+            let config = Config { requirepass: password.into(), ..Config::default() };
+            let acl = &mut self.acl;
+            *acl = Acl::new(CommandCatalog::new(Vec::new()));
+            acl.replace(acl.default_with_password(&config));
+            if password == "env" {
+                acl.set_environment_password();
+            }
+            acl.set_file_password(&config);
+            acl.recover_stored_copy(&self.copy);
+            acl.replace_replicated(self.cluster.clone());
+            acl.on_caught_up();
+        }
+
+        fn set_user(&mut self, rules: &str) {
+            let (rules, acl) = (Vec::from_iter(rules.split(' ').map(str::as_bytes)), &mut self.acl);
+            let user =
+                acl.apply_rules(DEFAULT_USER, acl.user_to_change(DEFAULT_USER).as_ref(), &rules, false);
+            let mut change = UserChange::default();
+            acl.add_to_change(
+                &mut change,
+                user.unwrap(),
+                rules.iter().any(|rule| User::is_password_rule(rule)),
+            );
+            acl.record_replicated(DEFAULT_USER, change.records[DEFAULT_USER].clone());
+            acl.replicated.counts.password_changes += u64::from(change.sets_password);
+        }
+
+        /// Runs a step, and returns the passwords that then log in.
+        fn run(&mut self, step: &str) -> String {
+            match step.strip_prefix("start") {
+                Some(password) => self.start(password.trim()),
+                None if step == "unset" => {
+                    self.acl.record_replicated(DEFAULT_USER, UserRecord::Unset);
+                    self.acl.return_default_user_to_files();
+                }
+                None => self.set_user(step),
+            }
+            (self.copy, self.cluster) = (self.acl.update_stored_copy(), self.acl.replicated.clone());
+            let user = self.acl.resolve_user(DEFAULT_USER).unwrap();
+            let user = self.acl.replace(User::clone(&user));
+            Vec::from_iter(PASSWORDS.into_iter().filter(|word| user.check_password(word.as_bytes())))
+                .join(" ")
+        }
+    }
+
+    #[test]
+    fn default_user_has_the_right_passwords_through_restarts_and_repetitions() {
+        const OPEN: &str = "file env a b any";
+        let histories: [&[(&str, &str)]; 6] = [
+            &[("start file", "file"), (">a", "file a"), ("start b", "file a"), ("unset", "b")],
+            &[("start env", "env"), ("resetpass >a", "a"), ("start env", "env"), ("resetpass >a", "a")],
+            &[
+                ("start env", "env"),
+                ("resetpass >a", "a"),
+                ("start env", "env"),
+                ("-@all", "env"),
+                ("start", "a"),
+            ],
+            &[("start env", "env"), (">a", "env a"), ("<env", "a"), ("unset", "env"), ("start env", "env")],
+            &[
+                ("start", OPEN),
+                (">a", "a"),
+                ("unset", "a"),
+                ("start", "a"),
+                ("start b", "b"),
+                ("start", OPEN),
+            ],
+            &[("start", OPEN), (">a", "a"), ("unset", "a"), ("nopass", OPEN), ("unset", OPEN)],
+        ];
+        for history in histories {
+            let acl = Acl::new(CommandCatalog::new(Vec::new()));
+            let mut node = Node { acl, cluster: ReplicatedUsers::default(), copy: Vec::new() };
+            for (step, expected) in history {
+                assert_eq!(node.run(step), *expected, "'{step}' in {history:?}");
+            }
+        }
+    }
+}

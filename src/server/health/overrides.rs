@@ -1,0 +1,58 @@
+//! The warnings about users and options that are not what a node's files, or its cluster, say.
+
+use crate::cluster::options::ClusterOptions;
+use aikv_clients::acl::{Acl, DEFAULT_USER};
+use aikv_config::Config;
+use aikv_db::command::error::{MAX_QUOTED_BYTES, clip};
+use aikv_metrics::health::{Warning, WarningKind};
+
+/// INFO and the warnings name at most this many users, and as many options.
+pub(in crate::server) const MAX_NAMED_ENTRIES: usize = 10;
+
+const IGNORED: &str = "cluster-ignore-replicated-acl is on, so this node misses cluster-wide changes of \
+    users; repeat its local changes cluster-wide, and then run CONFIG SET cluster-ignore-replicated-acl no";
+const FAILED_LOAD: &str = "a cluster-wide ACL LOAD has failed on this node, which keeps its earlier users; \
+    correct its ACL file as the server log says, and run ACL LOAD";
+const KEPT_DEFAULT: &str = "this node has kept the user 'default' despite ACL UNSET, because its files give \
+    that user no password; run CONFIG REWRITE here, or ACL SAVE if the node has an aclfile";
+
+/// Escapes a name for INFO, whose values clients split at commas and equals signs.
+pub(in crate::server) fn printable_name(name: &[u8]) -> String {
+    clip(name, MAX_QUOTED_BYTES).escape_ascii().to_string().replace(',', "\\x2c").replace('=', "\\x3d")
+}
+
+/// `node` is the name of this node.
+pub(super) fn check_overrides(
+    acl: &Acl,
+    options: &ClusterOptions,
+    config: &Config,
+    node: &str,
+) -> Vec<Warning> {
+    let lost_edit = |entry: String, remedy: String| {
+        WarningKind::EditOverridden.warn(format!(
+            "an edit of the {entry} in the files of node {node} has no effect, because a cluster-wide \
+             command overrides it; {remedy}"
+        ))
+    };
+    let mut found = Vec::new();
+    for name in acl.edited_names().iter().take(MAX_NAMED_ENTRIES) {
+        let (option, name) =
+            (if name == DEFAULT_USER { " or of requirepass" } else { "" }, printable_name(name));
+        found.push(lost_edit(
+            format!("user '{name}'{option}"),
+            format!("run ACL UNSET {name}, or undo the edit"),
+        ));
+    }
+    for name in options.edited_names().iter().take(MAX_NAMED_ENTRIES).map(|name| printable_name(name)) {
+        found.push(lost_edit(format!("option {name}"), format!("run CONFIG UNSET {name}, or undo the edit")));
+    }
+    let states = [
+        (config.cluster_ignore_replicated_acl, IGNORED),
+        (acl.has_failed_load, FAILED_LOAD),
+        (acl.has_kept_default_user(), KEPT_DEFAULT),
+    ];
+    for (_, text) in states.into_iter().filter(|(applies, _)| *applies) {
+        found.push(WarningKind::UsersNotApplied.warn(text.to_owned()));
+    }
+    found
+}
