@@ -413,6 +413,20 @@ fn load_scans_the_keys_once_for_all_indexes() {
 }
 
 #[test]
+fn small_index_does_not_wait_for_a_large_one_in_its_scan() {
+    let mut session = Session::new(&["HSET small t a"]);
+    for key in 0..2_000 {
+        session.call(&format!("HSET large{key} t {}", list(30, "~", |word| format!("w{}", key + word))));
+    }
+    session.expect("FT.CREATE i PREFIX 1 small SKIPINITIALSCAN SCHEMA t TAG", "OK");
+    session.expect("FT.CREATE large PREFIX 1 large SKIPINITIALSCAN SCHEMA t TEXT", "OK");
+    session.server.search.rescan_all();
+    assert_eq!(session.call(COUNT), "*1 :1");
+    assert!(session.server.search.iter().all(|entry| entry.index().len() < 1_000));
+    assert_eq!(session.call("FT.SEARCH large * LIMIT 0 0"), "*1 :2000");
+}
+
+#[test]
 fn shared_scan_is_complete_although_its_indexes_change() {
     for change in ["FT.DROPINDEX a", "FT.ALTER b SCHEMA ADD t TAG", "FT.CREATE c SCHEMA n NUMERIC"] {
         let mut session = Session::new(&[]);

@@ -26,6 +26,8 @@ struct KeyScan {
     /// `None` until the scan begins.
     pass: Option<SharedPass>,
     spent_steps: usize,
+    /// The work for the documents that the pass has found, whichever index has advanced it.
+    indexing_steps: usize,
 }
 
 /// A pass over the indexed documents that finds those whose key no longer exists.
@@ -55,7 +57,7 @@ impl Backlog {
     /// Starts to index all keys of the database, from the beginning.
     pub(super) fn start_scan(&mut self, reason: ScanReason) {
         let reason = self.scan_reason().map_or(reason, |earlier| earlier.max(reason));
-        self.scan = Some(KeyScan { reason, pass: None, spent_steps: 0 });
+        self.scan = Some(KeyScan { reason, pass: None, spent_steps: 0, indexing_steps: 0 });
     }
 
     /// Returns true if queries wait for a scan that has not begun, and that will therefore find every key.
@@ -63,7 +65,7 @@ impl Backlog {
         self.has_blocking_scan() && self.pass().is_none()
     }
 
-    /// Begins the scan with a pass that has taken no keys yet.
+    /// Continues the scan with a pass that is at the same place, or begins it with a new one.
     pub(super) fn join(&mut self, pass: &SharedPass) {
         self.scan.as_mut().expect("the index needs a scan").pass = Some(Rc::clone(pass));
     }
@@ -144,6 +146,13 @@ impl Backlog {
 
     pub(super) fn has_young_scan(&self) -> bool {
         self.scan.as_ref().is_some_and(|scan| scan.spent_steps < AWAITED_RESCAN_WORK)
+    }
+
+    /// Adds work for a document that the pass has found, and returns the total of this scan.
+    pub(super) fn add_indexing_work(&mut self, steps: usize) -> usize {
+        let scan = self.scan.as_mut().expect("the index is in a pass");
+        scan.indexing_steps += steps;
+        scan.indexing_steps
     }
 
     pub(super) fn record_work(&mut self, steps: usize) {

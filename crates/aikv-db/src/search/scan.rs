@@ -2,7 +2,9 @@
 //!
 //! All indexes that wait for a scan at the same time share one pass, so a start reads each key once. Any of
 //! those indexes can advance the pass, and then indexes the keys of the others too. A queue of keys for each
-//! index would avoid that work, but its memory would have no limit.
+//! index would avoid that work, but its memory would have no limit. Instead, an index that has caused as much
+//! work as a whole pass continues with a pass of its own. That at most doubles its cost, and a small index
+//! waits for no large one.
 
 use super::prefixes::PrefixTable;
 use super::throttle::Throttle;
@@ -44,6 +46,12 @@ impl KeyPass {
 
     pub(super) fn fraction(&self) -> f64 {
         self.visited_keys as f64 / self.total_keys.max(1) as f64
+    }
+
+    /// Returns a pass that continues from the same place, and takes over the matches of `index`.
+    fn split_off(&mut self, index: IndexId) -> SharedPass {
+        let batch = self.batch.extract_if(.., |it| it.index == index).collect();
+        Rc::new(RefCell::new(KeyPass { batch, ..*self }))
     }
 }
 
@@ -119,15 +127,22 @@ impl Builder<'_> {
 
     /// Indexes the current batch until `work` is used up or indexing pauses.
     fn index_batch(&mut self, ks: &Keyspace, shared: &SharedPass, work: &Budget) {
-        let batch = &mut shared.borrow_mut().batch;
-        while let Some(Match { index, key }) = batch.last() {
+        let pass = &mut *shared.borrow_mut();
+        let pass_work = pass.total_keys * (KEY_WORK + self.prefixes.max_lookups());
+        while let Some(next) = pass.batch.pop() {
             // Since the batch was taken, the index may have been dropped or have started another scan.
-            if let Some(entry) = self.entries.get_mut(index).filter(|entry| entry.backlog.is_in(shared))
-                && !entry.try_refresh(ks, key, self.throttle, work)
-            {
-                return;
+            let entry = self.entries.get_mut(&next.index).filter(|entry| entry.backlog.is_in(shared));
+            let Some(entry) = entry else { continue };
+            let spent_before = work.spent_steps();
+            if !entry.try_refresh(ks, &next.key, self.throttle, work) {
+                return pass.batch.push(next);
             }
-            batch.pop();
+            // The caller and this index hold two of the references.
+            if entry.backlog.add_indexing_work(work.spent_steps() - spent_before) > pass_work
+                && Rc::strong_count(shared) > 2
+            {
+                entry.backlog.join(&pass.split_off(next.index));
+            }
         }
     }
 }
