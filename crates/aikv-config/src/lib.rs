@@ -572,6 +572,18 @@ mod tests {
     }
 
     #[test]
+    fn commandlog_sizes_accept_a_unit_and_minus_one() {
+        let mut config = Config::default();
+        for name in ["commandlog-request-larger-than", "commandlog-reply-larger-than"] {
+            for (text, shown) in [("1mb", "1048576"), ("-1", "-1")] {
+                config.set(&[(name.as_bytes(), text.as_bytes())]).unwrap();
+                assert_eq!(value(&config, name), shown);
+            }
+            assert!(config.set(&[(name.as_bytes(), b"-2")]).is_err());
+        }
+    }
+
+    #[test]
     fn loglevel_accepts_redis_and_conventional_names() {
         let mut config = Config::default();
         for (name, shown) in

@@ -332,13 +332,13 @@ options_with_ignored! {
         "slowlog-entry-max-string-len" slowlog_entry_max_string_len: usize = 128, int(1, LONG_MAX),
             MODIFIABLE;
         /// Request size in bytes at which a command is recorded in COMMANDLOG. -1 disables this.
-        "commandlog-request-larger-than" commandlog_request_larger_than: i64 = -1, int(-1, LONG_MAX),
+        "commandlog-request-larger-than" commandlog_request_larger_than: i64 = -1, SizeOrOff,
             MODIFIABLE, apply: ApplyHook::Slowlog;
         /// Maximum number of large-request entries in COMMANDLOG.
         "commandlog-large-request-max-len" commandlog_large_request_max_len: usize = 128, int(0, LONG_MAX),
             MODIFIABLE, apply: ApplyHook::Slowlog;
         /// Reply size in bytes at which a command is recorded in COMMANDLOG. -1 disables this.
-        "commandlog-reply-larger-than" commandlog_reply_larger_than: i64 = -1, int(-1, LONG_MAX), MODIFIABLE,
+        "commandlog-reply-larger-than" commandlog_reply_larger_than: i64 = -1, SizeOrOff, MODIFIABLE,
             apply: ApplyHook::Slowlog;
         /// Maximum number of large-reply entries in COMMANDLOG.
         "commandlog-large-reply-max-len" commandlog_large_reply_max_len: usize = 128, int(0, LONG_MAX),
@@ -359,6 +359,7 @@ options_with_ignored! {
         /// 0 disables the HTTP server.
         "metrics-port" metrics_port: u16 = 0, PORT, IMMUTABLE | ALLOW_SAME_VALUE, toml: Some("port");
         /// Address on which the HTTP server for the dashboard and metrics listens.
+        /// `::` stands for all addresses of both IP versions.
         "metrics-host" metrics_host: String = "127.0.0.1".to_owned(), TEXT, IMMUTABLE | ALLOW_SAME_VALUE,
             toml: Some("host");
         /// Password for the dashboard and metrics (HTTP basic authentication, any user name).

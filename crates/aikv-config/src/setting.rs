@@ -414,6 +414,32 @@ impl<T: Copy + TryFrom<i128> + TryInto<i128>> Setting<T> for Memory {
     }
 }
 
+/// A size in bytes with an optional unit, or -1. It is written without a unit, which Valkey 9.1 cannot read.
+pub(super) struct SizeOrOff;
+
+impl Setting<i64> for SizeOrOff {
+    const IS_SIZE: bool = true;
+
+    fn parse(&self, args: &[&[u8]], old: &i64, occurrence: Occurrence) -> Result<i64, ValueError> {
+        if single(args)?.starts_with(b"-") {
+            return int(-1, LONG_MAX).parse(args, old, occurrence);
+        }
+        Memory { min: 0, max: SIGNED_MAX }.parse(args, old, occurrence)
+    }
+
+    fn show(&self, value: &i64) -> String {
+        value.to_string()
+    }
+
+    fn literal(&self, value: &i64) -> TomlValue {
+        TomlValue::Int(*value)
+    }
+
+    fn describe(&self) -> String {
+        "bytes, with an optional unit (kb, mb, gb), or -1".to_owned()
+    }
+}
+
 fn bytes_literal(bytes: u64) -> TomlValue {
     let text = text::with_unit(bytes);
     match text.parse() {
