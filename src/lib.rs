@@ -29,4 +29,4 @@ pub use environment::migrate_conn::MigrateTransport;
 pub use net::dial;
 pub use server::exec::cold::check_tier_dir;
 pub use server::{Server, command_table};
-pub use startup::{StartupError, data_dir, print, serve, write_ignoring_errors};
+pub use startup::{StartupError, data_dir, serve, write_ignoring_errors};

@@ -30,6 +30,8 @@ pub enum NetOp {
     Rebind,
     /// Open or close the listeners of the reader port, as its state requires.
     UpdateReaderPort,
+    /// Tries again to start the HTTP thread.
+    StartHttp,
     /// Exit the process with this status.
     Exit(i32),
     /// Exit the process with this error message.
@@ -163,6 +165,10 @@ pub struct ProcessInfo {
     pub cluster_port: u16,
     /// The bound address of the metrics port. `None` if the port is not open.
     pub metrics_address: Option<SocketAddr>,
+    /// The HTTP thread could not start, and must be tried again.
+    pub is_http_pending: bool,
+    /// The limit of open files. `None` for a server that has no sockets.
+    pub open_files: Option<u64>,
     /// Start time on the wall clock.
     pub started_unix: UnixMs,
     /// Descriptions of the listeners for INFO.

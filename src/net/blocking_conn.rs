@@ -1,6 +1,7 @@
 //! Blocking outgoing connections with a timeout on each operation. MIGRATE uses them on the main thread, and
 //! the cluster uses them on helper threads.
 
+use super::resolver::connect_to_any;
 use crate::environment::migrate_conn::MigrateTransport;
 use aikv_sys::log;
 use aikv_tls::{TlsContext, TlsStream, describe_error};
@@ -9,36 +10,35 @@ use std::net::{TcpStream, ToSocketAddrs};
 use std::time::Duration;
 
 /// Connects to a hostname or an IPv4 or IPv6 address, trying each resolved address in turn. Uses TLS if `tls`
-/// is given. `timeout` applies to the connect but, as in Redis, not to the DNS lookup.
+/// is given. `timeout` applies to each connect but, as in Redis, not to the DNS lookup.
 ///
 /// # Errors
-/// Returns an error of kind `TimedOut` if the timeout expires, and otherwise the error of the last attempt.
+/// Returns the error of the last attempt, which has the kind `TimedOut` if the timeout has expired.
 pub fn dial(
     host: &str,
     port: u16,
     timeout: Duration,
     tls: Option<&TlsContext>,
 ) -> io::Result<Box<dyn MigrateTransport>> {
-    let mut last_error: io::Error = io::ErrorKind::AddrNotAvailable.into();
-    for address in (host, port).to_socket_addrs()? {
-        match TcpStream::connect_timeout(&address, timeout) {
-            Ok(stream) => {
-                stream.set_nodelay(true)?;
-                let mut conn = BlockingSocketConn {
-                    stream: Stream::Plain(stream),
-                    read_timeout: None,
-                    write_timeout: None,
-                };
-                if let Some(context) = tls {
-                    conn.start_tls(context, host, timeout)?;
-                }
-                return Ok(Box::new(conn));
-            }
-            Err(error) if error.kind() == io::ErrorKind::TimedOut => return Err(error),
-            Err(error) => last_error = error,
-        }
+    dial_from("", host, port, timeout, tls)
+}
+
+/// Like [`dial`], from the source address `from`, which may be empty.
+pub(super) fn dial_from(
+    from: &str,
+    host: &str,
+    port: u16,
+    timeout: Duration,
+    tls: Option<&TlsContext>,
+) -> io::Result<Box<dyn MigrateTransport>> {
+    let stream = connect_to_any((host, port).to_socket_addrs()?, from, timeout)?;
+    stream.set_nodelay(true)?;
+    let mut conn =
+        BlockingSocketConn { stream: Stream::Plain(stream), read_timeout: None, write_timeout: None };
+    if let Some(context) = tls {
+        conn.start_tls(context, host, timeout)?;
     }
-    Err(last_error)
+    Ok(Box::new(conn))
 }
 
 /// A blocking socket and the timeouts currently set on it.

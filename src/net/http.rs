@@ -8,6 +8,7 @@
 
 use super::accept::{ACCEPTS_MAX, Acceptor};
 use super::cluster::PortChoice;
+use super::listener::{open_dual_stack, resolve_bind_address};
 use aikv_config::Config;
 use aikv_metrics::MetricsSnapshot;
 use aikv_metrics::routes::Router;
@@ -18,7 +19,7 @@ use mio::net::{TcpListener, TcpStream};
 use mio::unix::pipe;
 use mio::{Events, Interest, Poll, Registry, Token, Waker};
 use std::io::{self, Read, Write};
-use std::net::{Shutdown, SocketAddr, ToSocketAddrs};
+use std::net::{Shutdown, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -44,13 +45,13 @@ struct Shared {
 
 /// Binds the metrics port.
 pub(super) fn bind(config: &Config, choice: PortChoice) -> io::Result<TcpListener> {
-    let address = (config.metrics_host.as_str(), config.metrics_port).to_socket_addrs()?.next();
-    let address = address.ok_or(io::ErrorKind::AddrNotAvailable)?;
-    match TcpListener::bind(address) {
+    let address = resolve_bind_address(&config.metrics_host, config.metrics_port)?;
+    let open = |address| open_dual_stack(address, config.tcp_backlog).map(TcpListener::from_std);
+    match open(address) {
         Err(error) if error.kind() == io::ErrorKind::AddrInUse && choice == PortChoice::AnyIfInUse => {
             // Let the kernel choose a port. Trying the next port number could take the port of another server
             // that has not started yet.
-            let listener = TcpListener::bind(SocketAddr::new(address.ip(), 0))?;
+            let listener = open(SocketAddr::new(address.ip(), 0))?;
             log::warn!(
                 "The metrics port {} is in use, so this node uses port {} until it restarts. For a fixed \
                  port, give each node on this host its own metrics-port.",

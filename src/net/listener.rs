@@ -240,19 +240,18 @@ fn bind_addresses(config: &Config) -> io::Result<Vec<BindAddress>> {
     Ok(out)
 }
 
-/// Resolves one `bind` entry.
-fn resolve_bind_address(name: &str, port: u16) -> io::Result<SocketAddr> {
+/// Resolves one `bind` entry. As in Redis, a name stands for its IPv4 address if it has one, because that is
+/// where most clients connect.
+pub(super) fn resolve_bind_address(name: &str, port: u16) -> io::Result<SocketAddr> {
     match name {
         "*" => Ok((Ipv4Addr::UNSPECIFIED, port).into()),
         "::*" => Ok((Ipv6Addr::UNSPECIFIED, port).into()),
-        other => match other.parse::<IpAddr>() {
-            Ok(ip) => Ok((ip, port).into()),
-            Err(_) => {
-                let found = (other, port).to_socket_addrs()?.next();
-                found.ok_or_else(|| io::ErrorKind::AddrNotAvailable.into())
-            }
-        },
+        _ => prefer_ipv4((name, port).to_socket_addrs()?),
     }
+}
+
+fn prefer_ipv4(addresses: impl Iterator<Item = SocketAddr>) -> io::Result<SocketAddr> {
+    addresses.min_by_key(SocketAddr::is_ipv6).ok_or_else(|| io::ErrorKind::AddrNotAvailable.into())
 }
 
 pub(super) fn open_tcp(address: SocketAddr, backlog: u32) -> io::Result<std::net::TcpListener> {
@@ -260,6 +259,27 @@ pub(super) fn open_tcp(address: SocketAddr, backlog: u32) -> io::Result<std::net
     if address.is_ipv6() {
         socket.set_only_v6(true)?;
     }
+    bind_and_listen(socket, address, backlog)
+}
+
+/// Like [`open_tcp`], but the address `::` covers both IP versions, or only IPv4 on a kernel without IPv6.
+pub(super) fn open_dual_stack(address: SocketAddr, backlog: u32) -> io::Result<std::net::TcpListener> {
+    if address.ip() != Ipv6Addr::UNSPECIFIED {
+        return open_tcp(address, backlog);
+    }
+    let both = Socket::new(Domain::IPV6, Type::STREAM, Some(Protocol::TCP)).and_then(|socket| {
+        socket.set_only_v6(false)?;
+        bind_and_listen(socket, address, backlog)
+    });
+    match both {
+        Err(error) if is_missing_address(&error) => {
+            open_tcp((Ipv4Addr::UNSPECIFIED, address.port()).into(), backlog)
+        }
+        result => result,
+    }
+}
+
+fn bind_and_listen(socket: Socket, address: SocketAddr, backlog: u32) -> io::Result<std::net::TcpListener> {
     socket.set_reuse_address(true)?;
     socket.bind(&address.into())?;
     Ok(listen(socket, backlog)?.into())
@@ -341,6 +361,23 @@ fn with_address(address: &str, error: &io::Error) -> io::Error {
 mod tests {
     use super::*;
     use crate::testing::config_with;
+
+    #[test]
+    fn name_stands_for_its_ipv4_address_if_it_has_one() {
+        let choose =
+            |all: &[&str]| prefer_ipv4(all.iter().map(|it| it.parse().unwrap())).unwrap().to_string();
+        assert_eq!(choose(&["[::1]:1", "10.0.0.1:1", "10.0.0.2:1"]), "10.0.0.1:1");
+        assert_eq!(choose(&["[::1]:1", "[::2]:1"]), "[::1]:1");
+    }
+
+    #[test]
+    #[ignore = "needs ipv6"]
+    fn dual_stack_listener_accepts_both_ip_versions() {
+        let listener = open_dual_stack("[::]:0".parse().unwrap(), 8).unwrap();
+        for host in ["127.0.0.1", "::1"] {
+            std::net::TcpStream::connect((host, listener.local_addr().unwrap().port())).expect(host);
+        }
+    }
 
     #[test]
     fn unix_socket_gets_its_mode_before_it_accepts_connections() {

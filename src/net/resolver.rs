@@ -11,6 +11,10 @@ use std::io;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
+use std::time::Duration;
+
+/// The time that one address of a name gets before the next is tried. It allows for three lost SYNs.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The result of resolving an address and starting to connect to it.
 pub(super) struct Resolved {
@@ -18,7 +22,7 @@ pub(super) struct Resolved {
     pub index: ClientIndex,
     /// The TLS server name, or `None` for a plaintext connection.
     pub tls: Option<String>,
-    /// The socket, with its non-blocking connect in progress.
+    /// The socket, whose non-blocking connect may be in progress.
     pub result: io::Result<TcpStream>,
 }
 
@@ -46,10 +50,10 @@ impl Resolver {
         }
         let (sender, waker) = (self.sender.clone(), Arc::clone(&self.waker));
         let work = move || {
-            let addresses = (address.host.as_str(), address.port).to_socket_addrs();
-            let first =
-                addresses.and_then(|mut all| all.next().ok_or(io::ErrorKind::AddrNotAvailable.into()));
-            let result = first.and_then(|to| start_connect(to, &address.source_addr));
+            let stream = (address.host.as_str(), address.port)
+                .to_socket_addrs()
+                .and_then(|all| connect_to_any(all, &address.source_addr, CONNECT_TIMEOUT));
+            let result = stream.and_then(|it| it.set_nonblocking(true).map(|()| TcpStream::from_std(it)));
             // Both calls fail only if the event loop has exited.
             let _gone = sender.send(Resolved { index, tls, result });
             let _gone = waker.wake();
@@ -64,18 +68,60 @@ impl Resolver {
     }
 }
 
-/// Starts a non-blocking connect to `to`. If `from` is a valid IP address, uses it as the source address.
-pub(super) fn start_connect(to: SocketAddr, from: &str) -> io::Result<TcpStream> {
+/// Connects to the first of `addresses` that accepts. Blocks for up to `timeout` for each of them.
+///
+/// # Errors
+/// Returns the error of the last attempt.
+pub(super) fn connect_to_any(
+    addresses: impl IntoIterator<Item = SocketAddr>,
+    from: &str,
+    timeout: Duration,
+) -> io::Result<std::net::TcpStream> {
+    let mut last_error = io::ErrorKind::AddrNotAvailable.into();
+    for to in addresses {
+        match open_socket(to, from)
+            .and_then(|socket| socket.connect_timeout(&to.into(), timeout).map(|()| socket))
+        {
+            Ok(socket) => return Ok(socket.into()),
+            Err(error) => last_error = error,
+        }
+    }
+    Err(last_error)
+}
+
+/// Returns a socket that can connect to `to`. If `from` is a valid IP address, it is the source address.
+fn open_socket(to: SocketAddr, from: &str) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(to), Type::STREAM, Some(Protocol::TCP))?;
-    socket.set_nonblocking(true)?;
     if let Ok(from) = from.parse::<IpAddr>() {
         socket.set_reuse_address(true)?;
         socket.bind(&SocketAddr::new(from, 0).into())?;
     }
+    Ok(socket)
+}
+
+/// Starts a non-blocking connect to `to`, from the source address `from`, which may be empty.
+pub(super) fn start_connect(to: SocketAddr, from: &str) -> io::Result<TcpStream> {
+    let socket = open_socket(to, from)?;
+    socket.set_nonblocking(true)?;
     match socket.connect(&to.into()) {
         Ok(()) => {}
         Err(error) if error.raw_os_error() == Some(libc::EINPROGRESS) => {}
         Err(error) => return Err(error),
     }
     Ok(TcpStream::from_std(socket.into()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn next_address_is_tried_after_a_failure() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let open = listener.local_addr().unwrap();
+        let closed = SocketAddr::from(([127, 0, 0, 1], 1));
+        let stream = connect_to_any([closed, open], "127.0.0.1", CONNECT_TIMEOUT).unwrap();
+        assert_eq!(stream.peer_addr().unwrap(), open);
+        assert!(connect_to_any([closed], "", CONNECT_TIMEOUT).is_err());
+    }
 }

@@ -23,7 +23,7 @@ use aikv_db::client_id::ClientIndex;
 use aikv_sys::blocking_socket::BlockingSocket;
 use aikv_sys::signals::{Signal, Signals};
 use aikv_sys::uring::UringBatch;
-use aikv_sys::util::text::io_error_text;
+use aikv_sys::util::text::{host_and_port, io_error_text};
 use aikv_sys::{log, process};
 use mio::unix::SourceFd;
 use mio::{Interest, Token};
@@ -146,8 +146,9 @@ impl Reactor<System> {
         listeners.bind(&server.config, poller.registry())?;
         listener::probe(&reader_config(&server.config), &[])?;
         poller.registry().register(&mut SourceFd(&signals.fd()), SIGNALS, Interest::READABLE)?;
-        let wake_fd = server.background.wake_fd();
-        poller.registry().register(&mut SourceFd(&wake_fd), BACKGROUND, Interest::READABLE)?;
+        if let Some(wake_fd) = server.background.wake_fd() {
+            poller.registry().register(&mut SourceFd(&wake_fd), BACKGROUND, Interest::READABLE)?;
+        }
         let system = System {
             relay: RelayHandle::start(&server, poller.waker())?,
             listeners,
@@ -245,19 +246,26 @@ impl Reactor<System> {
         let is_node = config.cluster_enabled || self.server.cluster.is_enabled();
         let choice = if is_node { PortChoice::AnyIfInUse } else { PortChoice::Fixed };
         let (clock, registry) = (self.server.time.clock.clone(), self.poller.registry());
-        let start = |listener| MetricsHandle::start(listener, clock, registry, METRICS);
-        match http::bind(config, choice).and_then(start) {
+        let listener = match http::bind(config, choice) {
+            Ok(listener) => listener,
+            Err(error) => {
+                return log::warn!(
+                    "Metrics disabled: cannot listen on {}: {}. Change metrics-port, or set it to 0.",
+                    host_and_port(&config.metrics_host, config.metrics_port),
+                    io_error_text(&error)
+                );
+            }
+        };
+        match MetricsHandle::start(listener, clock, registry, METRICS) {
             Ok(metrics) => {
                 log::info!("Dashboard, metrics and health at http://{}/", metrics.address);
                 self.server.env.process.metrics_address = Some(metrics.address);
                 self.host.metrics = Some(metrics);
             }
-            Err(error) => log::warn!(
-                "Metrics disabled: cannot listen on {}:{}: {}. Change metrics-port, or set it to 0.",
-                config.metrics_host,
-                config.metrics_port,
-                io_error_text(&error)
-            ),
+            Err(error) => {
+                log::limited!(Warn, "HTTP thread", "Failed to start the HTTP thread; retrying: {error}");
+                self.server.env.process.is_http_pending = true;
+            }
         }
     }
 
@@ -303,6 +311,7 @@ impl Reactor<System> {
                     self.server.if_node(|node, ctx| node.announce(ctx));
                 }
                 NetOp::UpdateReaderPort => self.update_reader_port(),
+                NetOp::StartHttp => self.start_http_server(),
                 NetOp::ReloadClusterTls => self.reload_cluster_tls(),
                 NetOp::Connect(index, address) => {
                     if let Some(resolved) = self.host.resolver.resolve(index, address) {

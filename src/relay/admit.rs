@@ -45,7 +45,7 @@ impl MainThreadState {
     /// Returns the state that follows `self`. Also publishes the room for clients.
     #[must_use]
     pub fn update(self, server: &Server) -> MainThreadState {
-        let room = service_client_limit(&server.config).saturating_sub(server.clients.len());
+        let room = service_client_limit(server.max_clients()).saturating_sub(server.clients.len());
         server.cluster.service().relay_status().set_client_room(room);
         let serving_term = serving_term(server);
         let is_ready = || server.cluster.node().is_some() && server.unready_reason().is_none();
@@ -55,7 +55,7 @@ impl MainThreadState {
             is_draining: server.lifecycle.is_draining(),
             exit_within_ms: server.lifecycle.exit_within_ms(&server.config, server.time.now.mono()),
             moved_bytes_max: moved_bytes_max(&server.config),
-            maxclients: Some(server.config.maxclients as usize),
+            maxclients: Some(server.max_clients() as usize),
             keepalive_s: server.config.tcp_keepalive,
             endpoint_type: Some(server.config.cluster_preferred_endpoint_type),
             is_protected: server.config.has_sentinel_port() && is_protected(&server.config, &server.acl),

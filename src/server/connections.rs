@@ -25,16 +25,66 @@ interface. To connect from other computers, either set a password (requirepass),
 machine with CONFIG SET protected-mode no, or in the configuration file, or start the server with \
 --protected-mode no.\r\n";
 
+/// A node reserves descriptors for a cluster of at least this size, which leaves room to grow.
+const RESERVED_NODES: usize = 16;
+
+/// Returns the number of file descriptors that clients must leave to the server. `nodes` is the size of its
+/// cluster, or 0 if the server is not a node yet.
+pub(crate) fn reserved_files(config: &Config, nodes: usize) -> u64 {
+    // Each additional I/O thread has a poll instance, a waker and an io_uring instance.
+    let thread_files = 3 * (config.io_threads as usize - 1);
+    let tier_files = if config.tier_max_size > 0 { aikv_db::keyspace::cold::SEGMENTS } else { 0 };
+    // The constant covers the Raft logs, HTTP and connections that have not been admitted yet. Two nodes can
+    // have a control and a bulk connection in each direction.
+    let node_files = if config.cluster_enabled || nodes > 0 { 64 + 4 * nodes.max(RESERVED_NODES) } else { 0 };
+    (32 + thread_files + tier_files + node_files) as u64
+}
+
+/// Returns the number of clients that fit into `open_files` descriptors.
+pub(crate) fn clients_within(open_files: u64, config: &Config, nodes: usize) -> u32 {
+    let clients = open_files.saturating_sub(reserved_files(config, nodes)) / config.files_per_client();
+    u32::try_from(clients).unwrap_or(u32::MAX).max(1)
+}
+
+/// Returns the open file limit that `maxclients` needs.
+pub(crate) fn wanted_files(config: &Config, nodes: usize) -> u64 {
+    u64::from(config.maxclients) * config.files_per_client() + reserved_files(config, nodes)
+}
+
 impl Server {
+    /// Returns `maxclients`, or less if the cluster has outgrown the descriptors that were reserved for it.
+    pub(crate) fn max_clients(&self) -> u32 {
+        let fitting = |open_files| clients_within(open_files, &self.config, self.node_count());
+        self.config.maxclients.min(self.env.process.open_files.map_or(u32::MAX, fitting))
+    }
+
+    fn node_count(&self) -> usize {
+        self.cluster.node().map_or(0, |node| node.topology().nodes.len())
+    }
+
+    /// Raises the open file limit to cover `maxclients`.
+    pub(super) fn apply_maxclients(&mut self) -> Result<(), String> {
+        let wanted = wanted_files(&self.config, self.node_count());
+        let open_files = aikv_sys::process::raise_open_files(wanted);
+        self.env.process.open_files = Some(open_files);
+        if open_files >= wanted {
+            return Ok(());
+        }
+        Err("The operating system is not able to handle the specified number of clients, try with a lower \
+             number"
+            .to_string())
+    }
+
     /// Registers a new connection and returns its client index.
     ///
     /// # Errors
     /// Returns the reply to send if `maxclients` or protected mode rejects the connection.
     pub fn accept(&mut self, conn: ConnInfo) -> Result<ClientIndex, RejectionReply> {
         let clients = self.clients.len() + self.cluster.service().relay_connections();
-        if clients >= client_limit(&self.config, &conn) && !self.close_lingering_client() {
+        if clients >= client_limit(self.max_clients(), &self.config, &conn) && !self.close_lingering_client()
+        {
             self.stats.counters.rejected_connections += 1;
-            log_client_limit(&self.config, &format!("a connection from {}", conn.addr));
+            log_client_limit(self.max_clients(), &format!("a connection from {}", conn.addr));
             return Err(MAXCLIENTS_REACHED);
         }
         // A TLS client cannot receive a reply before its handshake, so `on_tls_established` checks protected
@@ -56,7 +106,7 @@ impl Server {
     pub(super) fn record_relay_refusals(&mut self) {
         if let count @ 1.. = self.cluster.service().relay_status().take_limit_refusals() {
             self.stats.counters.rejected_connections += count;
-            log_client_limit(&self.config, &format!("{count} connections on the service port"));
+            log_client_limit(self.max_clients(), &format!("{count} connections on the service port"));
         }
     }
 
@@ -139,14 +189,14 @@ impl Server {
 }
 
 /// Returns the number of connections at which the service port refuses all clients.
-pub(crate) fn service_client_limit(config: &Config) -> usize {
-    (config.maxclients - NODE_PORT_CONNECTIONS.min(config.maxclients / 10)) as usize
+pub(crate) fn service_client_limit(max_clients: u32) -> usize {
+    (max_clients - NODE_PORT_CONNECTIONS.min(max_clients / 10)) as usize
 }
 
 /// Returns the number of connections at which `conn` is refused.
-pub(super) fn client_limit(config: &Config, conn: &ConnInfo) -> usize {
+pub(super) fn client_limit(max_clients: u32, config: &Config, conn: &ConnInfo) -> usize {
     let limit =
-        if conn.port == PortKind::Node { config.maxclients as usize } else { service_client_limit(config) };
+        if conn.port == PortKind::Node { max_clients as usize } else { service_client_limit(max_clients) };
     let subnets = &config.priority_subnets;
     let has_priority = |addr: SocketAddr| subnets.iter().any(|subnet| subnet.contains(addr.ip()));
     if subnets.is_empty() || conn.addr.parse().is_ok_and(has_priority) {
@@ -156,13 +206,12 @@ pub(super) fn client_limit(config: &Config, conn: &ConnInfo) -> usize {
     }
 }
 
-fn log_client_limit(config: &Config, refused: &str) {
+fn log_client_limit(max_clients: u32, refused: &str) {
     log::limited!(
         Warn,
         "refused connections",
-        "Refused {refused}, because the unreserved part of maxclients ({}) is in use. Look for leaked \
-         connections with CLIENT LIST, or raise maxclients",
-        config.maxclients
+        "Refused {refused}, because the unreserved part of maxclients ({max_clients}) is in use. Look for \
+         leaked connections with CLIENT LIST, or raise maxclients"
     );
 }
 
@@ -211,6 +260,15 @@ mod tests {
                 "{invalid}"
             );
         }
+    }
+
+    #[test]
+    fn clients_leave_descriptors_according_to_the_size_of_the_cluster() {
+        let config = Config::default();
+        assert_eq!([0, 1, 16, 100].map(|nodes| clients_within(1024, &config, nodes)), [992, 864, 864, 528]);
+        let mut server = TestServer::new(config);
+        server.env.process.open_files = Some(40);
+        assert_eq!(fill(&mut server, "10.0.0.1:5", PortKind::Node), 8);
     }
 
     #[test]

@@ -5,6 +5,7 @@ use super::persistence::snapshot::ScanPacing;
 use super::process::apply_watchdog;
 use super::scheduler::Scheduler;
 use crate::cluster::Cluster;
+use crate::environment::NetOp;
 use crate::lifecycle::{Pause, PauseReason};
 use aikv_clients::client::CloseMode;
 use aikv_clients::client::waiting::WaitCause;
@@ -28,6 +29,11 @@ const JOBS: &[CronJob] = &[
     (100, |server| server.resources.collect_disk_space()),
     (100, Server::clients_cron),
     (100, Server::warn_if_exposed),
+    (10_000, |server| {
+        if std::mem::take(&mut server.env.process.is_http_pending) {
+            server.env.request(NetOp::StartHttp);
+        }
+    }),
     (100, |server| server.with_persistence(Persistence::check_child)),
     (100, |server| server.scripting.reap_debug_sessions()),
     (100, |server| server.with_persistence(Persistence::maybe_start_bgsave)),

@@ -5,7 +5,7 @@ mod detect_aof;
 
 use crate::net::Reactor;
 use crate::server::Server;
-use crate::server::commands::config::reserved_files;
+use crate::server::connections::{clients_within, wanted_files};
 use crate::server::crash_report::apply_crash_log;
 use crate::server::exec::cold::check_tier_dir;
 use aikv_config::{Choice, CommandLine, Config, ConfigError, ConfigWarning, Supervised, ValueCompression};
@@ -26,11 +26,6 @@ pub type StartupError = String;
 /// Writes `text` and ignores errors, so that a closed pipe (`aikv --help | head`) is not a failure.
 pub fn write_ignoring_errors(out: &mut dyn Write, text: &str) {
     let _ = out.write_all(text.as_bytes()).and_then(|()| out.flush());
-}
-
-/// Writes `text` to standard output, like [`write_ignoring_errors`].
-pub fn print(text: &str) {
-    write_ignoring_errors(&mut io::stdout(), text);
 }
 
 /// Returns AiKv's one-line message. Under the name of Redis or Valkey, first prints the error in their
@@ -77,7 +72,7 @@ fn run_server(
     line: &CommandLine,
 ) -> Result<u8, StartupError> {
     apply_crash_log(&config);
-    adjust_open_files_limit(&mut config);
+    let open_files = adjust_open_files_limit(&mut config);
     tune_process(&config);
     remove_interrupted_rewrites(&config);
     let locks = data_dir::lock_for_server(&mut config)?;
@@ -92,6 +87,7 @@ fn run_server(
         server.clients.randomize_ids(process::os_random_u64());
     }
     server.env.process.tune_process(&server.config, &server.lifecycle);
+    server.env.process.open_files = Some(open_files);
     server.env.process.executable = process::executable();
     server.env.process.argv0 = process::argv0();
     server.env.process.config_file = config_file.map(|p| p.display().to_string()).unwrap_or_default();
@@ -171,13 +167,12 @@ fn remove_interrupted_rewrites(config: &Config) {
     }
 }
 
-/// Raises the open file limit to fit `maxclients`, or lowers `maxclients` if that fails.
-fn adjust_open_files_limit(config: &mut Config) {
-    let wanted = u64::from(config.maxclients) * config.files_per_client() + reserved_files(config);
+/// Raises the open file limit to fit `maxclients`, or lowers `maxclients` if that fails. Returns the limit.
+fn adjust_open_files_limit(config: &mut Config) -> u64 {
+    let wanted = wanted_files(config, 0);
     let limit = process::raise_open_files(wanted);
     if limit < wanted {
-        let possible =
-            (limit.saturating_sub(reserved_files(config)) / config.files_per_client()).max(1) as u32;
+        let possible = clients_within(limit, config, 0);
         log::warn!(
             "maxclients lowered from {} to {possible} because of the open file limit. Raise the limit with \
              'ulimit -n {wanted}' or LimitNOFILE in the unit file.",
@@ -186,6 +181,7 @@ fn adjust_open_files_limit(config: &mut Config) {
         config.maxclients = possible;
         config.mark_external("maxclients");
     }
+    limit
 }
 
 /// Applies `disable-thp` and `server-cpulist`. Failures are logged and are not fatal.

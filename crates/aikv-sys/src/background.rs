@@ -67,7 +67,8 @@ struct Shared {
     /// Tokens passed to [`Background::notify_when_freed`]. A token is added once all jobs queued before it
     /// have finished.
     freed_tokens: Mutex<Vec<u64>>,
-    wake: WakePipe,
+    /// `None` without threads, whose results are ready when their job has been submitted.
+    pipe: Option<WakePipe>,
 }
 
 enum Job {
@@ -101,7 +102,7 @@ impl Shared {
             Job::Work { work, token } => self.complete(token, work()),
             Job::Notify(token) => {
                 self.freed_tokens.lock().unwrap_or_else(PoisonError::into_inner).push(token);
-                self.wake.wake();
+                self.wake();
             }
             // The receiver may already be gone, which is harmless.
             Job::Barrier(done) => drop(done.send(())),
@@ -116,7 +117,7 @@ impl Shared {
         completions.push(Completion { token, result });
         drop(completions);
         self.pending_syncs.fetch_sub(1, Ordering::Release);
-        self.wake.wake();
+        self.wake();
     }
 }
 
@@ -229,7 +230,7 @@ impl Background {
     /// # Errors
     /// Fails if a thread or the descriptor that signals completions cannot be created.
     pub fn start() -> io::Result<Background> {
-        let shared = Arc::new(Shared::new()?);
+        let shared = Arc::new(Shared::new(Some(WakePipe::new()?)));
         let workers = Workers {
             free: Worker::start("aikv-free", &shared)?,
             sync: Worker::start("aikv-sync", &shared)?,
@@ -237,14 +238,9 @@ impl Background {
         Ok(Background { shared, workers: Some(workers) })
     }
 
-    /// Creates a handle without threads, which runs every job before returning. Used by tests and
-    /// simulations.
-    ///
-    /// # Panics
-    /// Panics if the process is out of file descriptors.
+    /// Creates a handle without threads or descriptors, which runs every job before returning.
     pub fn inline() -> Background {
-        let shared = Shared::new().expect("failed to create a pipe");
-        Background { shared: Arc::new(shared), workers: None }
+        Background { shared: Arc::new(Shared::new(None)), workers: None }
     }
 
     /// Drops a value in the background. `weight` is the number of keys in the value. That number is added to
@@ -315,14 +311,17 @@ impl Background {
 
     /// Returns the completions since the last call, in order, and clears [`Background::wake_fd`].
     pub fn take_completions(&self) -> Vec<Completion> {
-        self.shared.wake.drain();
+        if let Some(pipe) = &self.shared.pipe {
+            pipe.drain();
+        }
         let mut completions = self.shared.completions.lock().unwrap_or_else(PoisonError::into_inner);
         std::mem::take(&mut *completions)
     }
 
-    /// Returns a descriptor that becomes readable when there are completions or freed tokens.
-    pub fn wake_fd(&self) -> RawFd {
-        self.shared.wake.fd()
+    /// Returns a descriptor that becomes readable when there are completions or freed tokens. A handle
+    /// without threads has none.
+    pub fn wake_fd(&self) -> Option<RawFd> {
+        self.shared.pipe.as_ref().map(WakePipe::fd)
     }
 
     /// Blocks until all jobs submitted so far have finished. Used at shutdown and before a file is reused.
@@ -361,15 +360,21 @@ impl Background {
 }
 
 impl Shared {
-    fn new() -> io::Result<Shared> {
-        Ok(Shared {
+    fn new(pipe: Option<WakePipe>) -> Shared {
+        Shared {
             pending_objects: AtomicU64::new(0),
             freed_objects: AtomicU64::new(0),
             pending_syncs: AtomicU64::new(0),
             completions: Mutex::new(Vec::new()),
             freed_tokens: Mutex::new(Vec::new()),
-            wake: WakePipe::new()?,
-        })
+            pipe,
+        }
+    }
+
+    fn wake(&self) {
+        if let Some(pipe) = &self.pipe {
+            pipe.wake();
+        }
     }
 }
 
@@ -399,13 +404,14 @@ mod tests {
         background.drop_later(Box::new(vec![vec![1u8; 100]; 1_000]), 1_000);
         background.notify_when_freed(5);
         background.wait_idle();
-        assert!(is_readable(background.wake_fd(), 1_000));
+        assert!(background.wake_fd().is_none_or(|fd| is_readable(fd, 1_000)));
         let completions = background.take_completions();
         assert_eq!(
             completions.iter().map(|end| (end.token, end.result.is_ok())).collect::<Vec<_>>(),
             [(7, true), (8, true)]
         );
-        assert!(!is_readable(background.wake_fd(), 0) && background.take_completions().is_empty());
+        assert!(background.wake_fd().is_none_or(|fd| !is_readable(fd, 0)));
+        assert!(background.take_completions().is_empty());
         assert_eq!((background.pending_objects(), background.freed_objects()), (0, 1_000));
         assert_eq!((background.pending_syncs(), background.take_freed_tokens()), (0, vec![5]));
         background.reset_freed_objects();
@@ -417,6 +423,7 @@ mod tests {
         let _guard = crate::file::exclusive();
         exercise(&Background::start().unwrap());
         exercise(&Background::inline());
+        assert_eq!(Background::inline().wake_fd(), None);
     }
 
     #[test]
@@ -438,7 +445,7 @@ mod tests {
         assert!(freed >= QUEUE_LIMIT as u64 - 1, "{freed}");
         // The fsync thread is not blocked.
         fsync_later(&background, Arc::new(tempfile::tempfile().unwrap()), 1);
-        assert!(is_readable(background.wake_fd(), 5_000));
+        assert!(is_readable(background.wake_fd().unwrap(), 5_000));
         open.send(()).unwrap();
         background.wait_idle();
         assert_eq!(background.freed_objects(), 2 * QUEUE_LIMIT as u64 + 1);

@@ -102,21 +102,18 @@ fn usage_of(target: libc::c_int) -> (u64, u64) {
     (us(usage.ru_utime), us(usage.ru_stime))
 }
 
-/// Raises the open file limit to `wanted`, or as close to it as permitted, and returns the resulting limit.
-/// Never lowers the limit.
+/// Raises the open file limit to the hard limit, or beyond it to `wanted` if that is permitted. Returns the
+/// resulting limit.
 pub fn raise_open_files(wanted: u64) -> u64 {
     let Some(limit) = open_files_limit() else {
         return 1024;
     };
-    if limit.rlim_cur >= wanted {
-        return limit.rlim_cur;
-    }
-    // Try to raise the hard limit first, which only root can do. Then fall back to the existing hard limit.
-    for hard in [limit.rlim_max.max(wanted), limit.rlim_max] {
-        let new = libc::rlimit { rlim_cur: wanted.min(hard), rlim_max: hard };
+    // Only root can raise the hard limit. macOS reports none, but refuses an infinite soft limit.
+    for soft in [limit.rlim_max.max(wanted), limit.rlim_max, wanted] {
+        let new = libc::rlimit { rlim_cur: soft, rlim_max: limit.rlim_max.max(soft) };
         // SAFETY: the call only reads `new`.
-        if unsafe { libc::setrlimit(libc::RLIMIT_NOFILE, &new) } == 0 {
-            return new.rlim_cur;
+        if soft > limit.rlim_cur && unsafe { libc::setrlimit(libc::RLIMIT_NOFILE, &new) } == 0 {
+            return soft;
         }
     }
     limit.rlim_cur
@@ -387,10 +384,8 @@ mod tests {
     }
 
     #[test]
-    fn open_files_limit_is_never_lowered() {
-        let before = open_files_limit().unwrap().rlim_cur;
-        assert_eq!(raise_open_files(1), before);
-        assert!(raise_open_files(before) >= before);
+    fn open_files_limit_rises_to_the_hard_limit() {
+        assert_eq!(raise_open_files(1), open_files_limit().unwrap().rlim_max);
     }
 
     #[test]

@@ -74,8 +74,10 @@ pub(super) fn without_secrets(text: &str) -> String {
 impl ServerName {
     fn parse(text: &str) -> Option<ServerName> {
         if !is_server_url(text) {
-            let has_no_port =
-                text.parse::<std::net::Ipv6Addr>().is_ok() || text.ends_with(']') || !text.contains(':');
+            // As for `redis-cli --cluster`, the last colon of an IPv6 address starts a port if it can.
+            let is_ipv6 = |text: &str| text.parse::<std::net::Ipv6Addr>().is_ok();
+            let is_bare_ipv6 = is_ipv6(text) && Address::parse(text).is_none_or(|it| !is_ipv6(&it.host));
+            let has_no_port = is_bare_ipv6 || text.ends_with(']') || !text.contains(':');
             let text = if has_no_port { format!("{text}:{DEFAULT_PORT}") } else { text.to_owned() };
             let address = Address::parse(&text).filter(|address| !address.host.is_empty())?;
             return Some(ServerName { address, user: None, password: None, uses_tls: false });
@@ -211,11 +213,15 @@ mod tests {
         for (text, expected) in [
             ("db", "db:6379 None None false"),
             ("db:1", "db:1 None None false"),
-            ("::1", "::1:6379 None None false"),
-            ("[::1]:1", "::1:1 None None false"),
+            ("::1", "[::1]:6379 None None false"),
+            ("[::1]:1", "[::1]:1 None None false"),
+            ("fd09::1:7000", "[fd09::1]:7000 None None false"),
+            ("fd09::1:a", "[fd09::1:a]:6379 None None false"),
+            ("[fd09::1:7000]", "[fd09::1:7000]:6379 None None false"),
+            ("1:2:3:4:5:6:7:8", "[1:2:3:4:5:6:7:8]:6379 None None false"),
             ("redis://db/0", "db:6379 None None false"),
             ("redis://secret@db", r#"db:6379 None Some("secret") false"#),
-            ("rediss://:a%40b@[::1]:1", r#"::1:1 None Some("a@b") true"#),
+            ("rediss://:a%40b@[::1]:1", r#"[::1]:1 None Some("a@b") true"#),
             ("redis://app:secret@db", r#"db:6379 Some("app") Some("secret") false"#),
         ] {
             let ServerName { address, user, password, uses_tls } = ServerName::parse(text).unwrap();

@@ -5,6 +5,7 @@ use aikv::MigrateTransport;
 use aikv::dial;
 use aikv_db::resp::push_request;
 use aikv_sys::util::num;
+use aikv_sys::util::text::host_and_port;
 use aikv_tls::{TlsContext, describe_error};
 use std::fmt;
 use std::io::{self, BufRead, BufReader, ErrorKind, Read};
@@ -42,7 +43,7 @@ impl Address {
 
 impl fmt::Display for Address {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}:{}", self.host, self.port)
+        f.write_str(&host_and_port(&self.host, self.port))
     }
 }
 

@@ -5,7 +5,7 @@ use crate::{
     CommandResult, Failure, backup, check, history, import, rebalance, report, restore, server_options,
     status, undo,
 };
-use aikv::{print, serve, write_ignoring_errors};
+use aikv::{serve, write_ignoring_errors};
 use aikv_config::{CliAction, CommandLine};
 use aikv_sys::crash::panic;
 use aikv_sys::util::text::nearest;
@@ -93,6 +93,9 @@ pub fn main(commit: &'static str) -> ExitCode {
         status
     };
     ExitCode::from(match run(std::env::args_os().collect()) {
+        Ok(0) if let Some(error) = crate::OUTPUT_ERROR.get() => {
+            fail(format!("The command has finished, but its output was lost: {error}"), 1)
+        }
         Ok(status) => status,
         Err(Failure::Usage(text)) => fail(text + "\nFor more information, try '--help'.", USAGE_STATUS),
         Err(Failure::Failed(text)) => fail(text, 1),
@@ -128,7 +131,7 @@ fn run_tool(
     match command.try_get_matches_from(args) {
         Ok(matches) => run(&matches).map(|()| 0),
         Err(help_or_error) => {
-            let _pipe_may_be_closed = help_or_error.print();
+            crate::record_output(help_or_error.print());
             Ok(if help_or_error.use_stderr() { USAGE_STATUS } else { 0 })
         }
     }
@@ -149,14 +152,10 @@ fn run_server(args: Vec<OsString>, first: &str) -> CommandResult<u8> {
         CliAction::Run => return Ok(serve(&line, &server_options::current_dir()?)?),
         CliAction::Version => report(&version_line(&line)),
         CliAction::Help if line.has_redis_name => {
-            print(
-                &server_command()
-                    .override_usage(format!("redis-server {SERVER_USAGE}"))
-                    .render_help()
-                    .to_string(),
-            );
+            let help = server_command().override_usage(format!("redis-server {SERVER_USAGE}")).render_help();
+            report(help.to_string().trim_end());
         }
-        CliAction::Help => print(&command().render_help().to_string()),
+        CliAction::Help => report(command().render_help().to_string().trim_end()),
     }
     Ok(0)
 }

@@ -29,6 +29,7 @@ mod transfer;
 use aikv_persistence::progress_bar::ProgressBar;
 pub use dispatch::{command, main};
 use std::io::{self, Write};
+use std::sync::OnceLock;
 
 /// The error is a message for the operator. The message names the server or file, the reason and the next
 /// step.
@@ -52,10 +53,20 @@ impl From<String> for Failure {
 
 type CommandResult<T = ()> = Result<T, Failure>;
 
-/// Prints a line of the result. A closed pipe must not end a migration, so errors are ignored.
+/// The first error of standard output.
+static OUTPUT_ERROR: OnceLock<io::Error> = OnceLock::new();
+
+/// Prints a line of the result. An error must not end a migration, so it only decides the exit status.
 fn report(line: &str) {
     ProgressBar::erase();
-    let _ignored = writeln!(io::stdout(), "{line}");
+    record_output(writeln!(io::stdout(), "{line}"));
+}
+
+/// A reader that has closed its pipe, such as `head`, wants no more output.
+fn record_output(result: io::Result<()>) {
+    if let Some(error) = result.err().filter(|error| error.kind() != io::ErrorKind::BrokenPipe) {
+        OUTPUT_ERROR.get_or_init(|| error);
+    }
 }
 
 /// Prints the current step on standard error.
@@ -91,5 +102,9 @@ fn describe_duration(seconds: u64) -> String {
 
 fn spawn(work: impl FnOnce() + Send + 'static) -> ToolResult<()> {
     let thread = std::thread::Builder::new().name("aikv-import".to_owned());
-    thread.spawn(work).map(drop).map_err(|error| format!("Cannot start a thread: {error}"))
+    thread.spawn(work).map(drop).map_err(thread_error)
+}
+
+fn thread_error(error: io::Error) -> String {
+    format!("Cannot start a thread: {error}")
 }

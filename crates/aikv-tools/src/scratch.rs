@@ -58,13 +58,14 @@ impl Scratch {
         self.check_space(reserve_option)?;
         std::thread::scope(|scope| {
             let (_closed_after_work, ended) = channel::<()>();
-            scope.spawn(move || {
+            let watch = move || {
                 while ended.recv_timeout(CHECK_INTERVAL) == Err(RecvTimeoutError::Timeout) {
                     if let Err(error) = self.check_space(reserve_option) {
                         delete_all_and_exit(&error);
                     }
                 }
-            });
+            };
+            std::thread::Builder::new().spawn_scoped(scope, watch).map_err(super::thread_error)?;
             work()
         })
     }

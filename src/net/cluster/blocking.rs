@@ -4,7 +4,7 @@
 use super::RaftThread;
 use super::connection::{Hello, LINE_MAX, auth_tag, new_nonce, random_token};
 use crate::environment::migrate_conn::MigrateTransport;
-use crate::net::blocking_conn::dial;
+use crate::net::blocking_conn::dial_from;
 use aikv_cluster::ids::NodeId;
 use aikv_cluster::meet::auth::tags_match;
 use aikv_cluster::version::{check_greeting, greeting};
@@ -14,7 +14,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 /// Timeout for each step of an address probe.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A blocking connection and the timeout for each read or write.
 pub(super) struct BlockingConn {
@@ -23,13 +23,15 @@ pub(super) struct BlockingConn {
 }
 
 impl BlockingConn {
+    /// `from` is the source address, or empty.
     pub(super) fn dial(
+        from: &str,
         host: &str,
         port: u16,
         timeout: Duration,
         tls: Option<&TlsContext>,
     ) -> io::Result<BlockingConn> {
-        Ok(BlockingConn { transport: dial(host, port, timeout, tls)?, timeout })
+        Ok(BlockingConn { transport: dial_from(from, host, port, timeout, tls)?, timeout })
     }
 
     pub(super) fn send(&mut self, bytes: &[u8]) -> io::Result<()> {
@@ -80,7 +82,7 @@ pub(super) struct DialParams {
 pub(super) fn connect_authenticated(params: &DialParams, timeout: Duration) -> io::Result<BlockingConn> {
     let DialParams { my_id, node_id, address, cluster_secret, tls } = params;
     let nonce = new_nonce();
-    let conn = BlockingConn::dial(&address.ip().to_string(), address.port(), timeout, tls.as_ref())?;
+    let conn = BlockingConn::dial("", &address.ip().to_string(), address.port(), timeout, tls.as_ref())?;
     let mut conn = BufReader::new(conn);
     conn.get_mut().send(format!("{} {my_id} {nonce} -\n", greeting()).as_bytes())?;
     let line = read_line(&mut conn, LINE_MAX as u64)?;

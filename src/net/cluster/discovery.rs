@@ -3,6 +3,7 @@
 //! the handshake at a given address.
 
 use super::{CONTROL, RaftThread, RaftThreadMsg, blocking};
+use crate::net::resolver::connect_to_any;
 use aikv_cluster::address_book::{AddressBook, AddressChange, ProbeResult, RecordedAddress};
 use aikv_cluster::ids::NodeId;
 use aikv_cluster::topology::merge::{NodeContact, NodeSecret};
@@ -17,14 +18,27 @@ pub(super) struct Discovery {
     pub addresses: AddressBook,
     /// The secrets of the nodes that were discovered by `CLUSTER MEET` or through `cluster-seeds`.
     introduced: HashMap<NodeId, NodeSecret>,
-    dns_cache: HashMap<String, DnsEntry>,
+    /// Several nodes can share a host, and listen on different addresses of it.
+    dns_cache: HashMap<NodeId, DnsEntry>,
 }
 
 #[derive(Default)]
 struct DnsEntry {
+    host: String,
     /// The result of the last successful lookup.
     ip: Option<IpAddr>,
     is_resolving: bool,
+}
+
+/// Chooses the address of a name on which its node listens. While none accepts, the `current` one stays.
+fn choose_address(mut all: Vec<SocketAddr>, current: Option<IpAddr>) -> Option<IpAddr> {
+    all.sort_by_key(|address| Some(address.ip()) != current);
+    let first = all.first()?.ip();
+    if all.len() == 1 {
+        return Some(first);
+    }
+    let accepting = connect_to_any(all, "", blocking::PROBE_TIMEOUT).and_then(|stream| stream.peer_addr());
+    Some(accepting.map_or(first, |address| address.ip()))
 }
 
 impl RaftThread {
@@ -53,32 +67,31 @@ impl RaftThread {
         known.or_else(|| self.resolved_address(node_id)).or(observed)
     }
 
+    /// Returns the cached address of the node's host name, and starts a refresh on a separate thread, because
+    /// a DNS lookup can take seconds.
     fn resolved_address(&mut self, node_id: &NodeId) -> Option<SocketAddr> {
         let NodeContact { host, cluster_port, .. } = self.multi_raft.topology().contact(node_id)?;
-        Some(SocketAddr::new(self.resolve_host(host)?, cluster_port))
-    }
-
-    /// Returns the cached address of `host` and starts a refresh on a separate thread, because a DNS lookup
-    /// can take seconds.
-    fn resolve_host(&mut self, host: String) -> Option<IpAddr> {
         if host.is_empty() {
             return None;
         }
-        let entry = self.discovery.dns_cache.entry(host.clone()).or_default();
-        let thread_sender = self.thread_sender.clone();
+        let entry = self.discovery.dns_cache.entry(node_id.clone()).or_default();
+        if entry.host != host {
+            *entry = DnsEntry { host: host.clone(), ..DnsEntry::default() };
+        }
+        let (node_id, current, thread_sender) = (node_id.clone(), entry.ip, self.thread_sender.clone());
         let work = move || {
-            let resolved = (host.as_str(), 0).to_socket_addrs().ok().and_then(|mut all| all.next());
-            thread_sender.send(RaftThreadMsg::HostResolved(host, resolved.map(|address| address.ip())));
+            let all = (host.as_str(), cluster_port).to_socket_addrs().map(Vec::from_iter).unwrap_or_default();
+            thread_sender.send(RaftThreadMsg::HostResolved(node_id, choose_address(all, current)));
         };
         if !entry.is_resolving {
             entry.is_resolving = background::spawn_thread("aikv-host", work).is_ok();
         }
-        entry.ip
+        Some(SocketAddr::new(entry.ip?, cluster_port))
     }
 
     /// Stores the result of a DNS lookup. A failed lookup keeps the previous address.
-    pub(super) fn on_host_resolved(&mut self, host: String, ip: Option<IpAddr>) {
-        let entry = self.discovery.dns_cache.entry(host).or_default();
+    pub(super) fn on_host_resolved(&mut self, node_id: NodeId, ip: Option<IpAddr>) {
+        let entry = self.discovery.dns_cache.entry(node_id).or_default();
         entry.ip = ip.or(entry.ip);
         entry.is_resolving = false;
     }

@@ -1,8 +1,7 @@
 //! Runs one `CLUSTER MEET` exchange with another server's client port, on a helper thread.
 
 use super::blocking::{BlockingConn, read_line};
-use crate::environment::MeetExchange;
-use crate::environment::MeetId;
+use crate::environment::{MeetExchange, MeetId, RemoteAddress};
 use aikv_cluster::meet::auth::{Initiator, Progress};
 use aikv_cluster::meet::{MeetError, MeetResponse};
 use aikv_db::resp::push_request;
@@ -57,10 +56,9 @@ impl MeetClient {
         };
         let report_result = report.clone();
         let work = move || {
-            let response = run_exchange(&to.host, to.port, MEET_TIMEOUTS, tls.as_ref(), initiator);
-            report_result(
-                response.and_then(|response| test_cluster_port(&to.host, &response).map(|()| response)),
-            );
+            let response =
+                run_exchange(&to.source_addr, &to.host, to.port, MEET_TIMEOUTS, tls.as_ref(), initiator);
+            report_result(response.and_then(|response| test_cluster_port(&to, &response).map(|()| response)));
         };
         if let Err(error) = background::spawn_thread("aikv-meet", work) {
             report(Err(MeetError::NotReady(error.to_string())));
@@ -73,6 +71,7 @@ impl MeetClient {
 }
 
 pub(super) fn run_exchange(
+    from: &str,
     host: &str,
     port: u16,
     timeouts: Timeouts,
@@ -80,7 +79,7 @@ pub(super) fn run_exchange(
     mut initiator: Initiator,
 ) -> Result<MeetResponse, MeetError> {
     let disconnected = |error: io::Error| MeetError::Disconnected(io_error_text(&error));
-    let mut conn = BlockingConn::dial(host, port, timeouts.connect, tls).map_err(disconnected)?;
+    let mut conn = BlockingConn::dial(from, host, port, timeouts.connect, tls).map_err(disconnected)?;
     conn.timeout = timeouts.step;
     let mut conn = BufReader::new(conn);
     loop {
@@ -96,13 +95,14 @@ pub(super) fn run_exchange(
 }
 
 /// Checks that the other server's cluster port is reachable, before either server changes anything.
-fn test_cluster_port(dialed_host: &str, response: &MeetResponse) -> Result<(), MeetError> {
+fn test_cluster_port(dialed: &RemoteAddress, response: &MeetResponse) -> Result<(), MeetError> {
     let MeetResponse::Ready { announced_host, cluster_port: Some(port), .. } = response else {
         return Ok(());
     };
-    let connect = |host: &str| BlockingConn::dial(host, *port, PORT_TEST_TIMEOUT, None).map(drop);
-    let has_other_host = !announced_host.is_empty() && announced_host != dialed_host;
-    let connected = connect(dialed_host)
+    let connect =
+        |host: &str| BlockingConn::dial(&dialed.source_addr, host, *port, PORT_TEST_TIMEOUT, None).map(drop);
+    let has_other_host = !announced_host.is_empty() && *announced_host != dialed.host;
+    let connected = connect(&dialed.host)
         .or_else(|error| if has_other_host { connect(announced_host) } else { Err(error) });
     connected.map_err(|error| {
         MeetError::NotReady(format!(

@@ -125,7 +125,7 @@ pub(super) enum RaftThreadMsg {
     /// file.
     SnapshotReceived(Box<NodeConn>, ClusterMessage),
     /// The result of a DNS lookup, or `None` if it failed.
-    HostResolved(String, Option<IpAddr>),
+    HostResolved(NodeId, Option<IpAddr>),
     /// A node responded to a probe.
     AddressProbed(AddressChange, ProbeResult),
     /// Flush the WAL and exit.
@@ -408,7 +408,7 @@ impl RaftThread {
             RaftThreadMsg::SnapshotReceived(conn, message) => {
                 self.multi_raft.handle_message(&conn.node_id, message, output)
             }
-            RaftThreadMsg::HostResolved(host, ip) => self.on_host_resolved(host, ip),
+            RaftThreadMsg::HostResolved(node_id, ip) => self.on_host_resolved(node_id, ip),
             RaftThreadMsg::AddressProbed(change, result) => self.on_address_probed(&change, result),
             RaftThreadMsg::Shutdown => self.shutdown(),
         }

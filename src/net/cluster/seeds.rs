@@ -105,7 +105,7 @@ fn probe(round: &SeedRound, tls: Option<&TlsContext>, address: SocketAddr) -> Se
     let request = MeetRequest::Probe(Box::new(round.request.clone()));
     let initiator = Initiator::new(round.credentials.clone(), random_token(), request);
     let [connect, step] = [TIMEOUTS.connect, TIMEOUTS.step].map(|time| round.timing.scale_duration(time));
-    let result = match run_exchange(&host, port, Timeouts { connect, step }, tls, initiator) {
+    let result = match run_exchange("", &host, port, Timeouts { connect, step }, tls, initiator) {
         Ok(MeetResponse::Probed(response)) => Ok(*response),
         Ok(_) => Err(MeetError::Rejected("unexpected response to a probe".to_owned())),
         Err(error) => Err(error),

@@ -8,6 +8,7 @@
 
 use super::{RaftThread, TICK_INTERVAL_US};
 use aikv_sys::alloc::ledger::mark_background_thread;
+use aikv_sys::clock::boot_time_us;
 use aikv_sys::log;
 use mio::Events;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,6 +19,7 @@ use std::time::Duration;
 /// Interval at which the standby thread checks the direct write. A blocked write stops the loop for at most
 /// two check intervals. That pause is shorter than a heartbeat interval.
 const CHECK_INTERVAL: Duration = Duration::from_micros(TICK_INTERVAL_US);
+const RETRY_INTERVAL_US: u64 = 60_000_000;
 /// Maximum number of events per poll.
 const EVENTS_MAX: usize = 256;
 /// The value of [`SharedLoop::current_write`] between direct writes.
@@ -35,16 +37,20 @@ pub(super) fn run(state: RaftThread) {
     mark_background_thread();
     let shared = &SharedLoop { state: Mutex::new(state), current_write: AtomicU64::new(NO_WRITE) };
     std::thread::scope(|scope| {
-        let (standby, writes) = sync_channel(1);
-        let builder = std::thread::Builder::new().name("aikv-standby".to_owned());
-        let started = builder.spawn_scoped(scope, move || {
-            mark_background_thread();
-            shared.run_standby(&writes);
-        });
-        if let Err(error) = &started {
-            log::warn!("Failed to start the standby thread: {error}. Replication will use more CPU time");
+        while shared.lock().is_running() {
+            let (standby, writes) = sync_channel(1);
+            let builder = std::thread::Builder::new().name("aikv-standby".to_owned());
+            let started = builder.spawn_scoped(scope, move || {
+                mark_background_thread();
+                shared.run_standby(&writes);
+            });
+            if let Err(error) = &started {
+                log::warn!(
+                    "Failed to start the standby thread: {error}. Until then, replication uses more CPU time"
+                );
+            }
+            shared.run_loop(started.is_ok().then_some(&standby));
         }
-        shared.run_loop(started.is_ok().then_some(&standby));
     });
 }
 
@@ -53,12 +59,14 @@ impl SharedLoop {
         self.state.lock().expect("the Raft loop has not panicked")
     }
 
-    /// Runs the loop on the Raft thread. Without a `standby`, the WAL thread makes all writes.
+    /// Runs the loop on the Raft thread. Without a `standby`, the WAL thread makes all writes, and this
+    /// function returns when it is time to try starting one again.
     fn run_loop(&self, standby: Option<&SyncSender<()>>) {
         let mut events = Events::with_capacity(EVENTS_MAX);
         let mut last_write = NO_WRITE;
         let mut state = self.lock();
-        while state.is_running() {
+        let retry_at_us = boot_time_us() + RETRY_INTERVAL_US;
+        while state.is_running() && (standby.is_some() || boot_time_us() < retry_at_us) {
             state.poll(&mut events);
             state.process(&events);
             if let Some(standby) = standby

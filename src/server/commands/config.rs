@@ -448,7 +448,7 @@ impl Server {
                 self.env.load_tls(&self.config, TlsContext::reload).map_err(tls_error)?;
                 self.env.apply_listeners(&self.config, "Unable to listen on this port. Check server logs.")
             }
-            ApplyHook::Maxclients => apply_maxclients(&self.config),
+            ApplyHook::Maxclients => self.apply_maxclients(),
             ApplyHook::SocketGroup if self.config.unixsocket.is_empty() => Ok(()),
             ApplyHook::SocketGroup => {
                 let (path, group) = (Path::new(&self.config.unixsocket), &self.config.unixsocketgroup);
@@ -508,15 +508,6 @@ fn tls_error(reason: String) -> String {
     format!("Unable to update TLS configuration: {reason}")
 }
 
-/// Returns the number of file descriptors reserved for data files, listeners and other internal use. Each
-/// additional I/O thread needs three descriptors: a poll instance, a waker and an io_uring instance.
-pub(crate) fn reserved_files(config: &Config) -> u64 {
-    let tier_files = if config.tier_max_size > 0 { aikv_db::keyspace::cold::SEGMENTS as u64 } else { 0 };
-    // For the Raft logs, the other nodes, and connections that have not been admitted yet.
-    let node_files = if config.is_ha_mode() { 128 } else { 0 };
-    32 + 3 * u64::from(config.io_threads - 1) + tier_files + node_files
-}
-
 impl Environment {
     /// Checks that the configured addresses can be bound and requests a rebind from the network layer.
     /// Returns `failure` as the error if an address cannot be bound.
@@ -528,15 +519,4 @@ impl Environment {
         self.request(NetOp::Rebind);
         Ok(())
     }
-}
-
-/// Raises the open file limit to cover `maxclients` plus [`reserved_files`].
-fn apply_maxclients(config: &Config) -> Result<(), String> {
-    let wanted = u64::from(config.maxclients) * config.files_per_client() + reserved_files(config);
-    if process::raise_open_files(wanted) >= wanted {
-        return Ok(());
-    }
-    Err("The operating system is not able to handle the specified number of clients, try with a lower \
-             number"
-        .to_string())
 }

@@ -113,7 +113,8 @@ impl Server {
         found.extend(self.resources.disk_space().and_then(|space| check_disk(space, &self.config)));
         found.extend(check_resident_memory(self.stats.memory.rss, self.resources.memory_limit_bytes()));
         found.extend(self.warnings.check_maxmemory(&mut self.keyspace, &self.config, now.mono()));
-        found.extend(check_clients(self.clients.len() + service.relay_connections(), &self.config));
+        let limit = client_limit(self.max_clients(), &self.config, &ConnInfo::default());
+        found.extend(check_clients(self.clients.len() + service.relay_connections(), limit));
         found.extend(self.warnings.check_fsyncs(fsyncs, running_fsync_ms, now.mono()));
         found.extend(self.env.tls_expiries.iter().filter_map(|expiry| check_certificate(expiry, now.unix())));
         found.extend(check_backup(self.persistence.last_backup.time(), &self.config, now.unix()));
@@ -253,8 +254,7 @@ fn check_resident_memory(rss_bytes: u64, limit_bytes: u64) -> Option<Warning> {
     })
 }
 
-fn check_clients(count: usize, config: &Config) -> Option<Warning> {
-    let limit = client_limit(config, &ConnInfo::default());
+fn check_clients(count: usize, limit: usize) -> Option<Warning> {
     (count * 100 > limit * MAX_CLIENTS_PERCENT).then(|| {
         WarningKind::ClientsNearLimit.warn(format!(
             "{count} of {limit} connections are in use; look for a leak on the hosts that the server log \

@@ -57,6 +57,15 @@ fn server_restarted_alone_after_meet_explains_clusterdown() {
 }
 
 #[test]
+fn meet_connects_from_the_source_address() {
+    let cluster = Cluster::start(1, &["--bind-source-addr", "127.0.0.2"]);
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let mut client = cluster.nodes[0].connect();
+    client.send_raw(format!("{}\r\n", meet_line(listener.local_addr().unwrap().port())).as_bytes());
+    assert_eq!(listener.accept().unwrap().1.ip().to_string(), "127.0.0.2");
+}
+
+#[test]
 fn invalid_invites_are_logged_and_limited_in_size() {
     let cluster = Cluster::start(1, &[]);
     let mut client = cluster.nodes[0].connect();

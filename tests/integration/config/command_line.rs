@@ -3,7 +3,7 @@
 use super::dir_with;
 use crate::AIKV;
 use std::os::unix::process::CommandExt;
-use std::process::Command;
+use std::process::{Command, Stdio};
 
 /// Runs `line` under the name in its first word, and returns the stream that belongs to `status`.
 #[track_caller]
@@ -13,6 +13,16 @@ fn output_of(line: &str, status: i32) -> String {
     let output = Command::new(AIKV).arg0(name).args(args.split(' ')).current_dir(&dir).output().unwrap();
     assert_eq!(output.status.code(), Some(status), "{line}: {output:?}");
     String::from_utf8(if status == 0 { output.stdout } else { output.stderr }).unwrap()
+}
+
+#[test]
+fn lost_output_is_an_error_unless_its_reader_has_left() {
+    let run = |stdout: Stdio| Command::new(AIKV).args(["help", "status"]).stdout(stdout).output().unwrap();
+    let output = run(std::fs::File::create("/dev/full").unwrap().into());
+    assert!(output.status.code() == Some(1) && String::from_utf8_lossy(&output.stderr).contains("was lost"));
+    let (reader, writer) = std::io::pipe().unwrap();
+    drop(reader);
+    assert!(run(writer.into()).status.success());
 }
 
 #[test]

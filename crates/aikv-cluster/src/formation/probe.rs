@@ -6,6 +6,7 @@ use crate::ids::{ClusterId, ClusterVersion, NodeId};
 use crate::meet::MeetError;
 use crate::topology::merge::{NodeContact, NodeSecret};
 use crate::topology::{NodeAddress, TopologyMode};
+use aikv_sys::util::text::host_and_port;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -200,7 +201,7 @@ impl Round {
             seed_count: 0,
         };
         for SeedReply { host, port, result } in replies {
-            let name = if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
+            let name = host_and_port(&host, port);
             match result {
                 Ok(response) => {
                     let node_id = response.profile.node_id.clone();

@@ -32,6 +32,7 @@ pub use probes::{PROBE_BYTES, ProbeFailure};
 use crate::ids::{GroupId, LogIndex, MemberId, NodeId, RelayDrops, ShardId, Term};
 use crate::topology::Topology;
 use crate::version::NodeVersions;
+use aikv_sys::util::text::host_and_port;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -498,8 +499,6 @@ pub fn group_name(group_id: GroupId) -> String {
 /// Returns the client address of a node, which operators know better than its ID. Falls back to the ID.
 pub fn node_name(topology: &Topology, node_id: &NodeId) -> String {
     let address = topology.nodes.get(node_id).map(|node| &node.address);
-    address.map_or_else(
-        || node_id.to_string(),
-        |address| format!("{}:{}", address.host, address.port_for(false)),
-    )
+    address
+        .map_or_else(|| node_id.to_string(), |address| host_and_port(&address.host, address.port_for(false)))
 }

@@ -86,14 +86,14 @@ impl<T: Send + 'static> WorkerPool<T> {
                 let result = job();
                 alloc::publish();
                 let _pool_may_be_gone = results.send(result);
-                shared.wake.wake();
+                shared.wake();
             }
         });
         match started {
             Ok(()) => self.threads += 1,
+            // The next job tries again.
             Err(error) => {
-                log::warn!("Failed to start a thread {}; continuing without it: {error}", self.name);
-                self.max_threads = self.threads;
+                log::limited!(Warn, self.name, "Failed to start a thread {}; retrying: {error}", self.name)
             }
         }
     }

@@ -102,6 +102,12 @@ impl std::fmt::Display for UtcTime {
     }
 }
 
+/// Joins a host and a port for an operator or a tool. An IPv6 address gets brackets, which the replies that
+/// Redis defines do not have.
+pub fn host_and_port(host: &str, port: impl std::fmt::Display) -> String {
+    if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
+}
+
 /// Formats an I/O error without the `(os error N)` suffix, like `strerror`.
 pub fn io_error_text(error: &std::io::Error) -> String {
     let text = error.to_string();

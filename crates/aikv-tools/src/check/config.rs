@@ -5,7 +5,6 @@
 use crate::ToolResult;
 use aikv::Server;
 use aikv::check_tier_dir;
-use aikv::print;
 use aikv_config::{Config, LOCK_FILE};
 use aikv_sys::background::Background;
 use aikv_sys::clock::Clock;
@@ -28,7 +27,7 @@ pub(crate) fn check(mut config: Config) -> ToolResult<()> {
     };
     // This is only a warning, because the server starts even if it cannot write its pid file.
     if let Some(problem) = check_output("pidfile", &config.pidfile) {
-        print(&format!("Warning: {problem}\n"));
+        crate::report(&format!("Warning: {problem}"));
     }
     let mut problems = vec![
         check_path("data_dir", &dir, check_data_dir(&dir)),

@@ -8,7 +8,7 @@ pub(crate) mod generation;
 pub(crate) mod timeline;
 
 use crate::{ToolResult, count, progress, warn};
-use aikv::{NetOp, Server, check_tier_dir, print};
+use aikv::{NetOp, Server, check_tier_dir};
 use aikv_config::{Config, Engine, LogLevel};
 use aikv_db::value::EncodingLimits;
 use aikv_persistence::aof::manifest::{AofDir, Manifest};
@@ -122,11 +122,11 @@ pub(crate) fn verify(config: &Config, backup: &Path, scratch: &Path, loss: Loss)
     let candidates = Candidates { aof: aof.path(), rdb: rdb.path(), limits, now_ms };
     match candidates.choose(Purpose::Restore(server.startup_checks().loaded_aof())) {
         Choice::Aof(kind) => {
-            print(&format!("Not using {}, {}\n", name(rdb), kind.describe()));
+            crate::report(&format!("Not using {}, {}", name(rdb), kind.describe()));
             save(server)
         }
         Choice::Rdb => {
-            print(&format!("Not using {}, because the AOF has no keys\n", name(aof)));
+            crate::report(&format!("Not using {}, because the AOF has no keys", name(aof)));
             drop(server);
             save(load(1)?)
         }

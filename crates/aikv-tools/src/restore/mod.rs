@@ -10,7 +10,7 @@ use crate::replay::timeline::Until;
 use crate::replay::{SCRATCH_PREFIX, Verified, datasets, read_timeline, replay, start_quiet_log, verify};
 use crate::scratch::Scratch;
 use crate::{CommandResult, Failure, ToolResult, count, report, server_options};
-use aikv::{data_dir, print};
+use aikv::data_dir;
 use aikv_cluster::node_file;
 use aikv_config::{CommandLine, Config};
 use aikv_persistence::manager::aof_dir_in;
@@ -213,8 +213,8 @@ fn install(config: &Config, verified: &Verified) -> io::Result<()> {
         .and_then(|()| kept.keep_file(Path::new(&config.appendfilename)));
     if let Some(path) = kept.path() {
         let undo = restore_command(config, path);
-        print(&format!(
-            "Moved the previous data to {}. To go back to it, run:\n    {undo}\n",
+        crate::report(&format!(
+            "Moved the previous data to {}. To go back to it, run:\n    {undo}",
             path.display()
         ));
     }

@@ -5,6 +5,7 @@ use super::survey::Survey;
 use crate::count;
 use crate::layout::Info;
 use aikv_sys::util::hash_slot::SLOTS;
+use aikv_sys::util::text::host_and_port;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::fmt;
@@ -191,7 +192,7 @@ impl Status {
     fn add_standalone(&mut self, Survey { address, info, .. }: &Survey) {
         let role = match info.field("master_host") {
             "" => "primary".to_owned(),
-            host => format!("replica of {host}:{}", info.field("master_port")),
+            host => format!("replica of {}", host_and_port(host, info.field("master_port"))),
         };
         self.add_health(address, info);
         self.data = Some(Data::new(&[info]));

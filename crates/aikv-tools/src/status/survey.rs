@@ -7,6 +7,7 @@ use crate::command_line::Endpoint;
 use crate::connection::{Access, Address, Connection, GreetingError, Value, is_refusal};
 use crate::layout::Info;
 use std::collections::BTreeMap;
+use std::thread::{Builder, ScopedJoinHandle};
 use std::time::Duration;
 
 const INFO: &[&[u8]] = &[b"INFO", b"default", b"raft", b"health"];
@@ -77,8 +78,13 @@ impl Survey {
         };
         let replies = std::thread::scope(|scope| {
             let members = groups.iter().flat_map(Group::data_members);
-            let threads: Vec<_> = members.map(|member| scope.spawn(move || ask(member))).collect();
-            threads.into_iter().map(|thread| thread.join().expect("a panic ends the process")).collect()
+            let start = |member| Builder::new().spawn_scoped(scope, move || ask(member)).map_err(|_| member);
+            let threads: Vec<_> = members.map(start).collect();
+            // A member whose thread could not start is asked from this one.
+            let finish = |thread: Result<ScopedJoinHandle<'_, _>, _>| {
+                thread.map_or_else(ask, |thread| thread.join().expect("a panic ends the process"))
+            };
+            threads.into_iter().map(finish).collect()
         });
         Ok(Survey { address: address.to_string(), info, groups, replies })
     }

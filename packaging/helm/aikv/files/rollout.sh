@@ -74,6 +74,7 @@ fill_new_shards() {
     local host size
     host=$(field "$(api GET pods "$NAME-0")" podIP)
     size=$(node "$host" CLUSTER INFO | sed -n 's/^cluster_size://p')
+    if [[ $host == *:* ]]; then host=[$host]; fi
     # shellcheck disable=SC2086 # The variable holds several arguments.
     ((size >= SHARDS)) ||
         aikv rebalance "$host:$NODE_PORT" ${REBALANCE_ARGS:-} ${TLS_ARGS:+--cacert ${TLS_ARGS#*--cacert }}

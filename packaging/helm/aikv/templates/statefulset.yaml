@@ -153,6 +153,8 @@ spec:
             - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
             {{- end }}
             {{- if $isCluster }}
+            # Behind a service mesh or a source NAT, the other nodes cannot observe this address.
+            - {name: AIKV_CLUSTER_ANNOUNCE_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
             - name: AIKV_CLUSTER_ZONE
               valueFrom:
                 fieldRef: {fieldPath: "metadata.labels['{{ .Values.zones.label }}']"}

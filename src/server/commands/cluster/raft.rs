@@ -14,6 +14,7 @@ use aikv_db::command::Outcome;
 use aikv_db::command::error::CmdResult;
 use aikv_db::stats::histogram::Durations;
 use aikv_metrics::info::{Info, InfoField, InfoValue, field};
+use aikv_sys::util::text::host_and_port;
 use std::sync::atomic::Ordering;
 
 /// Returns the groups worth reporting: the metadata group first, and then the shards.
@@ -54,8 +55,8 @@ fn other_addresses(topology: &Topology, member: &MemberHealth, conn: &ConnInfo) 
     let (internal, client) = (ShownAddress::internal(node, conn), ShownAddress::for_client(node, conn));
     let client_host = if client.hostname.is_empty() { client.ip } else { client.hostname };
     for (name, address) in [
-        ("address", format!("{}:{}", internal.ip, internal.port)),
-        ("client_address", format!("{client_host}:{}", client.port)),
+        ("address", host_and_port(internal.ip, internal.port)),
+        ("client_address", host_and_port(client_host, client.port)),
     ] {
         if address != node_name(topology, &member.node_id) {
             fields += &format!(" {name}={address}");
