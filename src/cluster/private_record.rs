@@ -23,6 +23,7 @@ const ACL_USER: &[u8] = b"aikv-acl-user";
 const ACL_COUNTS: &[u8] = b"aikv-acl-counts";
 const OPTIONS: &[u8] = b"aikv-options";
 const HANDOVER: &[u8] = b"aikv-handover";
+const IMPORT_MODE: &[u8] = b"aikv-import-mode";
 const SCRIPTS: &[u8] = b"aikv-scripts";
 const BACKUP: &[u8] = b"aikv-backup";
 const TIME: &[u8] = b"aikv-time";
@@ -40,6 +41,8 @@ pub(crate) enum PrivateRecord<'a> {
     Options(OptionValues),
     /// `aikv-handover <handover ID> <node ID>[,<node ID> ...]`.
     Handover(Announcement),
+    /// `aikv-import-mode`: the last record of a leader that hands over while `import-mode` is on.
+    ImportMode,
     /// `aikv-scripts <handover ID> [<body> ...]`. An empty body completes the last pair.
     Scripts(MovedScripts<'a>),
     /// `aikv-backup unix-ms <time>`: the last backup. The only record that a replica may send.
@@ -94,6 +97,7 @@ impl<'a> PrivateRecord<'a> {
                 let relays = Vec::from_iter(relays.iter().cloned()).join(",");
                 write(&[REPLCONF, option, HANDOVER, id.0.to_string().as_bytes(), relays.as_bytes()])
             }
+            PrivateRecord::ImportMode => write(&[REPLCONF, option, IMPORT_MODE]),
             PrivateRecord::Scripts(MovedScripts { id, bodies }) => {
                 let id = id.0.to_string();
                 let mut args = vec![REPLCONF, option, SCRIPTS, id.as_bytes()];
@@ -150,6 +154,7 @@ impl<'a> PrivateRecord<'a> {
                 let relays = std::str::from_utf8(args.get(4)).ok()?.split(',').map(NodeId::from).collect();
                 PrivateRecord::Handover(Announcement { id: HandoverId(number(3)?), relays })
             }
+            IMPORT_MODE if args.len() == 3 => PrivateRecord::ImportMode,
             SCRIPTS => PrivateRecord::Scripts(MovedScripts {
                 id: HandoverId(number(3)?),
                 bodies: args.iter().skip(4).filter(|body| !body.is_empty()).collect(),
@@ -223,6 +228,7 @@ mod tests {
         assert_encoding(PrivateRecord::Options(OptionValues::default()), "aikv-options");
         let relays = ["a", "b"].map(NodeId::from).into();
         assert_encoding(PrivateRecord::Handover(Announcement { id, relays }), "aikv-handover|7|a,b");
+        assert_encoding(PrivateRecord::ImportMode, "aikv-import-mode");
         assert_encoding(scripts(0), "aikv-scripts|7|");
         assert_encoding(scripts(1), "aikv-scripts|7|x");
         assert_encoding(PrivateRecord::Backup(UnixMs::from_ms(7000)), "aikv-backup|unix-ms|7000");

@@ -95,10 +95,12 @@ impl ClusterState {
 
     /// Reports to the Raft thread that clients are paused, which lets a leadership transfer proceed. In
     /// HA mode, the clients move to the next leader. The primary therefore delays the report until all
-    /// its writes are committed, so that every executed request gets its reply first.
+    /// its writes are committed, so that every executed request gets its reply first. An import needs
+    /// those replies in either mode, to know which writes it must send again.
     pub(crate) fn maybe_report_pause(&mut self, ctx: &ClusterCtx<'_>) {
         let is_uncommitted = |sink| ctx.repl_stream.fsynced_offset(sink) < ctx.repl_stream.end_offset();
-        if ctx.config.is_ha_mode() && self.shard.sink().is_some_and(is_uncommitted) {
+        let needs_replies = ctx.config.is_ha_mode() || ctx.config.import_mode;
+        if needs_replies && self.shard.sink().is_some_and(is_uncommitted) {
             return;
         }
         if let Some(term) = self.shard.take_unreported_pause() {

@@ -59,6 +59,8 @@ pub(crate) struct SessionMoves {
     pub reports: BTreeMap<NodeId, Term>,
     /// The announcement with which the log ends, if there is one.
     pub announced: Option<Announcement>,
+    /// Whether the log ends with a handover in import mode. Unlike the rest, this also applies to shards.
+    pub is_import_announced: bool,
     pub pause: Option<SessionPause>,
     /// The number of sessions that this node has continued.
     pub resumed: u64,
@@ -67,6 +69,12 @@ pub(crate) struct SessionMoves {
 }
 
 impl SessionMoves {
+    /// Must be called when the log no longer ends with a handover.
+    pub(crate) fn forget_announcements(&mut self) {
+        self.announced = None;
+        self.is_import_announced = false;
+    }
+
     /// Returns true if this leader of `term` pauses, and each announced relay has reported.
     pub(crate) fn is_pause_complete(&self, term: Option<Term>) -> bool {
         let has_reported = |relay| self.reports.get(relay).copied() == term;

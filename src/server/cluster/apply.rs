@@ -3,6 +3,7 @@
 
 use super::settings;
 use crate::cluster::options::OptionValues;
+use crate::cluster::private_record::PrivateRecord;
 use crate::cluster::session_move::CloseReason;
 use crate::cluster::state::ClusterState;
 use crate::cluster::state::messages::Continuity;
@@ -90,12 +91,28 @@ impl Server {
             self.with_node(|node, ctx| node.append_lease_probe(ctx.repl_stream));
             self.with_sessions(|sessions| sessions.cancel_handover());
         }
+        self.continue_import();
         self.with_sessions(|sessions| sessions.begin_session_pause());
         self.check_session_pause();
         self.refresh_derived_state();
         self.end_pause(PauseReason::Failover);
         self.waits().resume_postponed_clients();
         self.cluster.expect_node().send_apply_result(ApplyResult::BecamePrimary(term));
+    }
+
+    /// Takes over `import-mode` from a handover, before a key can expire or be evicted. Without that mode, an
+    /// import that has stayed connected since an earlier term must not write.
+    fn continue_import(&mut self) {
+        if std::mem::take(&mut self.cluster.service_mut().moves.is_import_announced) {
+            let option = (&b"import-mode"[..], &b"yes"[..]);
+            settings::put_into_effect(self, &OptionValues::from_pairs([option].into_iter()));
+        }
+        if !self.config.import_mode {
+            let imports = self.clients.iter().filter(|client| client.flags.is_import_source);
+            for index in Vec::from_iter(imports.map(|client| client.index)) {
+                self.with_sessions(|sessions| sessions.close_after_released_replies(index));
+            }
+        }
     }
 
     /// Pauses for a leadership transfer. The subscribers of the previous transfer must have arrived first,
@@ -111,6 +128,11 @@ impl Server {
         if self.config.is_ha_mode() {
             self.cluster.expect_node().send_message_position();
             self.announce_handover();
+        }
+        if self.config.import_mode {
+            PrivateRecord::ImportMode.encode(|args| self.repl_stream.append_control_command(args));
+            // This node may win the next term itself, and does not apply its own entries.
+            self.cluster.service_mut().moves.is_import_announced = true;
         }
         self.cluster.expect_node().shard.seal_log(self.repl_stream.end_offset());
         self.submit_executed_writes();
@@ -210,7 +232,7 @@ impl Server {
             (new_log_client(&self.repl_stream, self.time.now.mono()), QueryBuffer::new());
         for entry in entries {
             self.cluster.expect_node().shard.record_applied(entry.index - 1);
-            self.cluster.service_mut().moves.announced = None;
+            self.cluster.service_mut().moves.forget_announcements();
             // In parts, a transaction is not buffered twice, and a big argument becomes the value itself.
             let mut parts = entry.data.chunks(PARSED_PART_BYTES);
             while client.close.is_none() {
@@ -274,7 +296,7 @@ impl Server {
         // The writes in the snapshot cause no keyspace events.
         self.close_reader_subscribers();
         self.empty_for_full_resync();
-        self.cluster.service_mut().moves.announced = None;
+        self.cluster.service_mut().moves.forget_announcements();
         self.search.begin_catch_up();
         let node = self.cluster.expect_node();
         let commit_index = LogIndex(node.raft_status.commit_index.load(Ordering::Relaxed));

@@ -40,16 +40,14 @@ impl Server {
     }
 
     /// Disconnects the clients that depend on a primary's term, before the primary stops holding output. Held
-    /// replies, unfinished commands and replication streams may contain writes that never commit, and an
-    /// import relies on `import-mode`.
+    /// replies, unfinished commands and replication streams may contain writes that never commit.
     pub(super) fn close_clients_of_term(&mut self) {
         let is_committed = !self.cluster.expect_node().shard.has_unresolved_writes();
         let is_unfinished = |client: &&Client| {
             if client.conn.is_reader() && is_committed {
                 return false;
             }
-            client.flags.is_import_source
-                || matches!(client.blocked.as_deref(), Some(BlockReason::Task(_) | BlockReason::LazyFree))
+            matches!(client.blocked.as_deref(), Some(BlockReason::Task(_) | BlockReason::LazyFree))
         };
         let mut indexes = self.clients.held_indexes();
         indexes.extend(self.clients.iter().filter(is_unfinished).map(|client| client.index));

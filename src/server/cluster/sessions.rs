@@ -372,6 +372,9 @@ impl Sessions<'_> {
             ResumeError::User => CloseReason::User,
             ResumeError::State => CloseReason::State,
         })?;
+        if client.flags.is_import_source && !self.config.import_mode {
+            return Err(CloseReason::State);
+        }
         client.write_offset = client.write_offset.min(self.repl_stream.end_offset());
         Ok(first)
     }

@@ -415,6 +415,7 @@ fn apply_private_record(ctx: &mut ServerCtx<'_>, record: PrivateRecord<'_>) {
         PrivateRecord::Handover(announcement) => {
             ctx.server.cluster.service_mut().moves.announced = Some(announcement);
         }
+        PrivateRecord::ImportMode => ctx.server.cluster.service_mut().moves.is_import_announced = true,
         PrivateRecord::Scripts(scripts) => {
             ctx.server.with_sessions(|sessions| sessions.cache_moved_scripts(&scripts))
         }

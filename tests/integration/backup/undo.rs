@@ -543,6 +543,7 @@ const NODE_ENTRIES: &[&str] = &[
     "replconf GETACK aikv-acl-user name on",
     "replconf GETACK aikv-options maxmemory 1",
     "replconf GETACK aikv-handover 1 node",
+    "replconf GETACK aikv-import-mode",
     "replconf GETACK aikv-scripts 1 return",
     "replconf GETACK aikv-backup unix-ms 1",
     "replconf GETACK aikv-time unix-ms 1",

@@ -91,6 +91,7 @@ impl<'de> Deserialize<'de> for Binary {
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct FlagsRecord {
+    is_import_source: bool,
     no_evict: bool,
     no_touch: bool,
     readonly: bool,
@@ -224,7 +225,7 @@ impl Client {
             lib_name: Binary(lib_name.clone()),
             lib_version: Binary(lib_version.clone()),
             age_ms: now.ms_since(*created_at),
-            flags: FlagsRecord::new(*flags)?,
+            flags: FlagsRecord::new(*flags),
             has_redirect_capability: active_checks.contains(AdmissionFlags::REDIRECT),
             reply_mode: *reply_mode,
             user_name: Binary(user.name.clone()),
@@ -308,16 +309,15 @@ fn subscribed_names(subscriptions: &Subscriptions) -> [Vec<Binary>; 3] {
 }
 
 impl FlagsRecord {
-    /// Returns `None` for an import source, which relies on a mode of its leader.
-    fn new(flags: ClientFlags) -> Option<FlagsRecord> {
+    fn new(flags: ClientFlags) -> FlagsRecord {
         let ClientFlags { is_tracking: _, is_import_source, no_evict, no_touch, readonly, has_sent_eval } =
             flags;
-        (!is_import_source).then_some(FlagsRecord { no_evict, no_touch, readonly, has_sent_eval })
+        FlagsRecord { is_import_source, no_evict, no_touch, readonly, has_sent_eval }
     }
 
     fn restore(self) -> ClientFlags {
-        let FlagsRecord { no_evict, no_touch, readonly, has_sent_eval } = self;
-        ClientFlags { no_evict, no_touch, readonly, has_sent_eval, ..ClientFlags::default() }
+        let FlagsRecord { is_import_source, no_evict, no_touch, readonly, has_sent_eval } = self;
+        ClientFlags { is_tracking: false, is_import_source, no_evict, no_touch, readonly, has_sent_eval }
     }
 }
 

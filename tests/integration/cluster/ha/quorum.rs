@@ -10,7 +10,7 @@ use aikv_clients::client::{CloseMode, ConnInfo, PortKind};
 use aikv_cluster::ids::{LogIndex, Term};
 use aikv_cluster::multi_raft::{ClusterEvent, ClusterRequest};
 use aikv_cluster::node_file::NodeIdentity;
-use aikv_cluster::raft_group::ApplyTask;
+use aikv_cluster::raft_group::{ApplyResult, ApplyTask};
 use aikv_cluster::raft_group::{GroupSnapshot, Payload};
 use aikv_cluster::topology::Topology;
 use aikv_db::client_id::ClientIndex;
@@ -60,18 +60,25 @@ impl Leader {
         server.handle_cluster_event(ClusterEvent::Topology(Arc::new(topology)));
         let port = if server.config.is_ha_mode() { PortKind::Service } else { PortKind::Node };
         let mut leader = Leader { server, port, _dir: dir };
-        leader.apply(ApplyTask::BecomePrimary(TERM));
-        for request in leader.server.cluster.node_mut().expect("a node").take_outbox() {
-            if let ClusterRequest::Propose { proposal_id: Some(proposal_id), .. } = request {
-                leader
-                    .server
-                    .handle_cluster_event(ClusterEvent::ProposalResult { proposal_id, result: Ok(()) });
-            }
-        }
+        leader.promote(TERM);
         leader.set_lease_expiry(u64::MAX);
         leader.wait_ms(0);
         leader.commit();
         leader
+    }
+
+    fn promote(&mut self, term: Term) {
+        self.apply(ApplyTask::BecomePrimary(term));
+        for request in self.server.cluster.node_mut().expect("a node").take_outbox() {
+            if let ClusterRequest::Propose { proposal_id: Some(proposal_id), .. } = request {
+                self.server
+                    .handle_cluster_event(ClusterEvent::ProposalResult { proposal_id, result: Ok(()) });
+            }
+        }
+    }
+
+    fn is_open(&self, client: ClientIndex) -> bool {
+        self.server.clients.get(client).is_some_and(|client| client.close.is_none())
     }
 
     fn apply(&mut self, task: ApplyTask) {
@@ -445,14 +452,48 @@ fn step_down_ends_temporary_modes() {
     for mut leader in leaders() {
         leader.send("CONFIG SET import-mode yes\r\nHOTKEYS START METRICS 1 CPU");
         leader.send("DEBUG SET-ACTIVE-EXPIRE 0");
-        let import = leader.send("CLIENT IMPORT-SOURCE ON\r\nCLIENT PAUSE 99999");
-        assert_eq!(leader.received(import), "+OK\r\n+OK\r\n");
+        assert_eq!(leader.ask("CLIENT PAUSE 99999"), "+OK\r\n");
         leader.apply(ApplyTask::StepDown(TERM));
-        assert!(leader.server.clients.get(import).is_some_and(|client| client.close.is_some()));
         let (operator, server) = (leader.server.connect(), &mut leader.server);
         assert!(server.request(operator, "CONFIG GET import-mode").ends_with("no\r\n"));
         assert_eq!(server.request(operator, "HOTKEYS STOP"), "$-1\r\n");
         assert_eq!(server.config.debug.active_expire, server.config.is_ha_mode());
+    }
+}
+
+#[test]
+fn handover_in_import_mode_waits_for_the_replies_and_passes_the_mode_on() {
+    for mut leader in leaders() {
+        leader.port = PortKind::Node;
+        let import = leader.send("CONFIG SET import-mode yes\r\nCLIENT IMPORT-SOURCE ON\r\nINCR a");
+        leader.apply(ApplyTask::Pause(TERM));
+        let is_paused = |leader: &mut Leader| {
+            leader.server.cluster.node_mut().expect("a node").take_outbox().into_iter().any(|request| {
+                matches!(request, ClusterRequest::ApplyResult { result: ApplyResult::Paused(_), .. })
+            })
+        };
+        assert!(!is_paused(&mut leader));
+        leader.commit();
+        assert!(is_paused(&mut leader));
+        leader.apply(ApplyTask::StepDown(TERM));
+        assert!(!leader.server.config.import_mode);
+        assert_eq!(leader.received(import), "+OK\r\n+OK\r\n:1\r\n");
+        leader.promote(Term(2));
+        assert!(leader.server.config.import_mode && leader.is_open(import));
+    }
+}
+
+#[test]
+fn new_leader_keeps_an_import_only_if_the_log_ends_with_its_handover() {
+    const RECORD: &str = "REPLCONF GETACK aikv-import-mode";
+    for (entries, is_kept) in [(&[RECORD][..], true), (&[RECORD, "PING"], false), (&[], false)] {
+        for mut node in leaders() {
+            node.port = PortKind::Node;
+            let import = node.send("CONFIG SET import-mode yes\r\nCLIENT IMPORT-SOURCE ON");
+            node.replay(entries);
+            node.promote(Term(2));
+            assert_eq!([node.server.config.import_mode, node.is_open(import)], [is_kept; 2], "{entries:?}");
+        }
     }
 }
 
