@@ -317,6 +317,10 @@ impl Connection {
     /// Runs a command that must succeed.
     pub(super) fn call(&mut self, args: &[&[u8]]) -> ToolResult<Value> {
         let reply = self.try_call(args)?;
+        self.require_success(args, reply)
+    }
+
+    pub(super) fn require_success(&self, args: &[&[u8]], reply: Value) -> ToolResult<Value> {
         match reply.error() {
             Some(error) => Err(format!("{} rejected {}: {error}", self.address, args[0].escape_ascii())),
             None => Ok(reply),

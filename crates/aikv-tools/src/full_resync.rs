@@ -1,4 +1,4 @@
-//! Fetches a snapshot from a server, as a replica does.
+//! Fetches a snapshot from a server, or continues its replication stream, as a replica does.
 
 use super::connection::{Connection, Value, is_refusal};
 use aikv_persistence::replication::handshake::VALKEY_VERSION;
@@ -9,9 +9,14 @@ const BUFFER_BYTES: usize = 512 << 10;
 /// Length of the random mark that ends an RDB of unknown size.
 const EOF_MARK_BYTES: usize = 40;
 
-pub(super) struct FullResync<'a> {
-    /// The replication offset of the snapshot.
+/// A point in the history of a server's writes.
+pub(super) struct Position {
+    pub replid: String,
     pub offset: u64,
+}
+
+pub(super) struct FullResync<'a> {
+    pub position: Position,
     /// Yields exactly the RDB. The replication stream then follows on the connection.
     pub rdb: Box<dyn Read + 'a>,
 }
@@ -58,23 +63,44 @@ fn call(link: &mut Connection, args: &[&[u8]]) -> Result<Value, ResyncError> {
     Err(if is_refusal(error) { ResyncError::Refused(reason) } else { ResyncError::Failed(reason) })
 }
 
+/// Introduces this replica, and returns the reply of PSYNC.
+fn psync(link: &mut Connection, replid: &str, first_byte: &str) -> Result<String, ResyncError> {
+    call(link, &[b"REPLCONF", b"capa", b"eof", b"capa", b"psync2"])?;
+    let _only_valkey_accepts = link.try_call(&[b"REPLCONF", b"version", VALKEY_VERSION])?;
+    Ok(call(link, &[b"PSYNC", replid.as_bytes(), first_byte.as_bytes()])?.into_text())
+}
+
+/// Asks for the stream after `from`. Returns its replication ID from now on, or `None` if the server offers
+/// only a full resync.
+pub(super) fn resume(link: &mut Connection, from: &Position) -> Result<Option<String>, ResyncError> {
+    let reply = psync(link, &from.replid, &(from.offset + 1).to_string())?;
+    match reply.split(' ').collect::<Vec<_>>()[..] {
+        ["CONTINUE"] => Ok(Some(from.replid.clone())),
+        ["CONTINUE", replid] => Ok(Some(replid.to_owned())),
+        ["FULLRESYNC", ..] => Ok(None),
+        _ => Err(format!("Unexpected reply to PSYNC: {reply}").into()),
+    }
+}
+
 pub(super) fn request(link: &mut Connection, stream: Stream) -> Result<FullResync<'_>, ResyncError> {
     if stream == Stream::Unwanted {
         let _unknown_before_redis_6_2 = link.try_call(&[b"REPLCONF", b"rdb-only", b"1"])?;
     }
-    call(link, &[b"REPLCONF", b"capa", b"eof", b"capa", b"psync2"])?;
-    let _only_valkey_accepts = link.try_call(&[b"REPLCONF", b"version", VALKEY_VERSION])?;
-    let reply = call(link, &[b"PSYNC", b"?", b"-1"])?.into_text();
-    let offset = reply.strip_prefix("FULLRESYNC ").and_then(|rest| rest.split(' ').nth(1)?.parse().ok());
-    let offset = offset.ok_or_else(|| format!("Unexpected reply to PSYNC: {reply}"))?;
+    let reply = psync(link, "?", "-1")?;
+    let position = match reply.split(' ').collect::<Vec<_>>()[..] {
+        ["FULLRESYNC", replid, offset, ..] if let Ok(offset) = offset.parse() => {
+            Position { replid: replid.to_owned(), offset }
+        }
+        _ => return Err(format!("Unexpected reply to PSYNC: {reply}").into()),
+    };
     let header = String::from_utf8_lossy(&link.read_line()?).into_owned();
     if let Some(mark) = header.strip_prefix("$EOF:").and_then(|mark| mark.as_bytes().try_into().ok()) {
         let rdb = UntilMark { input: link, mark, buffer: vec![0; BUFFER_BYTES], unread: 0..0 };
-        return Ok(FullResync { offset, rdb: Box::new(rdb) });
+        return Ok(FullResync { position, rdb: Box::new(rdb) });
     }
     let length = header.strip_prefix('$').and_then(|length| length.parse().ok());
     let length = length.ok_or_else(|| format!("The server did not send an RDB: {header}"))?;
-    Ok(FullResync { offset, rdb: Box::new(link.take(length)) })
+    Ok(FullResync { position, rdb: Box::new(link.take(length)) })
 }
 
 /// Holds back the last bytes received, until they are the mark. The server sends nothing after the mark

@@ -72,6 +72,16 @@ impl Info {
         })
     }
 
+    /// Returns the address of a replica's primary.
+    pub(super) fn primary_address(&self) -> Option<Address> {
+        let port = self.field("master_port").parse().ok()?;
+        Some(Address { host: self.field("master_host").to_owned(), port })
+    }
+
+    pub(super) fn is_primary(&self) -> bool {
+        self.field("role") == "master"
+    }
+
     /// Returns the databases that have keys.
     pub(super) fn databases(&self) -> impl Iterator<Item = u64> {
         self.0.lines().filter_map(|line| line.strip_prefix("db")?.split_once(":keys=")?.0.parse().ok())
@@ -108,6 +118,11 @@ pub(super) struct Primary {
 }
 
 impl Primary {
+    /// Returns the standalone server at `address` that has taken over from this one.
+    pub(super) fn at(&self, address: Address) -> Primary {
+        Primary { address, ..self.clone() }
+    }
+
     pub(super) fn slots(&self) -> impl Iterator<Item = u16> {
         self.slots.iter().cloned().flatten()
     }
@@ -136,6 +151,8 @@ pub(super) struct Layout {
     pub primaries: Vec<Primary>,
     /// All nodes of a cluster, including the replicas.
     pub nodes: Vec<Node>,
+    /// A slot that the node is migrating or importing.
+    open_slot: Option<String>,
 }
 
 /// A line of CLUSTER NODES.
@@ -164,22 +181,36 @@ impl Layout {
     /// # Errors
     /// Fails if the server takes part in a slot migration, during which a key may be on either node.
     pub(super) fn fetch(connection: &mut Connection) -> ToolResult<Layout> {
+        let layout = Layout::fetch_even_if_resharding(connection)?;
+        match &layout.open_slot {
+            None => Ok(layout),
+            Some(slot) => Err(format!(
+                "The cluster of {} is resharding (slot {slot}). Wait until that has ended, or run redis-cli \
+                 --cluster fix, and run this command again",
+                connection.address()
+            )),
+        }
+    }
+
+    pub(super) fn fetch_even_if_resharding(connection: &mut Connection) -> ToolResult<Layout> {
         let address = connection.address().clone();
         let info = Info::fetch(connection)?;
         let is_valkey = info.field("server_name") == "valkey";
         if info.field("cluster_enabled") != "1" {
             let server = Primary { id: String::new(), address, epoch: 0, slots: vec![0..=SLOTS - 1] };
-            let (primaries, nodes) = (vec![server], Vec::new());
-            return Ok(Layout { is_cluster: false, is_sharded: false, is_valkey, primaries, nodes });
+            let (primaries, nodes, open_slot) = (vec![server], Vec::new(), None);
+            return Ok(Layout {
+                is_cluster: false,
+                is_sharded: false,
+                is_valkey,
+                primaries,
+                nodes,
+                open_slot,
+            });
         }
         let nodes = fetch_nodes(connection, &info)?;
-        if let Some(open) = nodes.split_whitespace().find_map(|word| word.strip_prefix('[')) {
-            let slot = open.split('-').next().unwrap_or_default();
-            return Err(format!(
-                "The cluster of {address} is resharding (slot {slot}). Wait until that has ended, or run \
-                 redis-cli --cluster fix, and run this command again"
-            ));
-        }
+        let open = nodes.split_whitespace().find_map(|word| word.strip_prefix('['));
+        let open_slot = open.and_then(|open| open.split('-').next()).map(str::to_owned);
         let (kind, lines) = (connection.address_kind(), nodes.lines());
         let nodes: Vec<_> = lines.clone().filter_map(|line| Node::parse(line, kind)).collect();
         // The dialed address is known to work, whereas a Redis node may not know its own. In front of several
@@ -189,7 +220,24 @@ impl Layout {
         let mut primaries: Vec<_> = lines.filter_map(|line| parse_primary(line, kind, own_address)).collect();
         primaries.sort_by(|a, b| a.id.cmp(&b.id));
         let is_sharded = !is_ha_mode(connection, &info)?;
-        Ok(Layout { is_cluster: true, is_sharded, is_valkey, primaries, nodes })
+        Ok(Layout { is_cluster: true, is_sharded, is_valkey, primaries, nodes, open_slot })
+    }
+
+    /// Returns true if slots are moving, or have moved since `earlier`. A failover is no resharding.
+    pub(super) fn has_resharded_since(&self, earlier: &Layout) -> bool {
+        let is_known = |slots| earlier.owners().any(|(_, known)| known == slots);
+        self.open_slot.is_some() || !self.owners().all(|(_, slots)| is_known(slots))
+    }
+
+    pub(super) fn owner_of(&self, slot: u16) -> Option<&Primary> {
+        self.primaries.iter().find(|primary| primary.has_slot(slot))
+    }
+
+    /// Records that `primary` has taken over from the one with the same slots.
+    pub(super) fn replace_primary(&mut self, primary: Primary) {
+        self.primaries.retain(|old| old.slots != primary.slots);
+        self.primaries.push(primary);
+        self.primaries.sort_by(|a, b| a.id.cmp(&b.id));
     }
 
     /// Returns the primary of the shard to which a node belongs.

@@ -137,8 +137,11 @@ fn undo_guide_reverses_a_bad_deploy_and_a_flush() {
     assert_eq!(client.line("DBSIZE"), Reply::Int(3));
     client.line("DEL bull:id");
     reader.replace("/var/tmp/rescued", "$PWD/rescued");
-    assert!(reader.run("aikv restore").contains("--exclude leaves no key"));
-    run_all(client, "FT.INFO i,FCALL f 0,FUNCTION DELETE l");
+    let output = reader.run("aikv restore");
+    for text in ["Created the search index 'i'.", "Copied 0 keys, 1 function library and 1 search index."] {
+        assert!(output.contains(text) && !output.contains("--exclude leaves"), "{output}");
+    }
+    run_all(client, "FT.INFO i,FCALL f 0,FUNCTION DELETE l,FT.DROPINDEX i");
     assert_eq!(client.line("INCR bull:id"), Reply::Int(1));
 
     run_all(client, "FLUSHALL,WAITAOF 1 0 0");

@@ -1,15 +1,18 @@
 //! Tests of `aikv import`, and of nodes and standalone servers that find each other's files.
 
-use super::harness::{Cluster, text};
+use super::ha::{ServiceCluster, ok};
+use super::harness::{Cluster, call, text};
 use crate::terminal::Terminal;
 use crate::{AIKV, start};
+use aikv_testkit::fault_proxy::FaultProxy;
 use aikv_testkit::port::free_port;
 use aikv_testkit::{Client, Reply, ServerProcess, reference, wait_until};
 use std::collections::BTreeMap;
 use std::net::TcpListener;
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{Receiver, channel};
 
 const OPTIONS: &[&str] = &["--bind", "127.0.0.1", "--save", "", "--enable-debug-command", "yes"];
 const NO_SYNC_DELAY: &[&str] = &["--repl-diskless-sync-delay", "0"];
@@ -72,19 +75,33 @@ struct Import {
 
 impl Import {
     fn start(source: &str, target: &ServerProcess, options: &[&str]) -> Import {
+        Import::start_to(source, target.port, options)
+    }
+
+    fn start_to(source: &str, target_port: u16, options: &[&str]) -> Import {
+        let target = format!("127.0.0.1:{target_port}");
         let dir = tempfile::tempdir().unwrap();
         let mut command = Command::new(AIKV);
-        command.args(["import", source, "--to", &address(target)]).args(options).stdin(Stdio::null());
+        command.args(["import", source, "--to", &target]).args(options).stdin(Stdio::null());
         Import { process: ServerProcess::spawn(&mut command, dir.path(), 0), _dir: dir }
     }
 
     fn follow(source: &ServerProcess, target: &ServerProcess) -> Import {
-        let mut import = Import::start(&address(source), target, &["--follow"]);
-        wait_until("the import to follow", || {
-            assert!(import.process.child.try_wait().unwrap().is_none(), "{}", import.process.log());
-            import.process.log().contains("Following: lag 0 bytes")
-        });
+        Import::follow_ports(source.port, target.port)
+    }
+
+    fn follow_ports(source: u16, target: u16) -> Import {
+        let mut import = Import::start_to(&format!("127.0.0.1:{source}"), target, &["--follow"]);
+        import.wait_for("Following: lag", 1);
         import
+    }
+
+    /// Waits until the running import has printed `message` this many times.
+    fn wait_for(&mut self, message: &str, times: usize) {
+        wait_until(message, || {
+            assert!(!self.process.has_exited(), "{}", self.process.log());
+            self.process.log().matches(message).count() >= times
+        });
     }
 
     #[track_caller]
@@ -134,6 +151,19 @@ fn rdb_file_is_restored_into_cluster_without_overwriting() {
 }
 
 #[test]
+fn index_of_several_shards_is_reported_once() {
+    let (source, target) = (start_cluster(2), start(""));
+    source.run_ok(0, "FT.CREATE i SCHEMA t TAG");
+    wait_until("the index", || !matches!(source.run(1, "FT.INFO i"), Reply::Error(_)));
+    let mut import = Import::start(&address(&source.nodes[0]), &target, &[]);
+    import.process.wait_for_exit();
+    assert!(!import.process.log().contains("already has"));
+    import.expect(true, "Copied 0 keys and 1 search index.");
+    let options = ["--skip-existing", "--exclude", "*"];
+    Import::start(&address(&source.nodes[0]), &target, &options).expect(true, "--exclude leaves no key");
+}
+
+#[test]
 fn server_is_copied_with_databases_and_passwords() {
     let (source, target) = ([start("--repl-diskless-sync no")], [start("")]);
     fill(&source);
@@ -151,12 +181,23 @@ fn server_is_copied_with_databases_and_passwords() {
     assert_eq!(client.line("DEBUG DIGEST"), digest);
 }
 
+/// Runs `serve` on a thread of its own for each connection to the returned port.
+fn start_fake(serve: impl Fn(Client) + Clone + Send + 'static) -> u16 {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let port = listener.local_addr().unwrap().port();
+    std::thread::spawn(move || {
+        for (stream, serve) in listener.incoming().flatten().zip(std::iter::repeat(serve)) {
+            std::thread::spawn(move || serve(Client::new(stream)));
+        }
+    });
+    port
+}
+
 /// Starts a server that identifies itself as an empty Valkey and accepts every command except PSYNC. Returns
 /// its address and the commands that it receives.
 fn fake_valkey() -> (String, Receiver<Vec<String>>) {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let (address, (sender, commands)) = (listener.local_addr().unwrap().to_string(), channel());
-    let serve = |mut client: Client, sender: Sender<Vec<String>>| {
+    let (sender, commands) = channel();
+    let port = start_fake(move |mut client| {
         while let Some(Reply::Array(args)) = client.read() {
             let args: Vec<String> = args.into_iter().map(text).collect();
             let reply: &[u8] = match args[0].as_str() {
@@ -166,14 +207,8 @@ fn fake_valkey() -> (String, Receiver<Vec<String>>) {
             };
             let _gone = (sender.send(args), client.try_send_raw(reply));
         }
-    };
-    std::thread::spawn(move || {
-        for stream in listener.incoming().flatten() {
-            let sender = sender.clone();
-            std::thread::spawn(move || serve(Client::new(stream), sender));
-        }
     });
-    (address, commands)
+    (format!("127.0.0.1:{port}"), commands)
 }
 
 /// Valkey 9.1 sends field TTLs only after `REPLCONF version`, and rejects payloads of RDB version 12.
@@ -254,7 +289,7 @@ fn follow_limits_flush_to_its_shard_and_stops_on_resharding() {
 
 #[test]
 #[ignore = "needs redis-8"]
-fn follow_copies_redis_cluster_and_stops_when_primary_fails() {
+fn follow_copies_redis_cluster_and_can_be_aborted_while_a_primary_is_down() {
     let buses = [free_port().to_string(), free_port().to_string()];
     let node = |bus: &String| {
         crate::start_program(&reference("redis-8"), &format!("--cluster-enabled yes --cluster-port {bus}"))
@@ -272,10 +307,248 @@ fn follow_copies_redis_cluster_and_stops_when_primary_fails() {
     assert_eq!(dataset(&target), dataset(&source));
 
     run(&target, &["FLUSHALL"]);
-    let import = Import::follow(&source[0], &target[0]);
+    let mut import = Import::follow(&source[0], &target[0]);
     source[1].kill();
-    import.expect(false, "The source has failed over or stopped");
+    import.wait_for("Waiting for the source", 1);
+    import.process.signal(libc::SIGINT);
+    import.wait_for("Ctrl-C again", 1);
+    import.process.signal(libc::SIGINT);
+    import.expect(false, "Aborted by a signal");
     assert!(format!("{:?}", target[0].connect().line("CONFIG GET import-mode")).contains("\"no\""));
+}
+
+#[test]
+fn link_that_breaks_within_a_transaction_resumes_in_the_same_database() {
+    let (source, target, proxy) = (start(""), start(""), FaultProxy::start());
+    proxy.set_target(source.port);
+    let mut import = Import::follow_ports(proxy.port, target.port);
+    let (mut client, large) = (source.connect(), format!("APPEND large {}", "x".repeat(400_000)));
+    client.line("SELECT 3");
+    for cuts in 1..=2 {
+        proxy.cut_after(300_000);
+        for line in ["INCR before", "MULTI", "INCR within", &large, "EXEC", "INCR after"] {
+            client.line(line);
+        }
+        import.wait_for("Resumed from", cuts);
+        wait_until("the rest", || target.connect().line("DEBUG DIGEST") == client.line("DEBUG DIGEST"));
+    }
+    assert_eq!(client.info("sync_full"), "1");
+    import.cut_over();
+}
+
+#[test]
+fn import_stops_if_the_backlog_lacks_the_missed_writes() {
+    let (source, target) = ([start("--repl-backlog-size 16kb")], start(""));
+    let import = Import::follow(&source[0], &target);
+    import.process.signal(libc::SIGSTOP);
+    run(&source, &["CLIENT KILL TYPE replica"]);
+    for _ in 0..20 {
+        run(&source, &[&format!("SET large {}", "x".repeat(100_000))]);
+    }
+    import.process.signal(libc::SIGCONT);
+    import.expect(false, "demands a full resync");
+}
+
+fn start_primary_and_replica() -> [ServerProcess; 2] {
+    let primary = start("");
+    let replica = start(&format!("--replicaof 127.0.0.1 {}", primary.port));
+    wait_until("the replica", || primary.connect().info("slave0").contains("state=online"));
+    [primary, replica]
+}
+
+fn swap_roles(primary: &ServerProcess, replica: &ServerProcess) {
+    let failover = format!("FAILOVER TO 127.0.0.1 {}", replica.port);
+    wait_until("the failover", || primary.connect().line(&failover) == ok());
+    wait_until("the new replica", || primary.connect().info("master_link_status") == "up");
+}
+
+#[test]
+fn import_finds_the_next_primary_of_a_standalone_source_and_pauses_that() {
+    let (mut source, target) = (start_primary_and_replica(), start(""));
+    let mut import = cut_over_at_terminal(&source[0], &target);
+    import.wait_for("[yes/no]");
+    run(&source[..1], &["INCR count"]);
+    swap_roles(&source[0], &source[1]);
+    import.wait_for(&format!("Resumed from {}", address(&source[1])));
+    run(&source[1..], &["INCR count"]);
+    import.enter("yes");
+    import.expect(true, &format!("-p {} CLIENT UNPAUSE", source[1].port));
+    assert_eq!(text(target.connect().line("GET count")), "2");
+
+    // A primary that is down cannot name its successor.
+    run(&source[1..], &["CLIENT UNPAUSE"]);
+    target.connect().line("FLUSHALL");
+    let mut import = Import::follow(&source[1], &target);
+    source[1].shut_down(b"NOSAVE");
+    run(&source[..1], &["REPLICAOF NO ONE", "INCR count"]);
+    import.wait_for("Resumed from", 1);
+    import.cut_over();
+    assert_eq!(text(target.connect().line("GET count")), "3");
+}
+
+#[test]
+fn failover_during_the_cutover_fails_it_and_leaves_the_source_writable() {
+    let (source, target) = (start_primary_and_replica(), start(""));
+    let mut import = cut_over_at_terminal(&source[0], &target);
+    import.wait_for("[yes/no]");
+    target.signal(libc::SIGSTOP);
+    import.enter("yes");
+    wait_until("the end of the stream", || source[0].connect().info("connected_slaves") == "1");
+    swap_roles(&source[0], &source[1]);
+    target.signal(libc::SIGCONT);
+    import.expect(false, "has failed over");
+    swap_roles(&source[1], &source[0]);
+    run(&source[..1], &["SET a 1"]);
+}
+
+#[test]
+fn link_is_not_resumed_once_the_cutover_has_begun() {
+    let (source, target) = (start_primary_and_replica(), start(""));
+    run(&source[1..], &["CONFIG SET replica-priority 0"]);
+    let mut sentinel = source[0].connect();
+    sentinel.line("SUBSCRIBE __sentinel__:hello");
+    let mut import = cut_over_at_terminal(&source[0], &target);
+    import.wait_for("[yes/no]");
+    // The cutover starts with a check for Sentinel, which waits for the replica.
+    source[1].signal(libc::SIGSTOP);
+    run(&source[..1], &["CONFIG RESETSTAT"]);
+    import.enter("yes");
+    wait_until("the check", || text(source[0].connect().line("INFO commandstats")).contains("numsub"));
+    run(&source[..1], &["CLIENT KILL TYPE replica", "SET missed 1"]);
+    source[1].signal(libc::SIGCONT);
+    import.expect(false, "during the cutover");
+    run(&source[..1], &["SET a 1"]);
+}
+
+/// Writes to counters and lists in two shards, also in transactions, until `faults` returns.
+fn under_writes(source_ports: &[u16], faults: impl FnOnce()) {
+    const SCRIPT: &[u8] = b"redis.call('RPUSH', KEYS[2], redis.call('INCR', KEYS[1]))";
+    struct StopOnDrop<'a>(&'a AtomicBool);
+    impl Drop for StopOnDrop<'_> {
+        fn drop(&mut self) {
+            self.0.store(true, Ordering::Relaxed);
+        }
+    }
+    let stop = &AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        for (counter, list) in [(b"b", b"{b}list"), (b"a", b"{a}list")] {
+            scope.spawn(move || {
+                let mut port = source_ports[0];
+                while !stop.load(Ordering::Relaxed) {
+                    call(source_ports, &mut port, &[b"INCR", counter]);
+                    call(source_ports, &mut port, &[b"EVAL", SCRIPT, b"2", counter, list]);
+                }
+            });
+        }
+        let _stop = StopOnDrop(stop);
+        faults();
+    });
+}
+
+fn promote(cluster: &Cluster, node: usize) {
+    let is_primary = || cluster.nodes[node].connect().info("role") == "master";
+    wait_until("the failover", || is_primary() || cluster.run(node, "CLUSTER FAILOVER") == ok());
+    wait_until("the new primary", is_primary);
+}
+
+fn assert_same_writes(source_ports: &[u16], target_ports: &[u16]) {
+    for line in ["GET a", "GET b", "LRANGE {a}list 0 -1", "LRANGE {b}list 0 -1"] {
+        let args = Vec::from_iter(line.split(' ').map(str::as_bytes));
+        let [source, target] =
+            [source_ports, target_ports].map(|ports| call(ports, &mut { ports[0] }, &args));
+        assert_eq!(source, target, "{line}");
+    }
+}
+
+fn is_in_import_mode(server: &ServerProcess) -> bool {
+    format!("{:?}", server.connect().line("CONFIG GET import-mode")).contains("\"yes\"")
+}
+
+#[test]
+fn import_from_shards_to_ha_mode_survives_planned_failovers_of_both() {
+    let (source, target) = (Cluster::with_replicas(2), ServiceCluster::start(&[]));
+    for node in 0..2 {
+        source.run_ok(node, "CONFIG SET repl-diskless-sync-delay 0");
+    }
+    let mut import = Import::follow_ports(source.nodes[0].port, target.service_ports[0]);
+    under_writes(&source.ports(), || {
+        for (resumed, node) in [(1, 2), (2, 3), (3, 0)] {
+            promote(&source, node);
+            import.wait_for("Resumed from", resumed);
+            assert!(is_in_import_mode(&target.cluster.nodes[target.hand_over()]));
+        }
+    });
+    import.cut_over();
+    assert_same_writes(&source.ports(), &target.service_ports);
+    assert!(!target.cluster.nodes.iter().any(is_in_import_mode));
+}
+
+#[test]
+fn import_from_ha_mode_to_shards_survives_planned_failovers_of_both() {
+    let (source, target) = (ServiceCluster::start(NO_SYNC_DELAY), Cluster::with_replicas(2));
+    let mut import = Import::follow_ports(source.service_ports[0], target.nodes[0].port);
+    under_writes(&source.service_ports, || {
+        for (resumed, node) in [(1, 2), (2, 3), (3, 0)] {
+            source.hand_over();
+            import.wait_for("Resumed from", resumed);
+            promote(&target, node);
+            import.wait_for("Resumed on", resumed);
+        }
+    });
+    import.cut_over();
+    assert_same_writes(&source.service_ports, &target.ports());
+    assert!(!target.nodes.iter().any(is_in_import_mode));
+}
+
+#[test]
+fn import_outlives_a_stopped_primary_of_the_target_only_in_import_mode() {
+    let (source, mut target) = ([start("")], ServiceCluster::start(&[]));
+    let first = target.leader(&[0, 1, 2]);
+    let mut import = Import::follow(&source[0], &target.cluster.nodes[first]);
+    let second = target.hand_over();
+    target.cluster.nodes[first].kill();
+    run(&source, &["INCR count"]);
+    import.wait_for("has closed the connection. Resumed on", 1);
+    wait_until("the write", || target.cluster.run(second, "EXISTS count") == Reply::Int(1));
+
+    target.cluster.run_ok(second, "CONFIG SET import-mode no");
+    promote(&target.cluster, 3 - first - second);
+    run(&source, &["INCR count"]);
+    import.expect(false, "import-mode was off");
+}
+
+/// Starts a cluster of one node that responds to each INCR with the next of `replies`, and then disconnects.
+fn fake_cluster(replies: &'static [&'static str]) -> u16 {
+    let bulk = |text: &str| format!("${}\r\n{text}", text.len());
+    start_fake(move |mut client| {
+        let mut replies = replies.iter();
+        while let Some(Reply::Array(args)) = client.read() {
+            let reply = match args.into_iter().next().map(text).unwrap().to_uppercase().as_str() {
+                "INFO" => bulk("cluster_enabled:1\r\nrole:master\r\n"),
+                "CLUSTER" => bulk("id 127.0.0.1:1@2 myself,master - 0 0 1 connected 0-16383"),
+                "INCR" if let Some(reply) = replies.next() => (*reply).to_owned(),
+                "INCR" => return,
+                _ => "+OK".to_owned(),
+            };
+            let _gone = client.try_send_raw(format!("{reply}\r\n").as_bytes());
+        }
+    })
+}
+
+#[test]
+fn import_stops_if_a_write_has_overtaken_a_refused_one_or_has_no_reply() {
+    let cases: [(&[&str], _); 2] =
+        [(&["-CLUSTERDOWN down", ":1"], "A later write has run"), (&[":1"], "to the target is unknown")];
+    for (replies, reason) in cases {
+        let source = start("");
+        let import = Import::follow_ports(source.port, fake_cluster(replies));
+        // The import sends the parts of a transaction in two slots as one pipeline.
+        let mut client = source.connect();
+        for line in ["MULTI", "INCR a", "INCR b", "EXEC"] {
+            client.line(line);
+        }
+        import.expect(false, reason);
+    }
 }
 
 const CUTOVER: &[&str] = &["--follow", "--cutover", "--yes"];
@@ -332,6 +605,11 @@ fn cutover_with_yes_fails_only_for_cross_slot_writes_that_clients_cannot_split()
     source.connect().line("CLIENT UNPAUSE");
     let harmless = ["MSET a 1 b 2 {a}c 3", "RENAME {a}c {a}d", "MULTI", "DEL a", "DEL b", "EXEC"];
     cut_over_after(&source, &target, &[], &harmless).expect(true, "1 x MSET");
+    for line in ["CLIENT UNPAUSE", "DEBUG SET-ACTIVE-EXPIRE 0"] {
+        source.connect().line(line);
+    }
+    let over_expired_key = ["SET a 1 PX 1", "DEBUG SLEEP 0.002", "MSET a 1 b 2"];
+    cut_over_after(&source, &target, &[], &over_expired_key).expect(true, "1 x MSET");
 }
 
 #[test]

@@ -7,7 +7,7 @@ use aikv_db::value::{Entry, timeseries};
 use aikv_sys::clock::boot_time_us;
 use aikv_sys::util::hash_slot::key_slot;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 const REMEDY: &str = "Give keys that are used together the same hash tag, as in {jobs}:new and {jobs}:done.";
 
@@ -66,7 +66,7 @@ pub(super) struct CrossSlotLog(Arc<Mutex<State>>);
 
 impl CrossSlotLog {
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        super::lock(&self.0)
     }
 
     /// Records that a source's replication stream starts now.

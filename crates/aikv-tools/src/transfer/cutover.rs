@@ -2,6 +2,7 @@
 
 use super::cross_slot::{CrossSlotLog, CrossSlotWrites};
 use super::options::ImportOptions;
+use super::reconnect::Fault;
 use super::room::{Eviction, Room};
 use super::source::{ServerSource, Source};
 use super::target::Target;
@@ -66,7 +67,7 @@ impl Cutover {
         let primaries: Vec<_> = sources.iter().filter_map(Source::as_server).cloned().collect();
         for server in &primaries {
             let mut connection = server.connect()?;
-            if Info::fetch(&mut connection)?.field("role") != "master" {
+            if !Info::fetch(&mut connection)?.is_primary() {
                 return Err(format!(
                     "The source {} is a replica, whose pause would stop no writes. Name its primary",
                     server.address()
@@ -139,7 +140,7 @@ impl Cutover {
         self.check_sentinels()?;
         report("Pausing the writes. To resume the source instead of switching, run:");
         for server in &self.primaries {
-            report(&server.access().redis_cli(server.address(), "CLIENT UNPAUSE"));
+            report(&server.access().redis_cli(&server.address(), "CLIENT UNPAUSE"));
         }
         report("With Sentinel, then restore each replica-priority that you have set to 0.");
         for server in &self.primaries {
@@ -160,7 +161,7 @@ impl Cutover {
 
     fn check_pauses(&mut self) -> ToolResult<()> {
         for Paused { server, connection, info } in &mut self.paused {
-            let now = server.poll(connection)?;
+            let now = server.poll(connection).map_err(Fault::into_message)?;
             // A service port keeps the connection when the leader changes, which ends the pause.
             if let Some(before) = info
                 && (now.has_writes_since(before) || now.field("run_id") != before.field("run_id"))
@@ -187,12 +188,13 @@ impl Cutover {
     pub(super) fn resume(&mut self, mut error: String) -> String {
         const UNPAUSE: &[&[u8]] = &[b"CLIENT", b"UNPAUSE"];
         for Paused { server, mut connection, .. } in self.paused.drain(..) {
-            let address = server.address();
-            error += &match connection.call(UNPAUSE).or_else(|_| server.connect()?.call(UNPAUSE)) {
+            let address = connection.address().clone();
+            let on_new_connection = |_| Connection::open(&address, server.access())?.call(UNPAUSE);
+            error += &match connection.call(UNPAUSE).or_else(on_new_connection) {
                 Ok(_) => format!("\nResumed the writes of {address}. Do not switch the clients."),
                 Err(reason) => format!(
                     "\n{address} MAY STILL BE PAUSED: {reason}. Run:\n{}",
-                    server.access().redis_cli(address, "CLIENT UNPAUSE")
+                    server.access().redis_cli(&address, "CLIENT UNPAUSE")
                 ),
             };
         }

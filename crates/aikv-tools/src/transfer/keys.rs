@@ -1,10 +1,11 @@
 //! Writes keys to the target, and judges the reply for each: the key is restored, is skipped or has failed.
 
 use super::ToolResult;
+use super::batch::Batch;
 use super::options::{ImportMode, Purpose};
 use super::outcomes::{Collection, KeyId, Outcomes};
 use super::pieces;
-use super::target::{Batch, KeyReply, Target};
+use super::target::{KeyReply, Target};
 use crate::connection::{Value, is_refusal};
 use crate::warn;
 use aikv_db::value::{self, DigitBuffer, Entry, hash};

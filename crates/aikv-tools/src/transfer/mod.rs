@@ -7,21 +7,25 @@
 //! sources and verifies the key counts.
 //!
 //! - `options`: the settings. `selection`: the filters.
-//! - `source`: the sources and their threads. `snapshot`: copies a source's RDB. `stream`: applies a source's
-//!   replication stream. `scan`: reads a source that refuses replication.
+//! - `source`: the sources and their threads. `snapshot`: copies a source's RDB. `follower`: reads a source's
+//!   replication stream. `stream`: applies its commands. `scan`: reads a source that refuses replication.
 //! - `keys`: writes each key and judges its reply. `pieces`: sends a large key. `outcomes`: the totals.
-//! - `target`: the pipelined writer. `monitor`: reports progress and lag, and decides when an import with
-//!   `--follow` may end. `cutover`: ends it by pausing the source.
+//! - `target`: the pipelined writer. `batch`: its requests. `reconnect`: finds the primary of a side again.
+//! - `monitor`: reports progress and lag, and decides when an import with `--follow` may end. `cutover`: ends
+//!   it by pausing the source.
 //! - `room`: checks that the data fits into the target. `cross_slot`: counts what a sharded target will
 //!   refuse.
 
+mod batch;
 mod cross_slot;
 mod cutover;
+mod follower;
 pub(crate) mod keys;
 mod monitor;
 pub(crate) mod options;
 pub(crate) mod outcomes;
 mod pieces;
+mod reconnect;
 pub(crate) mod room;
 mod scan;
 pub(crate) mod selection;
@@ -47,7 +51,13 @@ use outcomes::Outcomes;
 use room::{Eviction, Room, TOLERATED_DIVISOR};
 pub(crate) use scan::LiveSource;
 use source::{Definitions, Source, SourceReport};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use target::Target;
+
+/// The panic of a thread ends the import anyway, so a poisoned lock needs no error of its own.
+fn lock<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
+    shared.lock().unwrap_or_else(PoisonError::into_inner)
+}
 
 /// Replaces each archive with a temporary directory, because an import reads its sources twice.
 fn extract_archives(sources: &mut [SourceName]) -> ToolResult<Vec<Scratch>> {
@@ -88,6 +98,7 @@ pub(crate) struct Import {
 pub(crate) struct Copied {
     pub outcomes: Outcomes,
     libraries: u64,
+    indexes: u64,
     expired: u64,
     /// The number of keys on the target afterward.
     pub target_keys: u64,
@@ -97,9 +108,14 @@ impl Copied {
     /// Returns the last line of a command, which starts with `verb`.
     pub(crate) fn summary(&self, verb: &str) -> String {
         let mut line = format!("{verb} {}", count(self.outcomes.restored, "key"));
-        if self.libraries > 0 {
-            line += &format!(" and {}", count(self.libraries, "function library"));
-        }
+        let (libraries, indexes) =
+            (count(self.libraries, "function library"), count(self.indexes, "search index"));
+        line += &match (self.libraries, self.indexes) {
+            (0, 0) => String::new(),
+            (_, 0) => format!(" and {libraries}"),
+            (0, _) => format!(" and {indexes}"),
+            _ => format!(", {libraries} and {indexes}"),
+        };
         for (verb, number, noun) in [
             ("Replaced", self.outcomes.replaced, "existing key"),
             ("Kept", self.outcomes.existing(), "existing key"),
@@ -116,7 +132,7 @@ impl Copied {
         self.outcomes.report_skipped();
         if self.outcomes.collections() > 0 {
             warn("the elements of the skipped collections, such as waiting jobs, are not copied");
-        } else if self.outcomes.restored + self.expired == 0 {
+        } else if self.outcomes.restored + self.expired + self.indexes == 0 {
             warn(match self.outcomes.existing() {
                 1.. => "no key was missing",
                 0 if options.selection.is_filtered() => "no key matches --db and --match",
@@ -176,6 +192,7 @@ impl Import {
         Ok(Copied {
             outcomes,
             libraries: reports.iter().map(|report| report.libraries).max().unwrap_or(0),
+            indexes: reports.iter().map(|report| report.indexes).sum(),
             expired: reports.iter().map(|report| report.expired).sum(),
             target_keys: after.keys,
         })
@@ -235,7 +252,7 @@ impl Import {
             // The last writes before the pause have only now been seen.
             cutover.check_cross_slot_writes()?;
         }
-        let mut reconnected = target.duplicate()?;
+        let mut reconnected = target.duplicate_after_failovers()?;
         // Count the keys while the target still has `import-mode yes`, which stops keys from expiring.
         let (expected, found) =
             (reports.iter().map(|report| report.keys).sum::<u64>(), reconnected.key_counts()?.keys);

@@ -4,12 +4,13 @@
 use super::cutover::Cutover;
 use super::keys::KeyWriter;
 use super::options::{ImportOptions, Purpose};
+use super::reconnect::{Fault, RETRY_LIMIT, elapsed_since};
 use super::source::{Progress, ServerSource, Source, SourceReport};
 use super::target::Target;
 use crate::connection::Connection;
 use crate::{ToolResult, progress};
 use aikv_persistence::progress_bar::ProgressBar;
-use aikv_sys::clock::Clock;
+use aikv_sys::clock::{Clock, boot_time_us};
 use aikv_sys::signals::{Signal, Signals};
 use std::io::{self, IsTerminal};
 use std::sync::Arc;
@@ -25,10 +26,35 @@ const POLLS_PER_LINE: u64 = 4;
 /// A running source and a connection for checking it.
 struct WatchedServer {
     server: Arc<ServerSource>,
-    connection: Connection,
+    /// `None` after a failed check.
+    connection: Option<Connection>,
     progress: Arc<Progress>,
     /// The source's replication offset at the last check.
     offset: u64,
+    /// Since when the checks fail although the thread has a link, in microseconds since boot.
+    failing_since_us: Option<u64>,
+}
+
+impl WatchedServer {
+    fn poll(&mut self) -> Result<(), Fault> {
+        let current = self.connection.take().filter(|open| *open.address() == self.server.address());
+        let mut connection = current.map_or_else(|| self.server.connect(), Ok).map_err(Fault::Temporary)?;
+        self.offset = self.server.poll(&mut connection)?.repl_offset();
+        (self.connection, self.failing_since_us) = (Some(connection), None);
+        Ok(())
+    }
+
+    /// Records a failed check. A thread that is resuming has its own limit, and the better error.
+    fn can_wait_for_recovery(&mut self) -> bool {
+        if self.progress.is_resuming() {
+            self.failing_since_us = None;
+        }
+        elapsed_since(*self.failing_since_us.get_or_insert_with(boot_time_us)) < RETRY_LIMIT
+    }
+
+    fn is_interrupted(&self) -> bool {
+        self.connection.is_none() || self.progress.is_resuming()
+    }
 }
 
 enum Phase {
@@ -80,8 +106,13 @@ impl<'a> Monitor<'a> {
                 (Arc::<Progress>::default(), sender.clone(), target.duplicate()?);
             all_progress.push(Arc::clone(&progress));
             if let Source::Server(server) = source {
-                let (connection, progress) = (server.connect()?, Arc::clone(&progress));
-                servers.push(WatchedServer { server: Arc::clone(server), connection, progress, offset: 0 });
+                servers.push(WatchedServer {
+                    server: Arc::clone(server),
+                    connection: Some(server.connect()?),
+                    progress: Arc::clone(&progress),
+                    offset: 0,
+                    failing_since_us: None,
+                });
             }
             let (keys, selection) =
                 (KeyWriter::new(options.mode, options.purpose), options.selection.clone());
@@ -112,8 +143,9 @@ impl<'a> Monitor<'a> {
                 Ok(result) => reports.push(result?),
                 Err(RecvTimeoutError::Disconnected) => return Err("An import thread has crashed".to_owned()),
                 Err(RecvTimeoutError::Timeout) => {
-                    let has_caught_up = self.lag_bytes() == Some(0);
+                    let had_caught_up = self.has_caught_up();
                     self.poll_sources()?;
+                    let has_caught_up = had_caught_up && !self.is_interrupted();
                     match &mut cutover {
                         Some(cutover) => self.advance_cutover(cutover, has_caught_up)?,
                         None => self.advance_phase()?,
@@ -145,15 +177,29 @@ impl<'a> Monitor<'a> {
         // Measure the lag against the source offsets from the previous check. A source keeps propagating the
         // deletion of expired keys even without client writes, so the import might never reach the current
         // offsets.
-        let has_caught_up = self.lag_bytes() == Some(0);
+        let has_caught_up = self.has_caught_up();
         let client_writes = self.progress.iter().map(|progress| progress.client_writes()).sum();
         let is_idle = has_caught_up && client_writes == self.client_writes;
         self.idle_polls = if is_idle { self.idle_polls.saturating_add(1) } else { 0 };
         self.client_writes = client_writes;
+        let can_resume = self.signals.is_some() && !matches!(self.phase, Phase::Finishing);
         for watched in &mut self.servers {
-            watched.offset = watched.server.poll(&mut watched.connection)?.repl_offset();
+            match watched.poll() {
+                Err(Fault::Temporary(_)) if can_resume && watched.can_wait_for_recovery() => {
+                    self.idle_polls = 0
+                }
+                result => result.map_err(Fault::into_message)?,
+            }
         }
         Ok(())
+    }
+
+    fn is_interrupted(&self) -> bool {
+        self.servers.iter().any(WatchedServer::is_interrupted)
+    }
+
+    fn has_caught_up(&self) -> bool {
+        self.lag_bytes() == Some(0) && !self.is_interrupted()
     }
 
     /// Returns how many bytes of the streams are not applied yet, or `None` while a snapshot is being copied.
@@ -199,6 +245,9 @@ impl<'a> Monitor<'a> {
                 None => {}
             },
             Phase::Confirmed if has_caught_up => {
+                for progress in &self.progress {
+                    progress.begin_cutover();
+                }
                 cutover.pause()?;
                 self.finish();
             }
@@ -240,10 +289,10 @@ impl<'a> Monitor<'a> {
 
     fn status(&self) -> String {
         if let Some(lag_bytes) = self.lag_bytes() {
-            let state = if matches!(self.phase, Phase::Draining) {
-                "Waiting for writes to stop"
-            } else {
-                "Following"
+            let state = match self.phase {
+                _ if self.is_interrupted() => "Waiting for the source",
+                Phase::Draining => "Waiting for writes to stop",
+                _ => "Following",
             };
             return format!("{state}: lag {lag_bytes} bytes, {} writes applied", self.client_writes);
         }

@@ -3,8 +3,9 @@
 //! script then renames that key, so that no client sees a part of the value.
 
 use super::ToolResult;
+use super::batch::Batch;
 use super::keys::{FieldTtl, Key};
-use super::target::{BATCH_BYTES, Batch, Target};
+use super::target::{BATCH_BYTES, Target};
 use crate::connection::Value;
 use aikv_db::resp::OwnedArgs;
 use aikv_db::value::{

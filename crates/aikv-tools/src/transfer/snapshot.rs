@@ -3,7 +3,7 @@
 use super::keys::KeyWriter;
 use super::options::ImportMode;
 use super::source::{Progress, SourceReport};
-use super::target::{Target, show};
+use super::target::{IndexCreation, Target, show};
 use super::{ToolResult, report, warn};
 use crate::connection::Value;
 use aikv_config::Config;
@@ -190,21 +190,27 @@ impl<'a> SnapshotWriter<'a> {
         commands.iter().try_for_each(|command| self.write_definition(command))
     }
 
-    /// Creates an index on the target, or keeps the existing index of that name. An existing index is not an
-    /// error: every shard of a source has the same indexes, so another shard's thread may have created it.
+    /// Creates an index on the target, or keeps the existing index of that name.
     fn write_index(&mut self, index: &SavedIndex) -> ToolResult<()> {
         self.target.select(index.db as u64)?;
         let command = index.create_command_with_scan();
         let created =
             self.target.create_index(&index.name, &command.iter().map(Vec::as_slice).collect::<Vec<_>>());
         let name = show(&index.name);
-        if let Err(error) = created {
-            let names = self.target.call(b"", &[b"FT._LIST"]).map(Value::into_strings);
-            if !names.is_ok_and(|names| names.contains(&index.name)) {
-                warn(&format!("the search index '{name}' is not copied: {error}"));
-                return Ok(());
+        match created {
+            Ok(IndexCreation::Created) => {
+                self.report.indexes += 1;
+                report(&format!("Created the search index '{name}'."));
             }
-            report(&format!("The target already has the search index '{name}', and keeps its schema."));
+            Ok(IndexCreation::CreatedForOtherSource) => {}
+            Err(error) => {
+                let names = self.target.call(b"", &[b"FT._LIST"]).map(Value::into_strings);
+                if !names.is_ok_and(|names| names.contains(&index.name)) {
+                    warn(&format!("the search index '{name}' is not copied: {error}"));
+                    return Ok(());
+                }
+                report(&format!("The target already has the search index '{name}', and keeps its schema."));
+            }
         }
         let mut commands = index.follow_up_commands();
         if self.mode == ImportMode::SkipExisting {

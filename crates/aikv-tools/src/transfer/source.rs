@@ -1,14 +1,16 @@
 //! Finds and checks the sources of an import, and implements the thread that imports each source.
 
+use super::follower::Follower;
 use super::keys::KeyWriter;
 use super::options::{ImportMode, ImportOptions, Purpose, SourceName};
 use super::outcomes::Outcomes;
+use super::reconnect::{self, Fault, Found};
 use super::scan::LiveSource;
 use super::selection::Selection;
 use super::snapshot::{self, Item, SnapshotWriter, library_name};
 use super::stream::StreamApplier;
 use super::target::{Target, show};
-use super::{ToolResult, scan, warn};
+use super::{ToolResult, lock, scan, warn};
 use crate::backup::catalog::{Backup, StoredFile};
 use crate::command_line::{Endpoint, without_secrets};
 use crate::connection::{Access, Address, Connection};
@@ -24,22 +26,12 @@ use std::fs::File;
 use std::io::{Read, Seek};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
-use std::time::Duration;
+use std::sync::{Arc, Mutex, OnceLock};
 
 /// Width of the time buckets in which expire times are counted. Counting by bucket limits the memory use.
 const EXPIRY_BUCKET_MS: i64 = 10_000;
 /// Maximum number of buckets. Beyond this limit, the buckets with the latest expire times are dropped.
 const EXPIRY_BUCKETS_MAX: usize = 100_000;
-/// Maximum time that a source's thread blocks while waiting for data on the replication stream. After each
-/// wait, the thread acknowledges its offset to the source.
-const IDLE_WAIT: Duration = Duration::from_millis(100);
-/// When a source's thread runs out of input, it reports its applied offset to the main thread. Under
-/// continuous input, it reports the offset after this many bytes of the stream.
-const PUBLISH_INTERVAL_BYTES: u64 = 1 << 20;
-
-/// Advice that is appended to every error caused by a failover or resharding of the source.
-pub(crate) const START_AGAIN: &str = "When the source is stable, empty the target and start the import again";
 
 /// The result of importing one source.
 #[derive(Default)]
@@ -51,6 +43,8 @@ pub(crate) struct SourceReport {
     /// Keys that were skipped because they had expired.
     pub expired: u64,
     pub libraries: u64,
+    /// The search indexes that this source has created.
+    pub indexes: u64,
     /// The source was scanned, and has changed in that time or could not be checked.
     pub is_doubtful: bool,
     /// For each time bucket, the number of written keys that may expire in that bucket.
@@ -81,6 +75,8 @@ pub(crate) struct Progress {
     /// The replication offset that the target has acknowledged. Unset until the snapshot is copied.
     applied_offset: OnceLock<AtomicU64>,
     client_writes: AtomicU64,
+    is_resuming: AtomicBool,
+    is_in_cutover: AtomicBool,
     should_finish: AtomicBool,
 }
 
@@ -103,7 +99,7 @@ impl Progress {
         self.client_writes.load(Ordering::SeqCst)
     }
 
-    fn publish(&self, offset: u64, client_writes: u64) {
+    pub(super) fn publish(&self, offset: u64, client_writes: u64) {
         self.client_writes.store(client_writes, Ordering::SeqCst);
         self.applied_offset.get_or_init(|| AtomicU64::new(offset)).store(offset, Ordering::SeqCst);
     }
@@ -111,6 +107,27 @@ impl Progress {
     /// Makes the thread apply all writes that the source has made so far, and then exit.
     pub(crate) fn request_finish(&self) {
         self.should_finish.store(true, Ordering::SeqCst);
+    }
+
+    pub(super) fn should_finish(&self) -> bool {
+        self.should_finish.load(Ordering::SeqCst)
+    }
+
+    pub(super) fn set_resuming(&self, is_resuming: bool) {
+        self.is_resuming.store(is_resuming, Ordering::SeqCst);
+    }
+
+    pub(super) fn is_resuming(&self) -> bool {
+        self.is_resuming.load(Ordering::SeqCst)
+    }
+
+    /// Makes the thread fail instead of resuming a broken link. Must precede the pause.
+    pub(super) fn begin_cutover(&self) {
+        self.is_in_cutover.store(true, Ordering::SeqCst);
+    }
+
+    pub(super) fn is_in_cutover(&self) -> bool {
+        self.is_in_cutover.load(Ordering::SeqCst)
     }
 }
 
@@ -155,7 +172,7 @@ impl Definitions {
                         "The target has the search index '{name}'. To replace it, use --replace"
                     ));
                 }
-                target.outdated_indexes().insert((*db, name.clone()));
+                target.mark_index_outdated(*db, name);
             }
         }
         Ok(())
@@ -302,16 +319,18 @@ pub(crate) enum Source {
     Server(Arc<ServerSource>),
 }
 
-/// A standalone server, or the primary of one shard.
+/// A standalone server or one shard, whichever server is its primary.
 pub(crate) struct ServerSource {
-    address: Address,
+    /// The primary when the import started, and its INFO from that time.
+    first: Primary,
+    info: Info,
     access: Access,
     /// Whether the server owns each slot.
     slots: Vec<bool>,
-    /// The layout of the server's cluster when the import started. `info` is the server's INFO from that
-    /// time.
-    layout: Layout,
-    info: Info,
+    /// The primaries that the import reads. The shards of a cluster share this layout.
+    layout: Arc<Mutex<Layout>>,
+    /// The replicas at the last poll. Without a cluster, only they can take over.
+    replicas: Mutex<Vec<Address>>,
     live_source: LiveSource,
 }
 
@@ -320,7 +339,7 @@ impl fmt::Display for Source {
         match self {
             Source::File(RdbFile::Local { path, .. }) => path.display().fmt(f),
             Source::File(RdbFile::OfBackup(file)) => file.fmt(f),
-            Source::Server(server) => server.address.fmt(f),
+            Source::Server(server) => server.address().fmt(f),
         }
     }
 }
@@ -357,9 +376,9 @@ pub(crate) fn discover(options: &ImportOptions, backups: &mut Vec<Backup>) -> To
             }
         };
         let layout = Layout::fetch(&mut Connection::open(address, access)?)?;
-        let known = sources.len();
+        let (known, shared) = (sources.len(), Arc::new(Mutex::new(layout.clone())));
         for primary in layout.primaries.iter().filter(|primary| primary.has_slots()) {
-            let server = ServerSource::new(primary, &layout, access, options.live_source)?;
+            let server = ServerSource::new(primary, &shared, access, options.live_source)?;
             // Skip duplicates, which occur if the command line lists several nodes of one cluster.
             if run_ids.insert(server.identity()) {
                 sources.push(Source::Server(Arc::new(server)));
@@ -446,7 +465,7 @@ impl Source {
 impl ServerSource {
     fn new(
         primary: &Primary,
-        layout: &Layout,
+        layout: &Arc<Mutex<Layout>>,
         access: &Access,
         live_source: LiveSource,
     ) -> ToolResult<ServerSource> {
@@ -454,24 +473,61 @@ impl ServerSource {
         for slot in primary.slots() {
             slots[usize::from(slot)] = true;
         }
-        let (address, access, layout) = (primary.address.clone(), access.clone(), layout.clone());
-        let mut connection = Connection::open(&address, &access)?;
-        let info = Info::fetch(&mut connection)?;
-        let server = ServerSource { address, access, slots, layout, info, live_source };
-        server.poll(&mut connection)?;
+        let (first, access, layout) = (primary.clone(), access.clone(), Arc::clone(layout));
+        let mut connection = Connection::open(&first.address, &access)?;
+        let (info, replicas) = (Info::fetch(&mut connection)?, Mutex::default());
+        let server = ServerSource { first, info, access, slots, layout, replicas, live_source };
+        server.poll(&mut connection).map_err(Fault::into_message)?;
         Ok(server)
     }
 
     /// Returns a name for the server that does not depend on the address by which it was reached.
     fn identity(&self) -> String {
         match self.info.field("run_id") {
-            "" => self.address.to_string(),
+            "" => self.first.address.to_string(),
             run_id => run_id.to_owned(),
         }
     }
 
-    pub(crate) fn address(&self) -> &Address {
-        &self.address
+    fn first_slot(&self) -> u16 {
+        self.first.slots().next().expect("a source has slots")
+    }
+
+    /// Returns the address of the server whose stream the import reads.
+    pub(crate) fn address(&self) -> Address {
+        lock(&self.layout).owner_of(self.first_slot()).unwrap_or(&self.first).address.clone()
+    }
+
+    pub(super) fn set_primary(&self, primary: Primary) {
+        lock(&self.layout).replace_primary(primary);
+    }
+
+    /// Finds the server that should continue the stream. Only PSYNC shows whether it has the same history.
+    pub(super) fn find_primary(&self) -> Result<Found, Fault> {
+        let layout = lock(&self.layout).clone();
+        if layout.is_cluster {
+            return reconnect::find_owner(&layout, self.first_slot(), &self.access);
+        }
+        let mut candidates = vec![self.address(), self.first.address.clone()];
+        candidates.extend(lock(&self.replicas).iter().cloned());
+        let (mut tried, mut reason) = (BTreeSet::new(), None);
+        while let Some(address) = candidates.iter().find(|address| !tried.contains(*address)).cloned() {
+            let opened = Connection::open(&address, &self.access);
+            match opened.and_then(|mut connection| Ok((Info::fetch(&mut connection)?, connection))) {
+                Ok((info, connection)) if self.has_suitable_role(&info) => {
+                    return Ok(Found { primary: self.first.at(address), connection });
+                }
+                Ok((info, _)) => candidates.extend(info.primary_address()),
+                Err(error) => reason = reason.or(Some(error)),
+            }
+            tried.insert(address);
+        }
+        Err(Fault::Temporary(reason.unwrap_or_else(|| "No server of the source is a primary".to_owned())))
+    }
+
+    /// The import reads from a replica only if the operator has named one.
+    fn has_suitable_role(&self, info: &Info) -> bool {
+        info.is_primary() || !self.info.is_primary()
     }
 
     pub(crate) fn access(&self) -> &Access {
@@ -479,7 +535,7 @@ impl ServerSource {
     }
 
     pub(crate) fn connect(&self) -> ToolResult<Connection> {
-        Connection::open(&self.address, &self.access)
+        Connection::open(&self.address(), &self.access)
     }
 
     /// Adds the server's indexes to `definitions`. A server without search, or a user who may not list them,
@@ -504,22 +560,22 @@ impl ServerSource {
     ///
     /// # Errors
     /// Fails after a failover, a resharding or the loss of the server's link to its primary. The server may
-    /// then be missing writes to the slots that it had when the import started.
-    pub(crate) fn poll(&self, connection: &mut Connection) -> ToolResult<Info> {
-        let address = &self.address;
-        let info = Info::fetch(connection).map_err(link_lost)?;
-        if info.field("role") != self.info.field("role") {
-            return Err(format!("The source {address} has failed over. {START_AGAIN}"));
-        }
-        if !self.layout.is_cluster && info.field("master_link_status") == "down" {
-            return Err(format!("The source {address} is a replica without a link to its primary"));
-        }
-        if self.layout.is_cluster && !Layout::fetch(connection)?.has_same_owners(&self.layout) {
-            return Err(format!(
-                "The source has resharded or failed over: {address} reports other slot owners. {START_AGAIN}"
-            ));
-        }
-        Ok(info)
+    /// then be missing writes to its slots. Only the resharding is permanent.
+    pub(super) fn poll(&self, connection: &mut Connection) -> Result<Info, Fault> {
+        let (address, known) = (connection.address().clone(), lock(&self.layout).clone());
+        let info = Info::fetch(connection).map_err(Fault::Temporary)?;
+        let state = if !self.has_suitable_role(&info)
+            || (known.is_cluster
+                && !reconnect::fetch_same_shards(connection, &known)?.has_same_owners(&known))
+        {
+            "has failed over"
+        } else if !known.is_cluster && info.field("master_link_status") == "down" {
+            "is a replica without a link to its primary"
+        } else {
+            *lock(&self.replicas) = info.replica_addresses().collect();
+            return Ok(info);
+        };
+        Err(Fault::Temporary(format!("The source {address} {state}")))
     }
 
     fn run(
@@ -531,13 +587,13 @@ impl ServerSource {
     ) -> ToolResult<SourceReport> {
         let mode = keys.mode();
         if mode == ImportMode::Follow {
-            target.broadcast(&[b"CLIENT", b"IMPORT-SOURCE", b"ON"])?;
+            target.become_import_source()?;
         }
         let mut link = self.connect()?;
         let watched = target.cross_slot_log().filter(|_| mode == ImportMode::Follow).cloned();
         let mut writer = SnapshotWriter::new(&mut target, progress, keys);
         let stream = if mode == ImportMode::Follow { Stream::Wanted } else { Stream::Unwanted };
-        let FullResync { offset, mut rdb } = match full_resync::request(&mut link, stream) {
+        let FullResync { position, mut rdb } = match full_resync::request(&mut link, stream) {
             Err(ResyncError::Refused(reason)) if stream == Stream::Unwanted => {
                 warn(&format!(
                     "{reason}. Copying with SCAN and DUMP instead. That is no snapshot, so writers must \
@@ -561,51 +617,9 @@ impl ServerSource {
         drop(rdb);
         let mut report = writer.finish()?;
         if mode == ImportMode::Follow {
-            let applier = StreamApplier::new(target, &self.slots, self.layout.is_cluster);
-            report.keys = self.follow(link, offset, applier, progress)?;
+            let applier = StreamApplier::new(target, &self.slots, lock(&self.layout).is_cluster);
+            report.keys = Follower::new(self, progress, applier, position).run(link)?;
         }
         Ok(report)
     }
-
-    /// Applies the replication stream from `start_offset` until the main thread asks this thread to finish.
-    /// Returns the number of keys that the source had at the last applied offset.
-    fn follow(
-        &self,
-        mut link: Connection,
-        start_offset: u64,
-        mut applier: StreamApplier<'_>,
-        progress: &Progress,
-    ) -> ToolResult<u64> {
-        let start_position = link.position();
-        let (mut offset, mut published) = (start_offset, start_offset);
-        let mut last_info: Option<Info> = None;
-        loop {
-            let is_due = !link.has_buffered_input() || offset - published >= PUBLISH_INTERVAL_BYTES;
-            if is_due && !applier.is_in_transaction() {
-                applier.sync()?;
-                published = offset;
-                progress.publish(offset, applier.client_writes());
-                link.send(&[b"REPLCONF", b"ACK", offset.to_string().as_bytes()]).map_err(link_lost)?;
-                if last_info.is_none() && progress.should_finish.load(Ordering::SeqCst) {
-                    // INFO reports the replication offset and the key count from the same instant. The thread
-                    // stops at that offset, so that the count can be compared with the target.
-                    last_info = Some(self.poll(&mut self.connect()?)?);
-                }
-            }
-            if let Some(info) = last_info.as_ref().filter(|info| offset >= info.repl_offset()) {
-                return applier.sync().map(|()| info.key_counts().keys);
-            }
-            if link.has_buffered_input() || link.wait_for_input(IDLE_WAIT).map_err(link_lost)? {
-                applier.apply(link.read_value().map_err(link_lost)?.into_strings())?;
-                offset = start_offset + (link.position() - start_position);
-            }
-        }
-    }
-}
-
-fn link_lost(error: String) -> String {
-    format!(
-        "{error}. The source has failed over or stopped, or has dropped the import because of its \
-         client-output-buffer-limit for replicas (see its server log). {START_AGAIN}"
-    )
 }

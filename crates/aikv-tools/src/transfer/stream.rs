@@ -6,7 +6,7 @@
 
 use super::ToolResult;
 use super::cross_slot::{Effect, Subject};
-use super::source::START_AGAIN;
+use super::reconnect::START_AGAIN;
 use super::target::{Target, show};
 use crate::connection::Value;
 use crate::warn;
@@ -43,6 +43,12 @@ enum Kind {
     /// A write that the source also propagates when a key or field expires.
     Deletion,
     Write,
+}
+
+impl Kind {
+    fn is_client_write(self) -> bool {
+        matches!(self, Kind::Write | Kind::Function | Kind::FlushAll | Kind::FlushDb)
+    }
 }
 
 /// The commands that are not of the kind [`Kind::Write`]. They are matched by name, because the source may
@@ -100,6 +106,18 @@ impl StreamCommand {
     }
 }
 
+/// Returns only the last command if those before it just delete its keys. A source wraps a write in such a
+/// transaction when the write finds expired keys.
+fn without_expiries(commands: &[StreamCommand]) -> &[StreamCommand] {
+    let [earlier @ .., last] = commands else { return commands };
+    let keys = std::cell::LazyCell::new(|| last.distinct_keys());
+    let is_expiry = |command: &StreamCommand| {
+        command.kind == Kind::Select
+            || (command.kind == Kind::Deletion && command.key_names().all(|key| keys.contains(key)))
+    };
+    if earlier.iter().all(is_expiry) { std::slice::from_ref(last) } else { commands }
+}
+
 pub(super) struct StreamApplier<'a> {
     target: Target,
     table: CommandTable,
@@ -121,6 +139,11 @@ impl<'a> StreamApplier<'a> {
         self.transaction.is_some()
     }
 
+    /// Forgets a transaction without its EXEC, which the source will send again.
+    pub(super) fn discard_transaction(&mut self) {
+        self.transaction = None;
+    }
+
     /// Returns the number of applied writes that must have come from clients. Deletions do not count, because
     /// expiry causes them too.
     pub(super) fn client_writes(&self) -> u64 {
@@ -140,21 +163,28 @@ impl<'a> StreamApplier<'a> {
             (Kind::Multi, _) => self.transaction = Some(Vec::new()),
             (Kind::Exec, transaction) => {
                 let commands = transaction.take().unwrap_or_default();
-                self.record_cross_slot(&commands);
+                self.record(&commands);
                 self.apply_transaction(&commands)?;
             }
             (_, Some(queue)) => queue.push(command),
             (_, None) => {
-                self.record_cross_slot(std::slice::from_ref(&command));
+                self.record(std::slice::from_ref(&command));
                 self.apply_command(&command)?;
             }
         }
         Ok(())
     }
 
+    /// Counts a complete command or transaction.
+    fn record(&mut self, commands: &[StreamCommand]) {
+        self.client_writes += commands.iter().filter(|command| command.kind.is_client_write()).count() as u64;
+        self.record_cross_slot(commands);
+    }
+
     /// Records a command or a transaction if its keys are in several slots of a sharded target.
     fn record_cross_slot(&self, commands: &[StreamCommand]) {
         let Some(log) = self.target.cross_slot_log() else { return };
+        let commands = without_expiries(commands);
         let writes = || commands.iter().filter(|command| !command.keys.is_empty());
         let mut keys = writes().flat_map(|command| command.key_names().map(move |key| (command, key)));
         let Some((first, first_key)) = keys.next() else { return };
@@ -211,8 +241,6 @@ impl<'a> StreamApplier<'a> {
         if kind == Kind::Resharding || command.slots().any(|slot| !self.source_slots[usize::from(slot)]) {
             return Err(format!("The source is resharding. {START_AGAIN}"));
         }
-        let is_client_write = matches!(kind, Kind::Write | Kind::Function | Kind::FlushAll | Kind::FlushDb);
-        self.client_writes += u64::from(is_client_write);
         Ok(command)
     }
 
@@ -240,9 +268,7 @@ impl<'a> StreamApplier<'a> {
         let Some(slot) = self.common_slot(commands) else {
             return commands.iter().try_for_each(|command| self.apply_command(command));
         };
-        self.target.push(slot, &[b"MULTI"])?;
-        commands.iter().try_for_each(|command| self.target.push(slot, &command.slices()))?;
-        self.target.push(slot, &[b"EXEC"])
+        self.target.push_transaction(slot, commands.iter().map(StreamCommand::slices))
     }
 
     fn apply_command(&mut self, command: &StreamCommand) -> ToolResult<()> {

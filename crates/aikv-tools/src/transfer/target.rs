@@ -3,17 +3,24 @@
 //! One batch is in flight while the next one is encoded. The caller judges the replies for keys, and any
 //! other error reply ends the import. So does a connection that breaks with a batch in flight, because the
 //! outcome of that batch is unknown.
+//!
+//! With `--follow`, the requests that a former primary has refused go to its successor. The service port
+//! needs none of that, because a handover moves its connections.
 
-use super::ToolResult;
+use super::batch::Batch;
 use super::cross_slot::CrossSlotLog;
 use super::keys::Key;
+use super::reconnect::{Backoff, Fault, START_AGAIN, elapsed_since, find_owner, require_primary};
+use super::{ToolResult, lock};
 use crate::command_line::Endpoint;
 use crate::connection::{Access, Address, Connection, Value};
 use crate::layout::{Info, KeyCounts, Layout};
+use crate::progress;
 use aikv_db::resp::push_request;
+use aikv_sys::clock::boot_time_us;
 use aikv_sys::util::hash_slot::{SLOTS, key_slot};
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 /// The queued commands are sent when their size, summed over all nodes, reaches this many bytes.
@@ -21,52 +28,16 @@ pub(crate) const BATCH_BYTES: usize = 256 << 10;
 /// Number of bytes of a key that an error message shows.
 const SHOWN_KEY_BYTES: usize = 100;
 const INDEXING_POLL_INTERVAL: Duration = Duration::from_millis(50);
-
-/// Encoded commands for one node.
-#[derive(Default)]
-pub(crate) struct Batch {
-    bytes: Vec<u8>,
-    /// One item for each command: the key that the command restores, if the caller wants the reply.
-    commands: Vec<Option<Key>>,
-}
-
-impl Batch {
-    pub(crate) fn of(args: &[&[u8]]) -> Batch {
-        let mut batch = Batch::default();
-        batch.push(args.iter().copied());
-        batch
-    }
-
-    pub(crate) fn push<'a>(&mut self, args: impl ExactSizeIterator<Item = &'a [u8]>) {
-        push_request(&mut self.bytes, args);
-        self.commands.push(None);
-    }
-
-    pub(crate) fn len_bytes(&self) -> usize {
-        self.bytes.len()
-    }
-
-    /// Returns the first error reply, or else the last reply.
-    fn run(&self, connection: &mut Connection) -> ToolResult<Value> {
-        connection.send_bytes(&self.bytes)?;
-        let mut result = Value::Nil;
-        for _ in &self.commands {
-            let reply = connection.read_value()?;
-            if result.error().is_none() {
-                result = reply;
-            }
-        }
-        if result.error().is_some() {
-            // A server closes the connection after a protocol error.
-            connection.try_call(&[b"PING"])?;
-        }
-        Ok(result)
-    }
-}
+/// A connection that has been idle for this long is checked before it gets a write. A check takes up to a
+/// tick of the kernel, which is too long for each batch.
+const CHECK_AFTER_IDLE: Duration = Duration::from_millis(50);
+const IMPORT_SOURCE_ON: &[&[u8]] = &[b"CLIENT", b"IMPORT-SOURCE", b"ON"];
 
 /// A primary of the target.
 struct TargetNode {
     connection: Connection,
+    /// The time of the last request, in microseconds since boot.
+    used_at_us: u64,
     queued: Batch,
     /// The batch whose replies are unread. It is kept so that an error can name the command and its key.
     in_flight: Batch,
@@ -87,31 +58,13 @@ pub(crate) struct KeyReply {
     pub reply: Value,
 }
 
+/// Returns true if a request has not run because the node is no longer the primary.
+fn is_redirect(reply: &Value) -> bool {
+    let Value::Error(error) = reply else { return false };
+    matches!(error.split(' ').next(), Some("MOVED" | "CLUSTERDOWN" | "READONLY"))
+}
+
 impl TargetNode {
-    /// Reads the replies of the batch in flight.
-    fn read_replies(&mut self, replies: &mut Replies) -> ToolResult<()> {
-        for (index, key) in std::mem::take(&mut self.in_flight.commands).into_iter().enumerate() {
-            let reply = self.connection.read_value()?;
-            if let Some(key) = key {
-                replies.keys.push(KeyReply { key, reply });
-            } else if let Some(error) = reply.error() {
-                return Err(self.describe_rejection(&self.command_in_flight(index), error));
-            } else if let Value::Int(number) = reply {
-                replies.integer_sum = replies.integer_sum.wrapping_add(number.unsigned_abs());
-            }
-        }
-        self.in_flight.bytes.clear();
-        Ok(())
-    }
-
-    /// Returns the name and the first argument of a command.
-    fn command_in_flight(&self, index: usize) -> String {
-        let mut input = self.in_flight.bytes.as_slice();
-        let command = std::iter::from_fn(|| Value::read(&mut input).ok()).nth(index);
-        let args = command.map(Value::into_strings).unwrap_or_default();
-        args.iter().take(2).map(|arg| show(arg)).collect::<Vec<_>>().join(" ")
-    }
-
     fn describe_rejection(&self, subject: &str, error: &str) -> String {
         let advice = match error.split(' ').next() {
             Some("BUSYKEY") => {
@@ -126,6 +79,10 @@ impl TargetNode {
         let (address, error) = (self.connection.address(), error.trim_end_matches('.'));
         format!("{address} rejected {subject}: {error}. {advice}")
     }
+}
+
+fn unknown_outcome(lost: String) -> String {
+    format!("{lost}. The outcome of the last writes to the target is unknown")
 }
 
 /// Formats a key or command name for a message.
@@ -147,21 +104,34 @@ pub(crate) struct Target {
     db: u64,
     queued_bytes: usize,
     replies: Replies,
+    /// Set for an import with `--follow` into a cluster.
+    follows_failovers: bool,
     /// Shared among all duplicates.
-    outdated_indexes: Arc<Mutex<IndexNames>>,
+    indexes: Arc<Mutex<Indexes>>,
     /// Shared likewise. `None` unless the target is a sharded cluster.
     cross_slot: Option<CrossSlotLog>,
 }
 
 /// The databases and names of search indexes.
-type IndexNames = BTreeSet<(u64, Vec<u8>)>;
+#[derive(Default)]
+struct Indexes {
+    /// Those that `--replace` has yet to drop.
+    outdated: BTreeSet<(u64, Vec<u8>)>,
+    created: BTreeSet<(u64, Vec<u8>)>,
+}
+
+pub(super) enum IndexCreation {
+    Created,
+    /// Every shard of a source has the same indexes.
+    CreatedForOtherSource,
+}
 
 impl Target {
     /// Connects to the server at `address` or, if that is a cluster node, to all primaries of its cluster.
     pub(crate) fn discover(Endpoint { address, access }: &Endpoint) -> ToolResult<Target> {
         let mut seed = Connection::open(address, access)?;
         let layout = Layout::fetch(&mut seed)?;
-        if !layout.is_cluster && Info::fetch(&mut seed)?.field("role") != "master" {
+        if !layout.is_cluster && !Info::fetch(&mut seed)?.is_primary() {
             return Err(format!("The target {address} is a replica. Name its primary"));
         }
         let assigned: usize = layout.primaries.iter().map(|primary| primary.slots().count()).sum();
@@ -176,12 +146,30 @@ impl Target {
 
     /// Opens another set of connections, for the thread of a source.
     pub(crate) fn duplicate(&self) -> ToolResult<Target> {
-        let (outdated_indexes, cross_slot) = (Arc::clone(&self.outdated_indexes), self.cross_slot.clone());
-        Ok(Target {
-            outdated_indexes,
-            cross_slot,
-            ..Target::connect(self.layout.clone(), self.access.clone())?
-        })
+        self.duplicate_with(self.layout.clone())
+    }
+
+    /// Opens connections to the servers that are the primaries now.
+    pub(super) fn duplicate_after_failovers(&self) -> ToolResult<Target> {
+        let mut layout = self.layout.clone();
+        for node in 0..self.nodes.len() {
+            if let Some(slot) = self.first_slot_of(node) {
+                let found = Backoff::default().retry(|| find_owner(&self.layout, slot, &self.access));
+                layout.replace_primary(found.map_err(Fault::into_message)?.primary);
+            }
+        }
+        self.duplicate_with(layout)
+    }
+
+    fn duplicate_with(&self, layout: Layout) -> ToolResult<Target> {
+        let (indexes, cross_slot) = (Arc::clone(&self.indexes), self.cross_slot.clone());
+        Ok(Target { indexes, cross_slot, ..Target::connect(layout, self.access.clone())? })
+    }
+
+    /// Returns the slot by which the successor of a node is found. `None` unless the node is in a cluster and
+    /// has slots.
+    fn first_slot_of(&self, node: usize) -> Option<u16> {
+        self.layout.primaries[node].slots().next().filter(|_| self.layout.is_cluster)
     }
 
     pub(super) fn cross_slot_log(&self) -> Option<&CrossSlotLog> {
@@ -194,21 +182,26 @@ impl Target {
         }
     }
 
-    /// Returns the indexes that `--replace` has yet to drop. They stay until their keys are copied, so that a
-    /// failed import does not leave the target without them.
-    pub(crate) fn outdated_indexes(&self) -> MutexGuard<'_, IndexNames> {
-        self.outdated_indexes.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Marks an index for `--replace`. The index stays until its keys are copied, so that a failed import
+    /// does not leave the target without it.
+    pub(super) fn mark_index_outdated(&self, db: u64, name: &[u8]) {
+        lock(&self.indexes).outdated.insert((db, name.to_vec()));
     }
 
     /// Runs the command `create` for an index of the selected database, after dropping an outdated version.
-    pub(crate) fn create_index(&mut self, name: &[u8], create: &[&[u8]]) -> ToolResult<()> {
+    pub(super) fn create_index(&mut self, name: &[u8], create: &[&[u8]]) -> ToolResult<IndexCreation> {
         // The lock keeps the thread of another shard from finding the index in between.
-        let shared = Arc::clone(&self.outdated_indexes);
-        let mut outdated = shared.lock().unwrap_or_else(PoisonError::into_inner);
-        if outdated.remove(&(self.db, name.to_vec())) {
+        let (shared, index) = (Arc::clone(&self.indexes), (self.db, name.to_vec()));
+        let mut indexes = lock(&shared);
+        if indexes.created.contains(&index) {
+            return Ok(IndexCreation::CreatedForOtherSource);
+        }
+        if indexes.outdated.remove(&index) {
             self.call(b"", &[b"FT.DROPINDEX", name])?;
         }
-        self.call(b"", create).map(drop)
+        self.call(b"", create)?;
+        indexes.created.insert(index);
+        Ok(IndexCreation::Created)
     }
 
     fn connect(layout: Layout, access: Access) -> ToolResult<Target> {
@@ -219,7 +212,13 @@ impl Target {
             }
             let connection = Connection::open(&primary.address, &access)?;
             let (queued, in_flight) = (Batch::default(), Batch::default());
-            nodes.push(TargetNode { connection, queued, in_flight, must_leave_import_mode: false });
+            nodes.push(TargetNode {
+                connection,
+                used_at_us: boot_time_us(),
+                queued,
+                in_flight,
+                must_leave_import_mode: false,
+            });
         }
         Ok(Target {
             cross_slot: layout.is_sharded.then(CrossSlotLog::default),
@@ -230,7 +229,8 @@ impl Target {
             db: 0,
             queued_bytes: 0,
             replies: Replies::default(),
-            outdated_indexes: Arc::default(),
+            follows_failovers: false,
+            indexes: Arc::default(),
         })
     }
 
@@ -249,17 +249,23 @@ impl Target {
 
     /// Queues the RESTORE of a key. The key returns in [`Replies::keys`].
     pub(crate) fn push_key(&mut self, key: Key) -> ToolResult<()> {
-        self.queue(key_slot(key.name()), |batch| {
-            push_request(&mut batch.bytes, key.restore_command());
-            batch.commands.push(Some(key));
-        })
+        self.queue(key_slot(key.name()), |batch| batch.push_key(key))
+    }
+
+    /// Queues commands with MULTI and EXEC around them.
+    pub(super) fn push_transaction<'a>(
+        &mut self,
+        slot: u16,
+        commands: impl ExactSizeIterator<Item = Vec<&'a [u8]>>,
+    ) -> ToolResult<()> {
+        self.queue(slot, |batch| batch.push_transaction(commands))
     }
 
     fn queue(&mut self, slot: u16, append: impl FnOnce(&mut Batch)) -> ToolResult<()> {
         let batch = &mut self.nodes[self.owners[usize::from(slot)]].queued;
-        let start = batch.bytes.len();
+        let start = batch.len_bytes();
         append(batch);
-        self.queued_bytes += batch.bytes.len() - start;
+        self.queued_bytes += batch.len_bytes() - start;
         if self.queued_bytes >= BATCH_BYTES { self.send_batch() } else { Ok(()) }
     }
 
@@ -269,10 +275,17 @@ impl Target {
     ///
     /// # Errors
     /// Fails if an earlier command has failed, or if no new connection can be opened.
-    pub(crate) fn run_alone(&mut self, key: &[u8], batch: &Batch) -> ToolResult<Value> {
+    pub(super) fn run_alone(&mut self, key: &[u8], batch: &Batch) -> ToolResult<Value> {
         self.sync()?;
-        let connection = &mut self.nodes[self.owners[usize::from(key_slot(key))]].connection;
-        batch.run(connection).or_else(|lost| {
+        let node = self.owner_of(key_slot(key));
+        let result = self.run(node, batch);
+        let connection = &mut self.nodes[node].connection;
+        let result = result.and_then(|reply| match reply.error() {
+            // A server closes the connection after a protocol error.
+            Some(_) => connection.try_call(&[b"PING"]).map(|_| reply),
+            None => Ok(reply),
+        });
+        result.or_else(|lost| {
             *connection = Connection::open(connection.address(), &self.access)
                 .map_err(|error| format!("{lost}, while sending the key '{}'. {error}", show(key)))?;
             if self.db != 0 {
@@ -290,13 +303,107 @@ impl Target {
         self.nodes[self.owner_of(key_slot(key))].describe_rejection(&show_key(self.db, key), error)
     }
 
+    /// Runs `batch` on a node that has nothing in flight. Returns the first error, or else the last reply.
+    fn run(&mut self, node: usize, batch: &Batch) -> ToolResult<Value> {
+        let mut replies = Vec::new();
+        self.send(node, batch)?;
+        self.receive(node, batch, &mut replies)?;
+        Ok(replies.into_iter().reduce(|a, b| if a.error().is_some() { a } else { b }).unwrap_or(Value::Nil))
+    }
+
+    /// Runs a command that must succeed.
+    fn call_on(&mut self, node: usize, args: &[&[u8]]) -> ToolResult<Value> {
+        let reply = self.run(node, &Batch::of(args))?;
+        self.nodes[node].connection.require_success(args, reply)
+    }
+
     fn send_batch(&mut self) -> ToolResult<()> {
         self.queued_bytes = 0;
-        for node in &mut self.nodes {
-            node.read_replies(&mut self.replies)?;
-            std::mem::swap(&mut node.queued, &mut node.in_flight);
-            node.connection.send_bytes(&node.in_flight.bytes)?;
+        for node in 0..self.nodes.len() {
+            let mut batch = std::mem::take(&mut self.nodes[node].in_flight);
+            self.judge_replies(node, &mut batch)?;
+            batch.clear();
+            std::mem::swap(&mut self.nodes[node].queued, &mut batch);
+            self.send(node, &batch)?;
+            self.nodes[node].in_flight = batch;
         }
+        Ok(())
+    }
+
+    fn judge_replies(&mut self, node: usize, batch: &mut Batch) -> ToolResult<()> {
+        let mut replies = Vec::new();
+        // An error reply explains why the server has closed the connection, so it comes first.
+        let received = self.receive(node, batch, &mut replies);
+        for (index, reply) in replies.into_iter().enumerate() {
+            if let Some(key) = batch.take_key(index) {
+                self.replies.keys.push(KeyReply { key, reply });
+            } else if let Some(error) = reply.error() {
+                return Err(self.nodes[node].describe_rejection(&batch.describe(index), error));
+            } else if let Value::Int(number) = reply {
+                self.replies.integer_sum = self.replies.integer_sum.wrapping_add(number.unsigned_abs());
+            }
+        }
+        received
+    }
+
+    /// Sends `batch` to a node that has nothing in flight.
+    fn send(&mut self, node: usize, batch: &Batch) -> ToolResult<()> {
+        if batch.len_bytes() == 0 {
+            return Ok(());
+        }
+        let TargetNode { connection, used_at_us, .. } = &mut self.nodes[node];
+        let idle = elapsed_since(std::mem::replace(used_at_us, boot_time_us()));
+        // A former primary may have stopped by now. Once a write is sent, its outcome would be unknown.
+        if self.follows_failovers
+            && idle >= CHECK_AFTER_IDLE
+            && connection.wait_for_input(Duration::from_micros(1)) != Ok(false)
+        {
+            let cause = format!("The target {} has closed the connection", connection.address());
+            self.reconnect(node, &cause, &mut Backoff::default())?;
+        }
+        self.nodes[node].connection.send_bytes(batch.bytes_from(0)).map_err(unknown_outcome)
+    }
+
+    /// Appends the replies for `batch`. The requests that a former primary refuses go to its successor.
+    fn receive(&mut self, node: usize, batch: &Batch, replies: &mut Vec<Value>) -> ToolResult<()> {
+        let mut backoff = Backoff::default();
+        loop {
+            let connection = &mut self.nodes[node].connection;
+            batch.read_replies(connection, replies).map_err(unknown_outcome)?;
+            let Some(first) = replies.iter().position(is_redirect).filter(|_| self.follows_failovers) else {
+                return Ok(());
+            };
+            let refused = replies.split_off(first);
+            let error = refused[0].error().unwrap_or_default();
+            let cause = format!("The target {} has refused a write: {error}", connection.address());
+            if !refused.iter().all(is_redirect) {
+                return Err(format!("{cause}. A later write has run, so the order is lost. {START_AGAIN}"));
+            }
+            self.reconnect(node, &cause, &mut backoff)?;
+            self.nodes[node].connection.send_bytes(batch.bytes_from(first)).map_err(unknown_outcome)?;
+        }
+    }
+
+    /// Connects to the successor of a node. Only a handover passes on `import-mode`, and it loses no write.
+    fn reconnect(&mut self, node: usize, cause: &str, backoff: &mut Backoff) -> ToolResult<()> {
+        let slot = self.first_slot_of(node).ok_or(cause)?;
+        let connect = || {
+            let mut connection = find_owner(&self.layout, slot, &self.access)?.connection;
+            if let Value::Error(error) = connection.try_call(IMPORT_SOURCE_ON).map_err(Fault::Temporary)? {
+                require_primary(&mut connection).map_err(Fault::Temporary)?;
+                return Err(Fault::Permanent(format!(
+                    "The primary {} may have expired or evicted keys, because import-mode was off there, as \
+                     after an unplanned failover ({error})",
+                    connection.address()
+                )));
+            }
+            connection.call(&[b"SELECT", self.db.to_string().as_bytes()]).map_err(Fault::Temporary)?;
+            Ok(connection)
+        };
+        let connection =
+            backoff.retry(connect).map_err(|fault| format!("{cause}. {}", fault.into_message()))?;
+        progress(&format!("{cause}. Resumed on {}.", connection.address()));
+        self.nodes[node].connection = connection;
         Ok(())
     }
 
@@ -318,6 +425,13 @@ impl Target {
     /// Waits until all queued commands are acknowledged, then returns the connections.
     pub(crate) fn connections(&mut self) -> ToolResult<impl Iterator<Item = &mut Connection>> {
         self.sync()?;
+        let follows_failovers = self.follows_failovers;
+        // The caller does not handle a failover that no write has revealed yet.
+        for node in (0..self.nodes.len()).filter(|_| follows_failovers) {
+            if let Err(cause) = require_primary(&mut self.nodes[node].connection) {
+                self.reconnect(node, &cause, &mut Backoff::default())?;
+            }
+        }
         Ok(self.nodes.iter_mut().map(|node| &mut node.connection))
     }
 
@@ -334,7 +448,8 @@ impl Target {
 
     /// Runs a command on the owner of `key`, after all queued commands.
     pub(crate) fn call(&mut self, key: &[u8], args: &[&[u8]]) -> ToolResult<Value> {
-        self.connection_for(key)?.call(args)
+        self.sync()?;
+        self.call_on(self.owner_of(key_slot(key)), args)
     }
 
     /// Runs `command` with each key as its last argument, in one pipeline for each primary. Returns the
@@ -365,7 +480,8 @@ impl Target {
 
     /// Runs a command on all primaries, after all queued commands.
     pub(crate) fn broadcast(&mut self, args: &[&[u8]]) -> ToolResult<()> {
-        self.connections()?.try_for_each(|connection| connection.call(args).map(drop))
+        self.sync()?;
+        (0..self.nodes.len()).try_for_each(|node| self.call_on(node, args).map(drop))
     }
 
     /// Selects a database. SELECT is not pipelined, because after a failure the following commands would
@@ -438,13 +554,29 @@ impl Target {
         Ok(())
     }
 
+    /// Lets these connections see expired keys, and follow the planned failovers of a cluster.
+    pub(super) fn become_import_source(&mut self) -> ToolResult<()> {
+        self.broadcast(IMPORT_SOURCE_ON)?;
+        self.follows_failovers = self.layout.is_cluster;
+        Ok(())
+    }
+
     /// Lets the target expire keys again. Opens new connections, because the existing ones may be broken.
     pub(crate) fn leave_import_mode(&mut self) -> ToolResult<()> {
-        let leave = |node: &TargetNode| {
-            let mut connection = Connection::open(node.connection.address(), &self.access)?;
-            connection.call(&[b"CONFIG", b"SET", b"import-mode", b"no"])
+        const LEAVE: &[&[u8]] = &[b"CONFIG", b"SET", b"import-mode", b"no"];
+        // A handover just before the command has passed the mode on.
+        let leave_on = |mut connection: Connection| {
+            connection.call(LEAVE).and_then(|_| require_primary(&mut connection))
         };
-        let nodes = self.nodes.iter().filter(|node| node.must_leave_import_mode);
+        let leave = |node: usize| {
+            Connection::open(self.address_of(node), &self.access).and_then(leave_on).or_else(|error| {
+                let slot = self.first_slot_of(node).ok_or(error)?;
+                let find = || find_owner(&self.layout, slot, &self.access);
+                let attempt = || leave_on(find()?.connection).map_err(Fault::Temporary);
+                Backoff::default().retry(attempt).map_err(Fault::into_reason)
+            })
+        };
+        let nodes = (0..self.nodes.len()).filter(|node| self.nodes[*node].must_leave_import_mode);
         let errors: Vec<String> = nodes.filter_map(|node| leave(node).err()).collect();
         if errors.is_empty() {
             return Ok(());
