@@ -63,7 +63,7 @@ fn undo_takes_only_the_shard_of_the_named_node() {
     write_timed_aof(&shell, &[(0, "SET a 1"), (30, "SET later 1")]);
     let to_a_time = undo("--yes --data-dir log --until 1600000020 --match a");
     assert!(shell.run(&to_a_time).contains("Nothing is missing on this shard"));
-    cluster.run(1, "SET a 2");
+    cluster.run(1, "SET a 0");
     for line in [undo("--yes"), to_a_time] {
         shell.fails(&line, "1 conflict");
     }
@@ -157,7 +157,7 @@ fn queue_that_exists_again_stops_the_undo_and_is_served_by_the_printed_command()
 /// Commands that create a key of each type, each with one that changes the key.
 const VALUES: [(&str, &str); 12] = [
     ("SET string a", "APPEND string b"),
-    ("SET integer 5", "INCR integer"),
+    ("SET integer 5", "DECR integer"),
     ("SET expiring a", "EXPIRE expiring 9999"),
     ("SET retyped a", "DEL retyped,RPUSH retyped a"),
     ("RPUSH list a b", "LMOVE list list LEFT RIGHT"),
@@ -186,7 +186,48 @@ fn key_of_any_type_is_a_conflict_only_with_other_contents_or_a_ttl() {
     shell.fails(&undo("--yes > plan"), "12 conflicts");
     let plan = shell.run("cat plan");
     assert!(plan.matches("' in database 0").count() == 10 && plan.contains("and 2 more"), "{plan}");
-    assert!(plan.contains("IDs from a counter") && !plan.contains("INCRBY"), "{plan}");
+    assert!(plan.contains("IDs from a counter") && plan.matches("was 5, is 4").count() == 3, "{plan}");
+}
+
+#[test]
+fn integer_string_that_has_grown_is_a_conflict_only_with_a_ttl_or_with_replace() {
+    let (shell, server) = (Shell::new(), start(HISTORY));
+    let (client, undo) = (&mut server.connect(), |rest| undo_line(server.port, rest));
+    run_all(client, "MSET id 5 lost 1,FLUSHALL,SET id 6,WAITAOF 1 0 0");
+    assert!(shell.run(&undo("--dry-run --replace --match id")).contains("was 5, is 6"));
+    assert!(shell.run(&undo("--yes")).ends_with("Restored 1 key. Kept 1 existing key.\n"));
+    client.line("EXPIRE id 9999");
+    shell.fails(&undo("--yes >&2"), "'id' in database 0: has a TTL");
+}
+
+#[test]
+#[ignore = "needs redis-cli"]
+fn printed_commands_raise_integers_in_hashes_and_json_and_three_that_had_a_ttl() {
+    let (shell, server) = (Shell::new(), start(HISTORY));
+    let (client, undo) = (&mut server.connect(), |rest| undo_line(server.port, rest));
+    let daily = |value| Vec::from_iter((1..=4).map(|day| format!("SET day:{day} {} EX 9999", value * day)));
+    run_all(client, r#"HSET seq it's 400 gone 900 grown 1,JSON.SET doc $ {"a.b":[{"n":300}]}"#);
+    run_all(client, &format!("{},FLUSHALL,{}", daily(10).join(","), daily(1).join(",")));
+    run_all(client, r#"HSET seq it's 1 grown 8,JSON.SET doc $ {"a.b":[{"n":2}]},WAITAOF 1 0 0"#);
+    let replace = shell.run(&undo("--dry-run --replace --match '*'"));
+    assert!(replace.contains("field 'grown': was 1, is 8") && replace.contains("LOWERS 1 "), "{replace}");
+    shell.fails(&undo("--yes > plan"), "2 conflicts");
+    let plan = shell.run("cat plan");
+    for text in ["field 'gone': was 900, is missing", r#"$["a.b"][0]["n"]: was 300, is 2"#, "was 40, is 4"] {
+        assert!(plan.contains(text) && !plan.contains("more"), "{plan}");
+    }
+    assert_eq!(shell.run("grep redis-cli plan | bash"), "400\n[300]\n900\n40\n30\n20\n");
+}
+
+#[test]
+fn excluded_key_is_named_if_it_has_gained_a_ttl_and_needs_no_worker() {
+    let (shell, server) = (Shell::new(), start(HISTORY));
+    let create = "MSET id:bad 1 id:fine 1,SET id:daily 1 EX 9999";
+    run_all(&mut server.connect(), &format!("{create},SET a 1,RPUSH queue job,FLUSHALL,{create}"));
+    run_all(&mut server.connect(), "EXPIRE id:bad 9999,WAITAOF 1 0 0");
+    let output = shell.run(&undo_line(server.port, "--yes --exclude 'id:*'"));
+    assert!(output.contains("PERSIST id:bad\n") && output.matches("PERSIST").count() == 1, "{output}");
+    assert!(output.contains("second server") && !output.contains("worker"), "{output}");
 }
 
 #[test]
@@ -236,7 +277,7 @@ fn lower_integers_are_listed_first_with_commands_that_raise_them() {
     run_all(client, &format!("{},SELECT 2,MSET lost 1 id[*] 100 nul\0 -5 higher 5,FLUSHALL", orders("old")));
     run_all(client, &format!("MSET id[*] 3 nul\0 -7 higher 6,SELECT 0,{},SELECT 2", orders("new")));
     client.line("WAITAOF 1 0 0");
-    shell.fails(&undo("--yes > plan"), "23 conflicts");
+    shell.fails(&undo("--yes > plan"), "22 conflicts");
     assert!(shell.run("cat plan").contains("now:\n    'id[*]' in database 2: was 100, is 3"));
     assert_eq!(client.line("EXISTS lost"), Reply::Int(0));
     let output = shell.run(&undo("--yes --skip-existing"));

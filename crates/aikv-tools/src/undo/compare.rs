@@ -1,5 +1,7 @@
 //! Compares recovered keys with those that the target has now, and decides which are conflicts.
 
+use super::Existing;
+use super::integers::{self, Fall};
 use crate::ToolResult;
 use crate::connection::Value;
 use crate::transfer::outcomes::Collection;
@@ -23,12 +25,15 @@ pub(super) struct OldKey {
     pub name: Vec<u8>,
     pub footprint: Footprint,
     pub collection: Option<Collection>,
+    has_ttl: bool,
     value: OldValue,
 }
 
 enum OldValue {
-    WithTtl,
-    TooLarge,
+    /// Left out by `--exclude`, so only a new TTL matters.
+    Excluded,
+    /// Too large, or with a TTL and without integers.
+    NotCompared,
     /// A payload like that of DUMP.
     Comparable(Vec<u8>),
 }
@@ -37,19 +42,18 @@ enum OldValue {
 #[derive(Clone, Copy)]
 pub(super) enum State {
     Missing,
-    /// The key exists. It was meant to expire, so its contents do not matter.
+    /// The key exists. It was meant to expire, so its contents are no conflict.
     HadTtl,
+    /// The old value has nothing that the current one lacks.
     Equal,
+    Excluded,
+    /// An excluded key that has gained a TTL.
+    ExcludedWithTtl,
     Conflict(Difference),
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Difference {
-    /// Both values are strings that hold integers.
-    Integer {
-        old: i64,
-        current: i64,
-    },
     Contents,
     Ttl,
     /// A value is too large, or cannot be read.
@@ -59,6 +63,7 @@ pub(super) enum Difference {
 pub(super) struct Compared {
     pub key: OldKey,
     pub state: State,
+    pub falls: Vec<Fall>,
 }
 
 /// Collects keys of the target's selected database, so that their commands can be pipelined.
@@ -70,45 +75,58 @@ pub(super) struct Pipeline {
 
 impl Pipeline {
     pub(super) fn push(&mut self, entry: &Entry) {
-        let (name, bytes) = (entry.key(), value::memory_bytes(entry));
-        let value = if entry.expiry().is_some() {
-            OldValue::WithTtl
-        } else if bytes > MAX_COMPARED_BYTES {
-            OldValue::TooLarge
-        } else {
-            OldValue::Comparable(dump::dump(entry, Compression::Off))
-        };
+        let bytes = value::memory_bytes(entry);
         self.bytes += bytes;
+        if bytes > MAX_COMPARED_BYTES || (entry.expiry().is_some() && integers::list(entry).is_empty()) {
+            self.add(entry, OldValue::NotCompared);
+        } else {
+            self.add(entry, OldValue::Comparable(dump::dump(entry, Compression::Off)));
+        }
+    }
+
+    pub(super) fn push_excluded(&mut self, entry: &Entry) {
+        if entry.expiry().is_none() {
+            self.add(entry, OldValue::Excluded);
+        }
+    }
+
+    fn add(&mut self, entry: &Entry, value: OldValue) {
         let (footprint, collection) = (Footprint::of(entry), Collection::of(entry));
-        self.keys.push(OldKey { name: name.to_vec(), footprint, collection, value });
+        let (name, has_ttl) = (entry.key().to_vec(), entry.expiry().is_some());
+        self.keys.push(OldKey { name, footprint, collection, has_ttl, value });
     }
 
     pub(super) fn is_full(&self) -> bool {
         self.keys.len() >= PIPELINE_KEYS || self.bytes >= PIPELINE_BYTES
     }
 
-    pub(super) fn compare(self, target: &mut Target) -> ToolResult<Vec<Compared>> {
+    pub(super) fn compare(self, existing: Existing, target: &mut Target) -> ToolResult<Vec<Compared>> {
         let ttls = target.call_for_each(&[b"PTTL"], self.keys.iter().map(|key| &key.name[..]))?;
         let mut results = Vec::with_capacity(self.keys.len());
         for (key, ttl) in self.keys.into_iter().zip(ttls) {
             let state = match (ttl, &key.value) {
+                (Value::Int(0..), OldValue::Excluded) => State::ExcludedWithTtl,
+                (_, OldValue::Excluded) => State::Excluded,
                 (Value::Error(error), _) => return Err(target.describe_rejected_key(&key.name, &error)),
                 (Value::Int(-2), _) => State::Missing,
-                (_, OldValue::WithTtl) => State::HadTtl,
+                _ if key.has_ttl => State::HadTtl,
                 (Value::Int(-1), _) => State::Conflict(Difference::Unknown),
                 _ => State::Conflict(Difference::Ttl),
             };
-            results.push(Compared { key, state });
+            results.push(Compared { key, state, falls: Vec::new() });
         }
-        compare_values(&mut results, target)?;
+        compare_values(&mut results, existing, target)?;
         Ok(results)
     }
 }
 
-/// Clears or explains each presumed conflict whose values are small enough.
-fn compare_values(results: &mut [Compared], target: &mut Target) -> ToolResult<()> {
+/// Clears or explains each presumed conflict whose values are small enough, and finds the fallen integers.
+fn compare_values(results: &mut [Compared], existing: Existing, target: &mut Target) -> ToolResult<()> {
     let suspects = Vec::from_iter(results.iter_mut().filter(|result| {
-        matches!((result.state, &result.key.value), (State::Conflict(_), OldValue::Comparable(_)))
+        matches!(
+            (result.state, &result.key.value),
+            (State::Conflict(_) | State::HadTtl, OldValue::Comparable(_))
+        )
     }));
     let sizes = target.call_for_each(&[b"MEMORY", b"USAGE"], names(&suspects))?;
     let (mut group, mut group_bytes) = (Vec::new(), 0);
@@ -122,31 +140,38 @@ fn compare_values(results: &mut [Compared], target: &mut Target) -> ToolResult<(
             _ => {}
         }
         if group_bytes >= PIPELINE_BYTES {
-            compare_dumps(std::mem::take(&mut group), target)?;
+            compare_dumps(std::mem::take(&mut group), existing, target)?;
             group_bytes = 0;
         }
     }
-    compare_dumps(group, target)
+    compare_dumps(group, existing, target)
 }
 
 fn names<'a>(suspects: &'a [&mut Compared]) -> impl Iterator<Item = &'a [u8]> {
     suspects.iter().map(|suspect| &suspect.key.name[..])
 }
 
-fn compare_dumps(suspects: Vec<&mut Compared>, target: &mut Target) -> ToolResult<()> {
+fn compare_dumps(suspects: Vec<&mut Compared>, existing: Existing, target: &mut Target) -> ToolResult<()> {
     let limits = EncodingLimits::from_config(&Config::default());
     let payloads = target.call_for_each(&[b"DUMP"], names(&suspects))?;
-    for (Compared { key, state }, payload) in suspects.into_iter().zip(payloads) {
+    for (Compared { key, state, falls }, payload) in suspects.into_iter().zip(payloads) {
         let OldValue::Comparable(old) = &key.value else { unreachable!("only these keys are suspects") };
         let difference = match payload {
             Value::Nil => {
                 *state = State::Missing;
                 continue;
             }
-            Value::Bytes(current) => find_difference(old, &current, &limits),
+            Value::Bytes(current) if *old == current => None,
+            Value::Bytes(current)
+                if let Some((old, new)) = decode(old, &limits).zip(decode(&current, &limits)) =>
+            {
+                *falls = integers::find_falls(&old, &new, existing);
+                has_changed(&old, &new, existing).then_some(Difference::Contents)
+            }
             _ => Some(Difference::Unknown),
         };
         match difference {
+            _ if key.has_ttl => {}
             Some(difference) => *state = State::Conflict(difference),
             None if matches!(state, State::Conflict(Difference::Ttl)) => {}
             None => *state = State::Equal,
@@ -162,23 +187,15 @@ fn decode(payload: &[u8], limits: &EncodingLimits) -> Option<Entry> {
     dump::restore(payload, b"", None, limits).ok()?
 }
 
-/// Returns `None` if two payloads have equal contents. Their bytes can still differ, by encoding or by order.
-fn find_difference(old: &[u8], current: &[u8], limits: &EncodingLimits) -> Option<Difference> {
-    if old == current {
-        return None;
-    }
-    let (Some(old), Some(current)) = (&decode(old, limits), &decode(current, limits)) else {
-        return Some(Difference::Unknown);
-    };
+/// Equal contents can have different payloads, by encoding or by order. An integer string that has grown and
+/// is kept counts as unchanged, because it hands out no ID twice.
+fn has_changed(old: &Entry, current: &Entry, existing: Existing) -> bool {
     if [old, current].map(value::entry_type) != [ValueType::String; 2] {
-        return (value_digest(old) != value_digest(current)).then_some(Difference::Contents);
+        return value_digest(old) != value_digest(current);
     }
-    // Two digests of a small string would take longer than the rest of its comparison.
-    if string::bytes(old, &mut Digits::default()) == string::bytes(current, &mut Digits::default()) {
-        return None;
+    match (string::as_int(old), string::as_int(current)) {
+        (Some(old), Some(current)) if existing != Existing::Replace => current < old,
+        // Two digests of a small string would take longer than the rest of its comparison.
+        _ => string::bytes(old, &mut Digits::default()) != string::bytes(current, &mut Digits::default()),
     }
-    Some(match (string::as_int(old), string::as_int(current)) {
-        (Some(old), Some(current)) => Difference::Integer { old, current },
-        _ => Difference::Contents,
-    })
 }

@@ -3,6 +3,7 @@
 mod compare;
 mod conflicts;
 mod data_dir;
+mod integers;
 mod survey;
 
 use crate::command_line::{self, Endpoint, flag, option};
@@ -48,7 +49,8 @@ A time needs --match. In a sharded cluster, run the undo once for each shard. St
 for each, because a counter on one shard can hand out the IDs of records on another.
 
 A conflict is a key that had no TTL, and now exists with other contents or with a TTL. The undo stops
-at a conflict, unless it has --skip-existing or --replace.
+at a conflict, unless it has --skip-existing or --replace. A string that has only been incremented is
+no conflict.
 
 Do not restore a job queue that is in use: jobs can get lost or run twice. Exclude all of its keys,
 counters included, as the last examples do for Celery, BullMQ, Dramatiq and RQ. The undo then prints
@@ -395,7 +397,7 @@ impl Undo {
             report("To read the keys that were NOT restored, start a second server as the same user:");
             report(&self.second_server(&shell_word(self.recovered.path())));
         }
-        if excluded > 0 {
+        if survey.total(|keys| keys.excluded_queues) > 0 {
             report(DRAIN_STEPS);
         }
     }

@@ -2,7 +2,7 @@
 
 use super::Existing;
 use super::compare::{Compared, Pipeline, State};
-use super::conflicts::{Conflict, Conflicts};
+use super::conflicts::{Conflicts, KeyOnTarget};
 use crate::transfer::outcomes::{KeyId, Outcomes};
 use crate::transfer::room::Room;
 use crate::transfer::selection::Selection;
@@ -14,16 +14,19 @@ use aikv_db::value::Entry;
 use aikv_sys::clock::Clock;
 use aikv_sys::util::hash_slot::key_slot;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::mem::take;
 
 /// Numbers of keys.
 #[derive(Default)]
 pub(super) struct Counts {
     pub missing: u64,
     pub existing: u64,
-    /// The existing keys that still have their old contents, and no TTL.
+    /// The existing keys that have their old contents or a higher integer, and no TTL.
     pub equal: u64,
     /// Left out by `--exclude`.
     pub excluded: u64,
+    /// The excluded keys of a type from which workers take jobs.
+    pub excluded_queues: u64,
     /// Left out by `--match`.
     pub unmatched: u64,
 }
@@ -31,6 +34,7 @@ pub(super) struct Counts {
 #[derive(Default)]
 pub(super) struct Survey {
     databases: BTreeMap<u64, Counts>,
+    existing: Existing,
     pipeline: Pipeline,
     conflicts: Conflicts,
     /// The existing keys that had a TTL.
@@ -57,7 +61,7 @@ impl Survey {
         target: &mut Target,
     ) -> ToolResult<Survey> {
         let (rooms, conflicts) = (Room::fetch_all(target)?, Conflicts::new(existing));
-        let mut survey = Survey { rooms, conflicts, ..Survey::default() };
+        let mut survey = Survey { existing, rooms, conflicts, ..Survey::default() };
         let (now_ms, mut has_definitions) = (Clock::real().wall_ms(), false);
         file.read(&selection.without_patterns(), &mut |item| {
             match item {
@@ -89,6 +93,8 @@ impl Survey {
             counts.unmatched += 1;
         } else if selection.is_excluded(entry.key()) {
             counts.excluded += 1;
+            counts.excluded_queues += u64::from(Item::Key { db, entry }.can_be_queue());
+            self.pipeline.push_excluded(entry);
         } else {
             self.pipeline.push(entry);
         }
@@ -97,28 +103,26 @@ impl Survey {
 
     fn run_pipeline(&mut self, target: &mut Target) -> ToolResult<()> {
         let db = target.selected_db();
-        for Compared { key, state } in std::mem::take(&mut self.pipeline).compare(target)? {
+        for Compared { key, state, falls } in take(&mut self.pipeline).compare(self.existing, target)? {
             let counts = self.databases.entry(db).or_default();
             let owner = target.owner_of(key_slot(&key.name));
-            self.owners.insert(owner);
+            let on_target =
+                KeyOnTarget { db, name: key.name.clone(), owner: target.address_of(owner).clone() };
+            self.conflicts.add(on_target, state, falls);
             match state {
+                State::Excluded | State::ExcludedWithTtl => continue,
                 State::Missing => {
                     counts.missing += 1;
                     self.rooms[owner].add(db, key.footprint);
-                    continue;
                 }
                 State::HadTtl => self.with_ttl.record_skipped(db, &key.name, key.collection),
-                State::Equal => {
-                    counts.equal += 1;
+                State::Equal | State::Conflict(_) => {
+                    counts.equal += u64::from(matches!(state, State::Equal));
                     self.compared.insert(KeyId::new(db, &key.name));
-                }
-                State::Conflict(difference) => {
-                    self.compared.insert(KeyId::new(db, &key.name));
-                    let owner = target.address_of(owner).clone();
-                    self.conflicts.add(Conflict { db, name: key.name, difference, owner });
                 }
             }
-            counts.existing += 1;
+            counts.existing += u64::from(!matches!(state, State::Missing));
+            self.owners.insert(owner);
         }
         Ok(())
     }
