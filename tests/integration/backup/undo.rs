@@ -582,6 +582,7 @@ const NODE_ENTRIES: &[&str] = &[
     "pfcount missing",
     "replconf GETACK *",
     "replconf GETACK aikv-acl-user name on",
+    "replconf GETACK aikv-acl-counts 1 1",
     "replconf GETACK aikv-options maxmemory 1",
     "replconf GETACK aikv-handover 1 node",
     "replconf GETACK aikv-import-mode",

@@ -54,7 +54,7 @@ fn cluster_grows_shrinks_and_rotates_as_written() {
             machines.run(machine, start);
         }
         assert!(machines.reports(node(5, 7000), "ACL USERS", "app"));
-        assert!(machines.reports(node(5, 7000), "INFO memory", "maxmemory_percent:75"));
+        assert!(machines.reports(node(5, 7000), "INFO memory", "maxmemory_percent:35"));
         machines.run(1, &format!("{rebalance} --dry-run"));
         assert_output("Add a shard", &machines.run(1, rebalance));
         wait_for_groups(machines, 4, " slots=4096 ");
