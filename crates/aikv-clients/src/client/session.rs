@@ -91,6 +91,7 @@ impl<'de> Deserialize<'de> for Binary {
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct FlagsRecord {
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     is_import_source: bool,
     no_evict: bool,
     no_touch: bool,
