@@ -113,7 +113,9 @@ impl ClusterState {
     pub(crate) fn update_quorum_durability(&mut self, ctx: &mut ClusterCtx<'_>) {
         let needs_quorum = ctx.config.cluster_write_acks == WriteAcks::Quorum;
         self.raft_status.has_local_acks.store(!needs_quorum, Ordering::Relaxed);
-        ctx.repl_stream.set_quorum_required(needs_quorum && self.shard.sink().is_some());
+        let is_required = needs_quorum && self.shard.sink().is_some();
+        ctx.repl_stream.set_quorum_required(is_required);
+        self.set_holding_messages(is_required && ctx.config.is_ha_mode());
     }
 
     /// Schedules the deletion of keys in slots that have migrated to another shard. A previous primary may

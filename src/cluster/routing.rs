@@ -100,6 +100,9 @@ fn slot_of<'a>(calls: impl Iterator<Item = Call<'a>>) -> KeySlots {
             found = args.try_get(index).map(key_slot);
             continue;
         }
+        if command.has_flag(Flags::NOT_ROUTED) {
+            continue;
+        }
         keys.clear();
         // Ignore malformed arguments here. The command itself rejects them.
         find_keys(command.spec, &args, &mut keys);
@@ -337,11 +340,11 @@ impl Router<'_> {
             self.check_cluster_state(access).and_then(|()| self.check_slot_owner(request, slot, access));
         if result.is_ok() && self.needs_read_round(request) {
             let (client, rounds) = (request.client, self.read_rounds);
-            if self.node.is_moving_away(slot) {
-                // After MOVED, a client would reload its slot map and then ask a replica again.
-                result = Err(self.redirect_to_primary(RouteError::Ask, client, slot));
-            } else if self.config.cluster_write_acks == WriteAcks::Local || rounds.has_timed_out() {
-                result = Err(self.redirect_to_primary(RouteError::Moved, client, slot));
+            if self.node.is_moving_away(slot)
+                || self.config.cluster_write_acks == WriteAcks::Local
+                || rounds.has_timed_out()
+            {
+                result = Err(self.pass_read_to_primary(client, slot));
             } else if !rounds.confirms(client, self.node, self.lifecycle) {
                 return Err(Rejection::Wait(WaitCause::ReadIndex));
             }
@@ -490,11 +493,19 @@ impl Router<'_> {
         if is_replica_read && is_stale && !self.config.cluster_allow_reads_when_down {
             return Err(RouteError::ClusterDown);
         }
-        // A stale replica gets here only with `cluster-allow-reads-when-down`, and then serves data of any
-        // age.
-        let may_read = matches!(access, SlotAccess::Channel)
-            || (is_replica_read && (is_stale || self.node.has_caught_up()));
-        if may_read { Ok(()) } else { Err(self.redirect_to_primary(RouteError::Moved, client, slot)) }
+        match access {
+            SlotAccess::Channel => Ok(()),
+            _ if !is_replica_read => Err(self.redirect_to_primary(RouteError::Moved, client, slot)),
+            // A stale replica gets here only with `cluster-allow-reads-when-down`, and then serves data of
+            // any age.
+            _ if is_stale || self.node.has_caught_up() => Ok(()),
+            _ => Err(self.pass_read_to_primary(client, slot)),
+        }
+    }
+
+    /// Redirects a READONLY read. After MOVED, a client would reload its slot map and ask a replica again.
+    fn pass_read_to_primary(&self, client: &Client, slot: u16) -> RouteError<'_> {
+        self.redirect_to_primary(RouteError::Ask, client, slot)
     }
 
     /// Returns a redirect of the given kind from a replica to its primary.

@@ -1,6 +1,7 @@
 //! The state of a planned leader change in HA mode, during which the sessions of the service port move to
 //! the next leader. The steps are in `server::cluster::sessions`.
 
+use aikv_clients::tracking::Redirect;
 use aikv_cluster::ids::{NodeId, Term};
 use aikv_cluster::timing::Timing;
 use aikv_sys::clock::MonoMs;
@@ -41,6 +42,8 @@ pub(crate) struct SessionPause {
     pub progress_at: MonoMs,
     /// The term of a leadership transfer that starts when the pause ends.
     pub next_transfer: Option<Term>,
+    /// The redirects whose targets have arrived.
+    pub redirects: Vec<Redirect>,
 }
 
 impl SessionPause {

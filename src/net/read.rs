@@ -14,8 +14,8 @@ use crate::server::exec::request::BatchResult;
 use aikv_clients::client::{Client, ClientRole, DebugMode};
 use aikv_db::client_id::ClientIndex;
 
-/// Maximum bytes read from one connection per iteration, as in Redis. The rest waits in the socket, which
-/// slows down the sender.
+/// Maximum bytes per read from a client, as in Redis. The rest waits in the socket, which slows down the
+/// sender.
 pub(super) const READ_BUDGET: usize = 16 * 1024;
 /// Once an iteration has read this many bytes, the remaining clients wait for the next one. A replica or
 /// subscriber is sent only what its socket takes at the end of an iteration, a few MiB at most. With more
@@ -25,9 +25,9 @@ const ITERATION_READ_BUDGET: usize = 1024 * 1024;
 const PRIMARY_READ_BUDGET: usize = 256 * 1024;
 pub(super) const BATCH_BUFFERS_BYTES: usize = BATCH_READ_BYTES * PREFETCH_CLIENTS;
 
-/// Returns true if the client has requests left that may run without another visit to its connection.
-fn is_pipeline(client: &Client) -> bool {
-    client.role == ClientRole::Normal && client.debug == DebugMode::Off && client.query_buf.has_more()
+/// Returns true if the client's requests may run without another visit to its connection.
+fn can_continue(client: &Client) -> bool {
+    client.role == ClientRole::Normal && client.debug == DebugMode::Off && client.blocked.is_none()
 }
 
 /// A blocked client is still read, to detect a disconnect.
@@ -73,19 +73,38 @@ impl<H: Host> Reactor<H> {
     /// `start_ns`. With one batch per iteration, a few slow requests would slow a pipeline far more than in
     /// Redis, which runs all that it has read. The clients are on the next ready list already.
     fn continue_pipelines(&mut self, start_ns: u64) {
-        let (server, pipelines_ns) = (&mut self.server, std::mem::take(&mut self.pipelines_ns));
+        let (server, pipelines_ns) = (&self.server, std::mem::take(&mut self.pipelines_ns));
         let others_ns = (server.time.now.mono_ns - start_ns).saturating_sub(pipelines_ns);
         let deadline_ns = server.time.now.mono_ns + others_ns;
-        while !self.pipelines.is_empty() {
-            self.pipelines.retain(|index| {
-                server.time.clock.mono_ns() < deadline_ns
-                    && server
-                        .clients
-                        .get(*index)
-                        .is_some_and(|it| is_pipeline(it) && !it.has_delayed_requests())
-                    && server.process_input(*index) == BatchResult::More
-            });
+        let mut pipelines = std::mem::take(&mut self.pipelines);
+        while !pipelines.is_empty() {
+            pipelines
+                .retain(|it| self.server.time.clock.mono_ns() < deadline_ns && self.continue_pipeline(*it));
         }
+        self.pipelines = pipelines;
+    }
+
+    /// Runs one more batch, after another read if necessary. Returns false if the client cannot continue.
+    fn continue_pipeline(&mut self, index: ClientIndex) -> bool {
+        let client =
+            self.server.clients.get(index).filter(|it| can_continue(it) && !it.has_delayed_requests());
+        let Some(client) = client else { return false };
+        if client.query_buf.has_more() {
+            return self.server.process_input(index) == BatchResult::More || self.has_unread_requests(index);
+        }
+        if !self.has_unread_requests(index) {
+            return false;
+        }
+        self.read_client(index);
+        self.serve_client(index)
+    }
+
+    /// Returns true if a client of the main thread has more in its socket, and this iteration may read it.
+    fn has_unread_requests(&self, index: ClientIndex) -> bool {
+        let is_idle = |it: &Client| wants_input(it) && !it.is_paused() && !self.is_reading_big_arg(index);
+        self.read_budget_left > 0
+            && self.connections.get(index).is_some_and(|it| it.is_readable())
+            && self.server.clients.get(index).is_some_and(is_idle)
     }
 
     /// Reads and applies more of the primary's input, in proportion to the requests of this iteration. The
@@ -149,7 +168,8 @@ impl<H: Host> Reactor<H> {
 
     /// Queues a client for [`Reactor::continue_pipelines`] if its batch since `start_ns` has left requests.
     pub(super) fn note_pipeline(&mut self, index: ClientIndex, start_ns: u64) {
-        if self.server.clients.get(index).is_some_and(is_pipeline) {
+        let has_requests = |client: &Client| client.query_buf.has_more() || self.has_unread_requests(index);
+        if self.server.clients.get(index).is_some_and(|client| can_continue(client) && has_requests(client)) {
             self.pipelines.push(index);
             self.pipelines_ns += self.server.time.now.mono_ns - start_ns;
         }

@@ -152,6 +152,7 @@ impl Server {
 
     /// Removes a client, and every reference to it, after its connection has been closed.
     pub fn on_connection_closed(&mut self, index: ClientIndex) {
+        self.on_client_ending(index);
         let Some(mut client) = self.clients.check_out(index) else { return };
         log::limited!(Debug, "closed connections", "Closed connection from {}", client.conn.addr);
         self.clear_blocked_state(&mut client);

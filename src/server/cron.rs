@@ -54,6 +54,7 @@ const JOBS: &[CronJob] = &[
     (100, |server| server.waits().resume_postponed_clients()),
     (100, Server::check_session_pause),
     (100, Server::reader_port_cron),
+    (100, Server::release_clients_if_cut_off),
     (100, |server| server.if_node(|node, ctx| node.settings_cron(ctx))),
     (100, |server| server.if_node(|node, _| node.replay_cron())),
     (1000, |server| server.if_node(|node, ctx| node.replica_migration_cron(ctx))),
@@ -84,6 +85,8 @@ pub(crate) struct CronState {
     pub runs: u64,
     /// The last result of [`Server::warn_if_exposed`].
     pub(super) is_exposed: bool,
+    /// The last result of [`Server::release_clients_if_cut_off`].
+    pub(super) is_cut_off: bool,
     pub(super) snapshot_pacing: ScanPacing,
     pub(super) scheduler: Scheduler,
     /// When a cluster node last reported to its Raft thread that it is not stuck.

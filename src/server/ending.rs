@@ -179,6 +179,7 @@ impl Server {
             Ending::Run => self.clients.end_backpressure(index),
             Ending::Wait => self.clients.probe_after_eof(index),
             Ending::Flush => {
+                self.on_client_ending(index);
                 let mut client = self.clients.check_out(index).expect("the client was just found");
                 // A health check with `nc` closes only its sending side, and reads on.
                 if let Some(BlockReason::Waiting(ticket)) = client.blocked.as_deref()

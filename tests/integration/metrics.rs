@@ -377,6 +377,7 @@ fn hotkeys_and_info_bigkeys_report_expected_keys() {
     assert_eq!(client.line("HOTKEYS STOP"), Reply::Nil);
     assert!(matches!(client.line("HOTKEYS START METRICS 2 CPU"), Reply::Error(_)));
     assert_eq!(client.line("HOTKEYS START METRICS 2 CPU NET COUNT 2"), Reply::Text("OK".to_owned()));
+    assert!(client.line("INFO").text().contains("# Hotkeys\r\nhotkeys-tracking-active:1\r\n\r\n"));
     for i in 0..3000 {
         client.line(if i % 3 == 0 { "GET cold" } else { "SET hot value" });
         client.line(&format!("GET other:{i}"));

@@ -217,6 +217,16 @@ fn client_reply_between_busy_scripts_takes_effect_after_exec() {
 }
 
 #[test]
+fn client_reply_in_a_transaction_affects_only_the_later_replies() {
+    let server = start_untouched(&[]);
+    let mut client = server.connect();
+    let queued = "+OK\r\n+QUEUED\r\n+QUEUED\r\n+QUEUED\r\n";
+    client.assert_reply(b"MULTI\r\nINCR a\r\nCLIENT REPLY OFF\r\nINCR a\r\n", queued);
+    client.assert_reply(b"EXEC\r\nMULTI\r\nINCR a\r\nCLIENT REPLY ON\r\nINCR a\r\n", "*3\r\n:1\r\n");
+    client.assert_reply(b"EXEC\r\n", "+OK\r\n:4\r\n");
+}
+
+#[test]
 fn sync_ends_monitoring() {
     let server = start_untouched(&["--repl-diskless-sync", "no"]);
     let (mut replica, mut writer) = (server.connect(), server.connect());

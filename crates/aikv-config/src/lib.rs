@@ -130,6 +130,17 @@ impl Display for SetError {
     }
 }
 
+/// The sensitive options that `CONFIG GET *` shows. Exporters publish that list, and hide only the passwords
+/// that Redis has.
+const SECRETS_IN_FULL_LIST: [&str; 6] = [
+    "requirepass",
+    "masterauth",
+    "masteruser",
+    "primaryuser",
+    "tls-key-file-pass",
+    "tls-client-key-file-pass",
+];
+
 impl Config {
     /// Returns true if the server keeps an AOF. On a cluster node, the Raft WAL takes its place.
     pub fn writes_aof(&self) -> bool {
@@ -316,9 +327,13 @@ impl Config {
     pub fn get_bytes(&self, patterns: &[&[u8]]) -> Vec<(&'static str, Vec<u8>)> {
         let is_glob = |pattern: &&[u8]| pattern.iter().any(|byte| b"*?[".contains(byte));
         let (globs, names): (Vec<&[u8]>, Vec<&[u8]>) = patterns.iter().copied().partition(is_glob);
-        let is_match = |name: &str, hidden: bool| {
+        let is_match = |name: &str, option: &OptionSpec| {
+            let is_unknown_secret = option.has(SENSITIVE) && !SECRETS_IN_FULL_LIST.contains(&name);
+            let selects = |glob: &&[u8]| {
+                matches(glob, name.as_bytes(), Case::Insensitive) && !(is_unknown_secret && *glob == b"*")
+            };
             names.iter().any(|wanted| wanted.eq_ignore_ascii_case(name.as_bytes()))
-                || !hidden && globs.iter().any(|glob| matches(glob, name.as_bytes(), Case::Insensitive))
+                || !option.has(HIDDEN) && globs.iter().any(selects)
         };
         let candidates = match patterns {
             [name] if globs.is_empty() => lookup(name).map(std::slice::from_ref).unwrap_or_default(),
@@ -326,7 +341,7 @@ impl Config {
         };
         let mut found = Vec::new();
         for option in candidates {
-            for name in option.names().filter(|name| is_match(name, option.has(HIDDEN))) {
+            for name in option.names().filter(|name| is_match(name, option)) {
                 found.push((name, option.value(self).bytes()));
             }
         }
@@ -569,6 +584,16 @@ mod tests {
             error.to_string(),
             "CONFIG SET failed (possibly related to argument 'dir') - No such file or directory"
         );
+    }
+
+    #[test]
+    fn full_list_has_only_the_passwords_that_redis_has() {
+        let config = Config::default();
+        let has = |pattern: &str, name| config.get_bytes(&[pattern.as_bytes()]).iter().any(|it| it.0 == name);
+        for name in ["metrics-password", "second-password", "primaryauth", "tls-alt-key-file-pass"] {
+            assert!(!has("*", name) && has(name, name), "{name}");
+        }
+        assert!(has("*", "requirepass") && has("*", "masterauth") && has("primary*", "primaryauth"));
     }
 
     #[test]

@@ -77,11 +77,14 @@ pub struct OptionSources {
     pub is_dir_explicit: bool,
     /// True if `history-max-size` was given, at startup or by CONFIG SET. Only then does 0 delete a history.
     pub is_history_size_explicit: bool,
+    /// True if `appendonly` was given, at startup or by CONFIG SET.
+    pub is_appendonly_explicit: bool,
 }
 
 impl OptionSources {
     pub(super) fn record(&mut self, option: &OptionSpec) {
         self.is_history_size_explicit |= option.name == "history-max-size";
+        self.is_appendonly_explicit |= option.name == "appendonly";
     }
 }
 

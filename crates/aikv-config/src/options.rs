@@ -200,6 +200,7 @@ options_with_ignored! {
         "sanitize-dump-payload" sanitize_dump_payload: SanitizeDumpPayload = SanitizeDumpPayload::No, OneOf,
             MODIFIABLE, scope: Scope::Cluster;
         /// Log every write to the append-only file (AOF).
+        /// A cluster node always has a log. There, only an explicit `no` hides it from INFO and WAITAOF.
         "appendonly" appendonly: bool = false, YesNo, MODIFIABLE | DENY_LOADING, apply: ApplyHook::Appendonly;
         /// If `appendonly` is not set, continue an AOF that AiKv has written. If the RDB file is from another
         /// server or a backup, load that instead, and move the AOF aside. The container image sets this.

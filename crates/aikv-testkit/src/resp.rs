@@ -127,7 +127,7 @@ impl Reply {
     /// Parses the reply at the start of `input` and advances past it. Returns `None` if it is incomplete.
     ///
     /// # Panics
-    /// Panics if the input is not RESP2.
+    /// Panics at a type of RESP3 other than a null, a push or a map. Those two become arrays.
     pub fn parse(input: &mut &[u8]) -> Option<Reply> {
         let token = Token::parse(input);
         assert!(token != Err(ParseError::Malformed), "malformed reply: {}", input.escape_ascii());
@@ -139,7 +139,11 @@ impl Reply {
             b':' => Reply::Int(number),
             b'$' | b'*' if number < 0 => Reply::Nil,
             b'$' => Reply::Text(text.into_owned()),
-            b'*' => Reply::Array((0..number).map(|_| Reply::parse(input)).collect::<Option<_>>()?),
+            b'*' | b'>' | b'%' => {
+                let len = if kind == b'%' { 2 * number } else { number };
+                Reply::Array((0..len).map(|_| Reply::parse(input)).collect::<Option<_>>()?)
+            }
+            b'_' => Reply::Nil,
             _ => panic!("unexpected RESP type {}", char::from(kind)),
         })
     }

@@ -119,7 +119,7 @@ impl Cluster {
         ctx: &ClusterCtx<'_>,
         call: ClusterCall,
         continuation: Continuation,
-    ) {
+    ) -> &mut Gather {
         let (id, max_bytes) = (GatherId(self.expect_node().random_id()), ctx.budget.memory_limit());
         let timing = self.expect_node().raft_status.timing();
         let gather = if let Continuation::Reply(audience, _) = continuation {
@@ -134,7 +134,8 @@ impl Cluster {
             )
         };
         let memory = TemporaryMemory::default();
-        self.fan_out.coordinations.insert(id, Coordination { call, gather, continuation, memory });
+        let coordination = Coordination { call, gather, continuation, memory };
+        &mut self.fan_out.coordinations.entry(id).or_insert(coordination).gather
     }
 
     pub(super) fn on_shard_response(&mut self, now: MonoMs, message: FanOutMessage) {

@@ -70,7 +70,7 @@ impl Cluster {
             Err(error) => return Some(Completion::Error(error)),
             Ok(Draft { reply, change: None }) => return Some(Completion::Reply(reply)),
             Ok(_) if call.command.spec.cluster_scope.shard_handler(&call.args.as_args()).is_some() => {
-                self.start_gather(ctx, call, Continuation::Define)
+                self.start_gather(ctx, call, Continuation::Define);
             }
             Ok(Draft { reply, change: Some(change) }) => {
                 node.propose_definitions(ProposedChange { call, reply, conflicts: 0 }, change)

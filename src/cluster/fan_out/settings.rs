@@ -25,6 +25,10 @@ use aikv_db::resp::{Args, Reply};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
+/// How long a change of options waits for a silent node. Frameworks set options at their start, and give up
+/// after two seconds. A change of users waits longer, because it may revoke an access.
+const OPTIONS_SILENCE_TIMEOUT_MS: u64 = 750;
+
 /// How to change one node while the cluster has no quorum.
 const EMERGENCY_STEPS: &str = "To change only this node, first run CONFIG SET cluster-wide-settings no \
     cluster-ignore-replicated-acl yes. Repeat a change of a user cluster-wide before you turn the second \
@@ -254,9 +258,14 @@ impl Cluster {
     }
 
     /// Delays the reply to a committed command until the other nodes have put it into effect.
-    pub(crate) fn confirm_settings(&mut self, ctx: &ClusterCtx<'_>, call: ClusterCall, reply: Vec<u8>) {
-        let revision = self.expect_node().topology().settings.revision();
-        self.start_gather(ctx, call, Continuation::Reply(Audience::Settings(revision), reply));
+    pub(crate) fn confirm_settings(&mut self, ctx: &ClusterCtx<'_>, call: ClusterCall, draft: &Draft) {
+        let mut reply = Reply::new(call.proto);
+        draft.write_reply(&mut reply);
+        let audience = Audience::Settings(self.expect_node().topology().settings.revision());
+        let gather = self.start_gather(ctx, call, Continuation::Reply(audience, reply.take()));
+        if !draft.options.is_empty() && draft.users.records.is_empty() && draft.requirepass.is_none() {
+            gather.set_silence_timeout(OPTIONS_SILENCE_TIMEOUT_MS);
+        }
     }
 
     /// Returns true if the client waits for the result of its change of the settings.

@@ -104,8 +104,7 @@ impl ClusterState {
         self.routing.set_import_cutover_pending(false);
     }
 
-    /// Deletes all keys in `slots` without propagating. For client tracking and WATCH, this counts as a flush
-    /// of the database.
+    /// Deletes all keys in `slots` without propagating. For WATCH, this counts as a flush of the database.
     pub(crate) fn delete_slot_keys(&mut self, ctx: &mut ClusterCtx<'_>, slots: &[u16]) {
         ctx.search.sync(ctx.keyspace);
         for slot in slots {
@@ -113,7 +112,7 @@ impl ClusterState {
             ctx.keyspace.drop_slot(0, *slot);
             ctx.keyspace.record_keyless_writes(key_count);
         }
-        ctx.keyspace.changes.record_db_change(KeyspaceChange::Trim);
+        ctx.keyspace.changes.record_db_change(KeyspaceChange::Trim(slots.into()));
         ctx.search.sweep_all();
     }
 }

@@ -3,14 +3,17 @@
 //! "The reader port" in `docs/design/high-availability.md`.
 
 use super::ClusterState;
+use crate::cluster::ClusterCtx;
 use aikv_clients::pubsub::SubscriptionKind;
 use aikv_cluster::ids::Term;
 use aikv_cluster::message::{MessageBatch, PublishedMessage, StreamPosition};
 use aikv_cluster::multi_raft::ClusterRequest;
 use aikv_config::Config;
 use aikv_db::budget::scale_buffer;
+use aikv_db::propagation::ReplOffset;
 use aikv_sys::alloc::ledger::{Buffer, BufferMemory};
 use bytes::Bytes;
+use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
 
 /// A batch exceeds this size only if it has a single message.
@@ -27,12 +30,26 @@ pub(super) struct MessageState {
     open_batch: Buffer,
     open_count: u64,
     is_sharded: bool,
-    /// The bytes in the batches since the last [`ClusterEvent::MessagesForwarded`].
+    /// Whether batches wait for the commit of earlier writes, so that a follower's reader sees those writes.
+    is_holding: bool,
+    held: VecDeque<HeldBatch>,
+    /// The bytes in `held`, and in the batches sent since the last [`ClusterEvent::MessagesForwarded`].
     ///
     /// [`ClusterEvent::MessagesForwarded`]: aikv_cluster::multi_raft::ClusterEvent::MessagesForwarded
     unconfirmed_bytes: usize,
+    is_confirmation_requested: bool,
     /// The end of the last batch that a leader has sent, be it this node or another one.
     position: Option<StreamPosition>,
+}
+
+struct HeldBatch {
+    batch: MessageBatch,
+    /// The offset that must be committed. `None` until the transaction or script has logged its writes.
+    after: Option<ReplOffset>,
+}
+
+fn counted_bytes(batch: &MessageBatch) -> usize {
+    batch.bytes.len() + MessageBatch::OVERHEAD_BYTES
 }
 
 /// Whether a node has received all messages of the leaders before a batch.
@@ -86,24 +103,68 @@ impl ClusterState {
         }
     }
 
-    /// Moves the open batch to the outbox.
+    /// Closes the open batch, and sends or holds it.
     pub(super) fn flush_messages(&mut self) {
         if self.messages.open_count == 0 {
             return;
         }
-        let (count, was_full) = (std::mem::take(&mut self.messages.open_count), self.must_publishers_wait());
+        let count = std::mem::take(&mut self.messages.open_count);
         let position = self.own_position().map(|position| {
             position.count += count;
             *position
         });
         let bytes = Bytes::from(std::mem::take(&mut self.messages.open_batch));
-        self.messages.unconfirmed_bytes += bytes.len() + MessageBatch::OVERHEAD_BYTES;
         let bytes = BufferMemory::share(bytes, MessageBatch::OVERHEAD_BYTES);
-        let is_sharded = self.messages.is_sharded;
-        self.send(ClusterRequest::Publish(MessageBatch { is_sharded, position, count, bytes }));
-        if self.must_publishers_wait() && !was_full {
+        self.submit_batch(MessageBatch { is_sharded: self.messages.is_sharded, position, count, bytes });
+    }
+
+    fn submit_batch(&mut self, batch: MessageBatch) {
+        let state = &mut self.messages;
+        state.unconfirmed_bytes += counted_bytes(&batch);
+        if state.held.is_empty() && (!state.is_holding || batch.count == 0) {
+            self.send_batch(batch);
+        } else {
+            state.held.push_back(HeldBatch { batch, after: None });
+        }
+    }
+
+    fn send_batch(&mut self, batch: MessageBatch) {
+        self.send(ClusterRequest::Publish(batch));
+        self.confirm_messages_if_full();
+    }
+
+    fn confirm_messages_if_full(&mut self) {
+        if self.must_publishers_wait()
+            && !std::mem::replace(&mut self.messages.is_confirmation_requested, true)
+        {
             self.send(ClusterRequest::ConfirmMessages);
         }
+    }
+
+    pub(in crate::cluster) fn set_holding_messages(&mut self, is_holding: bool) {
+        self.messages.is_holding = is_holding;
+    }
+
+    /// Sends the held batches whose preceding writes have been committed.
+    pub(crate) fn release_messages(&mut self, ctx: &mut ClusterCtx<'_>) {
+        self.flush_messages();
+        let Some(sink) = self.shard.sink().filter(|_| !self.messages.held.is_empty()) else { return };
+        if !ctx.is_script_suspended {
+            for held in self.messages.held.iter_mut().rev().take_while(|held| held.after.is_none()) {
+                held.after = Some(ctx.repl_stream.end_offset());
+            }
+        }
+        let committed = ctx.repl_stream.fsynced_offset(sink);
+        let is_due = |held: &mut HeldBatch| held.after.is_some_and(|offset| offset <= committed);
+        while let Some(held) = self.messages.held.pop_front_if(is_due) {
+            self.send_batch(held.batch);
+        }
+    }
+
+    /// Drops the messages whose writes may never commit. The followers notice the gap at the next term.
+    pub(crate) fn drop_held_messages(&mut self) {
+        self.messages.held.clear();
+        self.confirm_messages_if_full();
     }
 
     /// Returns true if a request that can publish must not start. A slow node does not cause that, because
@@ -114,7 +175,9 @@ impl ClusterState {
     }
 
     pub(crate) fn on_messages_forwarded(&mut self) {
-        self.messages.unconfirmed_bytes = 0;
+        let state = &mut self.messages;
+        state.unconfirmed_bytes = state.held.iter().map(|held| counted_bytes(&held.batch)).sum();
+        state.is_confirmation_requested = false;
     }
 
     // ---- numbering ----
@@ -138,7 +201,7 @@ impl ClusterState {
         let Some(position) = self.own_position() else { return };
         position.is_final = is_final;
         let batch = MessageBatch { position: Some(*position), ..MessageBatch::default() };
-        self.send(ClusterRequest::Publish(batch));
+        self.submit_batch(batch);
     }
 
     // ---- receiving ----

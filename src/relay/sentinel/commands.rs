@@ -320,8 +320,9 @@ impl Asker {
         let (Member { id, node }, name) = (facts.directory.master(), &facts.settings.master_name);
         let others = facts.directory.other_sentinels().count().to_string();
         let quorum = facts.directory.quorum().to_string();
-        let rest = ["flags", "master", "num-slaves", "0", "num-other-sentinels", &others, "quorum", &quorum];
-        self.write_entry(name, self.service_of(facts, node), id, &rest);
+        let role = ["flags", "master", "role-reported", "master"];
+        let counts = ["num-slaves", "0", "num-other-sentinels", &others, "quorum", &quorum];
+        self.write_entry(name, self.service_of(facts, node), id, &[&role[..], &counts].concat());
     }
 
     /// Predis reads the first five fields by their position.

@@ -167,6 +167,7 @@ impl Server {
         let node = self.cluster.expect_node();
         node.reset_slot_migrations(&mut self.keyspace);
         node.stats.on_step_down();
+        node.drop_held_messages();
         let is_planned = node.shard.is_pause_reported();
         if let Some(sink) = node.shard.step_down() {
             let waits_for_quorum = self.config.cluster_write_acks == WriteAcks::Quorum;
@@ -202,7 +203,10 @@ impl Server {
     /// Submits newly executed writes to the Raft thread as log entries, and starts a requested Raft snapshot.
     /// Called once per event loop iteration, and only in cluster mode.
     pub(crate) fn submit_executed_writes(&mut self) {
-        self.with_node(ClusterState::submit_writes);
+        self.with_node(|node, ctx| {
+            node.submit_writes(ctx);
+            node.release_messages(ctx);
+        });
         let node = self.cluster.expect_node();
         node.replay_cost.add_writes(std::mem::take(&mut self.unit.write_ns));
         if node.snapshots.is_requested() && !self.persistence.has_child() && !self.scripting.is_suspended() {
@@ -218,6 +222,7 @@ impl Server {
             self.repl_stream.ack(sink, SinkAck::Fsynced(offset));
             self.clients.release_held_replies(self.repl_stream.durable_offset());
             self.process_aof_waits();
+            self.with_node(ClusterState::release_messages);
             self.with_node(|node, ctx| node.maybe_propose_cutover(ctx));
             self.with_node(|node, ctx| node.maybe_report_pause(ctx));
         }

@@ -1,9 +1,10 @@
 //! Routes clients, and redirects or disconnects them when the topology or this node's role changes.
 
+use crate::cluster::route_error::RouteError;
 use crate::cluster::routing::Router;
 use crate::cluster::session_move::CloseReason;
 use crate::server::Server;
-use aikv_clients::client::{BlockReason, Client, CloseMode};
+use aikv_clients::client::{BlockReason, Client, CloseMode, PortKind};
 use aikv_db::client_id::ClientId;
 use aikv_db::command::CmdError;
 use aikv_persistence::manager::Persistence;
@@ -36,6 +37,26 @@ impl Server {
         let redirects: Vec<(ClientId, CmdError)> = self.clients.iter().filter_map(moved).collect();
         for (id, error) in redirects {
             self.unblock(id, Some(&error));
+        }
+    }
+
+    /// Releases the clients of the node port that take silence to mean that nothing has changed, at the
+    /// moment when this node stops learning of changes. The other clients are told at their next request.
+    pub(crate) fn release_clients_if_cut_off(&mut self) {
+        let is_cut_off = self.cluster.is_halted() || self.cluster.node().is_some_and(|node| node.is_stale());
+        if std::mem::replace(&mut self.cron.is_cut_off, is_cut_off) || !is_cut_off {
+            return;
+        }
+        let on_node_port = || self.clients.iter().filter(|client| client.conn.port == PortKind::Node);
+        let is_blocked = |client: &&Client| matches!(client.blocked.as_deref(), Some(BlockReason::Keys(_)));
+        let blocked = Vec::from_iter(on_node_port().filter(is_blocked).map(|client| client.id));
+        let must_close = |it: &&Client| it.flags.is_tracking && !self.config.cluster_allow_reads_when_down;
+        let trackers = Vec::from_iter(on_node_port().filter(must_close).map(|client| client.index));
+        for id in blocked {
+            self.unblock(id, Some(&RouteError::ClusterDown.into()));
+        }
+        for index in trackers {
+            self.with_sessions(|sessions| sessions.close_with_redirect_target(index, CloseMode::AfterReply));
         }
     }
 

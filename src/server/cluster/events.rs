@@ -101,9 +101,10 @@ impl Server {
             log::info!("The cluster version is {}", self.cluster.version().0);
             self.refresh_derived_state();
         }
-        for slot in lost_slots {
-            self.stats.slots.reset_slot(slot);
+        for slot in &lost_slots {
+            self.stats.slots.reset_slot(*slot);
         }
+        self.notifier().invalidate_slots(&lost_slots);
         self.with_cluster(|cluster, ctx| cluster.update_waiting_for_topology(ctx));
         self.reconcile_slot_migrations();
         self.with_node(|node, ctx| node.record_failed_migrations(ctx));

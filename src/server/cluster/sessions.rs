@@ -14,7 +14,7 @@ use aikv_clients::acl::Acl;
 use aikv_clients::client::session::{FirstRequest, ResumeCtx, ResumeError, SessionRecord};
 use aikv_clients::client::{BlockReason, BlockedClients, Client, Clients, CloseMode, PortKind};
 use aikv_clients::pubsub::Pubsub;
-use aikv_clients::tracking::Tracking;
+use aikv_clients::tracking::{KeyNames, Redirect, Tracking};
 use aikv_cluster::ids::NodeId;
 use aikv_config::Config;
 use aikv_db::budget::scale_buffer;
@@ -27,10 +27,12 @@ use aikv_db::stats::Stats;
 use aikv_persistence::replication::replicas::Replicas;
 use aikv_sys::clock::MonoMs;
 use serde::{Deserialize, Serialize};
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashMap, HashSet};
 
 /// A record exists in up to this many forms at once: as a struct, as JSON, and in a trailer or preamble.
 const RECORD_COPIES: usize = 4;
+/// The names of cached keys get this fraction of [`moved_bytes_max`], which is about 100,000 names.
+const CACHED_KEYS_DIVISOR: usize = 64;
 /// Limit of the scripts that move with the leadership.
 const MOVED_SCRIPT_BYTES_MAX: usize = 16 << 20;
 /// How long a stopping node keeps relaying. Docker kills a container 10 s after SIGTERM.
@@ -55,6 +57,18 @@ struct MovedSession {
     awaited_in: Option<HandoverId>,
     /// Set if the session needs the scripts of this handover.
     scripts_of: Option<HandoverId>,
+    /// The IDs of the clients that redirect their invalidations to this session.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    trackers: Vec<u64>,
+}
+
+/// What the sessions of one handover have in common.
+struct Handover {
+    id: HandoverId,
+    receivers: HashSet<ClientId>,
+    redirects: Vec<Redirect>,
+    /// `None` if the names would take too long to move.
+    cached_keys: Option<HashMap<ClientId, KeyNames>>,
 }
 
 /// The bytes that accompany a moving session.
@@ -137,16 +151,28 @@ impl Server {
         self.with_sessions(|sessions| sessions.announce(id));
     }
 
-    /// Lets commands run again. This node does not know what the tracking clients have cached, so it
-    /// invalidates everything.
+    /// Lets commands run again, after invalidating what the tracking clients have read from the old leader.
     pub(super) fn end_session_pause(&mut self) {
         let Some(pause) = self.cluster.service_mut().moves.pause.take() else { return };
-        for id in self.with_sessions(|sessions| sessions.close_unreachable_trackers()) {
-            self.notifier().invalidate_cache(id);
+        for id in self.with_sessions(|sessions| sessions.close_broken_redirects(&pause.redirects)) {
+            self.notifier().invalidate_moved_cache(id);
         }
         self.end_pause(PauseReason::MovingSessions);
         if let Some(term) = pause.next_transfer.filter(|_| self.cluster.expect_node().is_primary()) {
             self.pause_for_transfer(term);
+        }
+    }
+
+    /// Closes the REDIRECT target of a client that ends, if the cause may have spared that target: the failure
+    /// of a follower, or a read that this node could not confirm. Must precede the end of its tracking.
+    pub(crate) fn on_client_ending(&mut self, index: ClientIndex) {
+        let (service, Some(client)) = (self.cluster.service(), self.clients.get(index)) else { return };
+        let Some(target) = self.tracking.get(client.id).and_then(|it| it.redirect) else { return };
+        let follower_of = |id| service.relayed_by(id).map(|by| &by.node_id);
+        if follower_of(client.id).is_some_and(|follower| follower_of(target) != Some(follower))
+            || (client.conn.is_reader() && service.reader.rounds.has_timed_out())
+        {
+            self.with_sessions(|sessions| sessions.close_redirect_target(index));
         }
     }
 
@@ -219,8 +245,13 @@ impl Sessions<'_> {
         let Some(announcement) = self.cluster.service_mut().moves.outgoing.take_if(|_| is_due) else {
             return Vec::new();
         };
-        let receivers = self.push_receivers();
-        let depart = |client| self.departure_of(client, announcement.id, &receivers);
+        let mut handover = Handover {
+            id: announcement.id,
+            receivers: self.push_receivers(),
+            redirects: self.tracking.redirects(),
+            cached_keys: self.tracking.keys_by_client(moved_bytes_max(self.config) / CACHED_KEYS_DIVISOR),
+        };
+        let depart = |client| self.departure_of(client, &mut handover);
         let departures = Vec::from_iter(self.clients_that_fit().into_iter().filter_map(depart));
         for departure in &departures {
             self.effects.close_client(self.clients, departure.index, CloseMode::Now);
@@ -233,26 +264,26 @@ impl Sessions<'_> {
     }
 
     /// Returns `None` if the session cannot move.
-    fn departure_of(
-        &self,
-        client: &Client,
-        id: HandoverId,
-        receivers: &HashSet<ClientId>,
-    ) -> Option<OutgoingSession> {
-        let scripts_of = client.flags.has_sent_eval.then_some(id);
+    fn departure_of(&self, client: &Client, handover: &mut Handover) -> Option<OutgoingSession> {
+        let scripts_of = client.flags.has_sent_eval.then_some(handover.id);
         // The record lacks the options of REPLCONF, without which a replica would not learn the next ID.
         let is_replica = self.replicas.get(client.id).is_some();
         if is_replica || client.has_held_output() || !self.has_scripts(scripts_of) {
             return None;
         }
-        let awaited_in = receivers.contains(&client.id).then_some(id);
-        let record = client.session_record(self.tracking, self.blocked, self.now)?;
+        let awaited_in = handover.receivers.contains(&client.id).then_some(handover.id);
+        let cached_keys =
+            handover.cached_keys.as_mut().map(|keys| keys.remove(&client.id).unwrap_or_default());
+        let record = client.session_record(self.tracking, cached_keys, self.blocked, self.now)?;
         let mut pending = PendingBytes { input: client.unexecuted_input()?, output: Vec::new() };
         client.reply.for_each_part(0..client.reply.pending_bytes(), |part| match part {
             OutputPart::Shared(bytes) => pending.output.extend_from_slice(&bytes),
             OutputPart::Borrowed(bytes) => pending.output.extend_from_slice(bytes),
         });
-        let session = MovedSession { record, awaited_in, scripts_of };
+        let first = handover.redirects.partition_point(|it| it.target < client.id);
+        let redirects = handover.redirects[first..].iter().take_while(|it| it.target == client.id);
+        let trackers = redirects.map(|it| it.tracker.get()).collect();
+        let session = MovedSession { record, awaited_in, scripts_of, trackers };
         let session = serde_json::to_string(&session).expect("a record has no maps");
         Some(OutgoingSession { index: client.index, session, is_awaited: awaited_in.is_some(), pending })
     }
@@ -264,9 +295,8 @@ impl Sessions<'_> {
     /// Returns the clients that the commands of other clients send pushes to.
     fn push_receivers(&self) -> HashSet<ClientId> {
         let subscribers = self.clients.iter().filter(|client| client.subscriptions.is_some());
-        let trackers = self.tracking.ids();
-        let targets = trackers.iter().filter_map(|id| self.tracking.get(*id)?.redirect);
-        subscribers.map(|client| client.id).chain(targets).chain(trackers.iter().copied()).collect()
+        let targets = self.tracking.redirects().into_iter().map(|redirect| redirect.target);
+        subscribers.map(|client| client.id).chain(targets).chain(self.tracking.ids()).collect()
     }
 
     /// Undoes a transfer that has failed within its term. The followers see no new leader and do not report,
@@ -304,6 +334,7 @@ impl Sessions<'_> {
             started_at: self.now,
             progress_at: self.now,
             next_transfer: None,
+            redirects: Vec::new(),
         });
         let pause = Pause { all: true, until: MonoMs::MAX };
         self.effects.begin_pause(self.lifecycle, PauseReason::MovingSessions, pause);
@@ -375,24 +406,30 @@ impl Sessions<'_> {
         if client.flags.is_import_source && !self.config.import_mode {
             return Err(CloseReason::State);
         }
+        if let Some(pause) = &mut self.cluster.service_mut().moves.pause {
+            let redirect = |id| Redirect { target: client.id, tracker: ClientId::new(id) };
+            pause.redirects.extend(session.trackers.into_iter().map(redirect));
+        }
         client.write_offset = client.write_offset.min(self.repl_stream.end_offset());
         Ok(first)
     }
 
-    /// Closes the tracking clients whose invalidations have no receiver here, and returns the others.
-    fn close_unreachable_trackers(&mut self) -> Vec<ClientId> {
-        let trackers = service_clients(self.clients).filter(|client| client.flags.is_tracking);
-        let mut reachable = Vec::new();
-        for (index, id) in trackers.map(|client| (client.index, client.id)).collect::<Vec<_>>() {
-            let redirect = self.tracking.get(id).and_then(|tracker| tracker.redirect);
-            let target = self.clients.index_of(redirect.unwrap_or(id)).and_then(|at| self.clients.get(at));
-            if target.is_some_and(|target| target.close.is_none()) {
-                reachable.push(id);
-            } else {
-                self.close_service_client(index, CloseReason::State);
-            }
+    fn open_index_of(&self, id: ClientId) -> Option<ClientIndex> {
+        self.clients.index_of(id).filter(|at| self.clients.get(*at).is_some_and(|it| it.close.is_none()))
+    }
+
+    /// Closes each end of a REDIRECT whose other end has not arrived. `awaited` comes from the targets that
+    /// have arrived. Returns the tracking clients of the service port that remain.
+    fn close_broken_redirects(&mut self, awaited: &[Redirect]) -> Vec<ClientId> {
+        let is_service = |at: &ClientIndex| self.clients.get(*at).is_some_and(|it| it.conn.is_service());
+        let lone_end = |redirect: &Redirect| {
+            self.open_index_of(redirect.tracker).xor(self.open_index_of(redirect.target)).filter(is_service)
+        };
+        let redirects = self.tracking.redirects();
+        for index in BTreeSet::from_iter(awaited.iter().chain(&redirects).filter_map(lone_end)) {
+            self.close_service_client(index, CloseReason::State);
         }
-        reachable
+        service_clients(self.clients).filter(|it| it.flags.is_tracking).map(|client| client.id).collect()
     }
 
     // ---- closing sessions ----
@@ -415,7 +452,7 @@ impl Sessions<'_> {
     pub(crate) fn close_quiet_readers(&mut self, drain_ms: u64) {
         let quiet = reader_clients(self.clients).filter(|client| self.is_quiet(client, drain_ms));
         for index in Vec::from_iter(quiet.map(|client| client.index)) {
-            self.effects.close_client(self.clients, index, CloseMode::AfterReply);
+            self.close_with_redirect_target(index, CloseMode::AfterReply);
         }
     }
 
@@ -458,24 +495,55 @@ impl Sessions<'_> {
 
     /// Closes a client at once. If it belongs to the service port, the relay still sends the replies that are
     /// not held, because its library would send each request without a reply again.
-    /// A reader that is between two commands gets those replies too, and then an error, because some
-    /// libraries hang after a bare close.
+    /// A reader gets those replies too, and then an error for its next request, because some libraries hang
+    /// after a bare close.
     pub(super) fn close_after_released_replies(&mut self, index: ClientIndex) {
         let is_open =
             |client: &&mut Client| client.conn.port != PortKind::Node && client.close != Some(CloseMode::Now);
         let mut mode = CloseMode::Now;
         if let Some(client) = self.clients.get_mut(index).filter(is_open) {
             let released = client.sendable_bytes(self.repl_stream.durable_offset());
+            let is_reply_held = is_reply_at(client, released);
             client.reply.truncate(released);
             if client.conn.is_service() {
                 self.cluster.service_mut().owed_replies.insert(client.id);
             } else if matches!(client.blocked.as_deref(), None | Some(BlockReason::Waiting(_))) {
-                client.reply.error(CANNOT_READ.as_bytes());
+                if is_reply_held || client.blocked.is_some() {
+                    client.reply.error(CANNOT_READ.as_bytes());
+                }
                 mode = CloseMode::AfterReply;
             }
         }
-        self.effects.close_client(self.clients, index, mode);
+        self.close_with_redirect_target(index, mode);
     }
+
+    /// Closes a client because of an event in the cluster.
+    pub(crate) fn close_with_redirect_target(&mut self, index: ClientIndex, mode: CloseMode) {
+        self.effects.close_client(self.clients, index, mode);
+        self.close_redirect_target(index);
+    }
+
+    /// The application watches only the target, and would otherwise keep its cache for good.
+    fn close_redirect_target(&mut self, tracker: ClientIndex) {
+        let target = self.clients.get(tracker).and_then(|client| self.tracking.get(client.id)?.redirect);
+        if let Some(index) = target.and_then(|id| self.open_index_of(id)) {
+            self.close_after_released_replies(index);
+        }
+    }
+}
+
+/// Returns true if a reply, and not a push, certainly starts at `offset` of the client's pending output.
+fn is_reply_at(client: &Client, offset: usize) -> bool {
+    // In RESP2, a push looks like a reply.
+    if offset >= client.reply.pending_bytes() || client.subscriptions.is_some() {
+        return false;
+    }
+    let mut is_push = false;
+    client.reply.for_each_part(offset..offset + 1, |part| match part {
+        OutputPart::Shared(bytes) => is_push |= bytes.starts_with(b">"),
+        OutputPart::Borrowed(bytes) => is_push |= bytes.starts_with(b">"),
+    });
+    !is_push
 }
 
 /// Returns the open clients of all service ports.

@@ -14,7 +14,6 @@ use aikv_cluster::topology::settings::SharedSettings;
 use aikv_db::client_id::ClientId;
 use aikv_db::command::Outcome;
 use aikv_db::command::error::{CmdError, CmdResult};
-use aikv_db::resp::Reply;
 use aikv_sys::log;
 use std::sync::Arc;
 
@@ -119,9 +118,7 @@ impl Server {
         match decision {
             Decision::Failed(client_id, error) => self.reply_to_settings_change(client_id, Err(error)),
             Decision::Committed(call, draft) => {
-                let mut reply = Reply::new(call.proto);
-                draft.write_reply(&mut reply);
-                self.with_cluster(|cluster, ctx| cluster.confirm_settings(ctx, call, reply.take()));
+                self.with_cluster(|cluster, ctx| cluster.confirm_settings(ctx, call, &draft));
                 self.apply_local_effect(*draft);
             }
         }

@@ -99,7 +99,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
         Spec {
             name: "sunsubscribe",
             arity: -1,
-            flags: SUBSCRIBE_FLAGS,
+            flags: SUBSCRIBE_FLAGS.with(Flags::NOT_ROUTED),
             keys: SHARD_CHANNELS,
             since: "7.0.0",
             summary: "Unsubscribes from the named shard channels, or from all.",

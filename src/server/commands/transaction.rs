@@ -1,6 +1,7 @@
 //! Transactions: MULTI, EXEC, DISCARD, WATCH, UNWATCH.
 
 use crate::server::{ServerCtx, ServerHandler};
+use aikv_clients::client::ReplyMode;
 use aikv_db::command::args::is_keyword;
 use aikv_db::command::error::{self, CmdError, CmdResult};
 use aikv_db::command::spec::{Acl, Flags, SPEC, Spec, access, range};
@@ -214,7 +215,9 @@ fn exec(ctx: &mut ServerCtx<'_>) -> CmdResult {
     if ctx.server.cluster.may_change_topology(&multi.queue) {
         return Ok(ctx.server.exec_topology_transaction(ctx.client, multi.queue));
     }
-    ctx.client.reply.array(multi.queue.len());
+    if ctx.client.reply_mode != ReplyMode::Off {
+        ctx.client.reply.array(multi.queue.len());
+    }
     ctx.server.limits().begin_transaction_budget(ctx.client, &multi.queue);
     if !ctx.server.is_loading() {
         ctx.server.search.begin_transaction(multi.queue.used_bytes());

@@ -70,13 +70,14 @@ impl Acks<'_> {
     /// Returns true if `appendonly` is in effect: through the AOF or, on a cluster node, through the WAL.
     pub(crate) fn has_append_only_log(&self) -> bool {
         let has_aof = self.persistence.aof.state() != AofState::Off;
-        has_aof || (self.cluster.is_enabled() && self.config.appendonly)
+        let is_declined = !self.config.appendonly && self.config.sources.is_appendonly_explicit;
+        has_aof || (self.cluster.is_enabled() && !is_declined)
     }
 
     /// Returns true if the local AOF is healthy and fsynced up to `offset`.
     pub(super) fn is_fsynced(&self, offset: ReplOffset) -> bool {
         if self.cluster.is_enabled() {
-            return self.config.appendonly && self.fsynced_offset() >= offset;
+            return self.has_append_only_log() && self.fsynced_offset() >= offset;
         }
         self.persistence.aof.state() == AofState::On
             && self.persistence.aof.failure().is_none()

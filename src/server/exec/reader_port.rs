@@ -172,7 +172,7 @@ impl Server {
                 "reader subscribers",
                 "Closing a subscriber of the reader port that may have missed a message"
             );
-            self.close_client(index, CloseMode::AfterReply);
+            self.with_sessions(|sessions| sessions.close_with_redirect_target(index, CloseMode::AfterReply));
         }
     }
 
@@ -186,7 +186,7 @@ impl Server {
         let observers = reader_clients(&self.clients).filter(is_observing);
         for (id, index) in Vec::from_iter(observers.map(|client| (client.id, client.index))) {
             self.unblock(id, Some(&CANNOT_READ));
-            self.close_client(index, CloseMode::AfterReply);
+            self.with_sessions(|sessions| sessions.close_with_redirect_target(index, CloseMode::AfterReply));
         }
     }
 }

@@ -272,6 +272,7 @@ impl Server {
             output_offset: client.output_end(),
             repl_offset: self.repl_stream.end_offset(),
             outer_client_id: std::mem::replace(&mut self.unit.client_id, client.id),
+            reply_mode: client.reply_mode,
         }
     }
 
@@ -335,9 +336,12 @@ impl Server {
             return false;
         }
         if client.reply_mode != ReplyMode::On {
-            // Subscription confirmations are pushes, which CLIENT REPLY does not suppress.
-            let pushes = command.has_flag(Flags::PUSH_REPLY) && client.reply_mode != ReplyMode::Replica;
-            let mark = if pushes { client.reply.mark() } else { call_start.mark };
+            // Subscription confirmations are pushes, which CLIENT REPLY does not suppress. Inside a
+            // transaction, it does not affect the replies before it.
+            let is_exempt = command.has_flag(Flags::PUSH_REPLY)
+                || (command.has_flag(Flags::EXEC) && call_start.reply_mode == ReplyMode::On);
+            let is_kept = is_exempt && client.reply_mode != ReplyMode::Replica;
+            let mark = if is_kept { client.reply.mark() } else { call_start.mark };
             self.suppress_reply(client, mark);
         }
         if client.flags.is_tracking {
@@ -399,8 +403,10 @@ impl Server {
                     }
                 }
             }
-            if client.role.is_replaying() && errors == self.stats.counters.error_replies {
-                // The replies can be far larger than the commands, and a script never held them all at once.
+            // In a replay, the replies can be far larger than the commands, and a script never held them all.
+            if (client.role.is_replaying() && errors == self.stats.counters.error_replies)
+                || (client.reply_mode == ReplyMode::Off && !command.has_flag(Flags::PUSH_REPLY))
+            {
                 client.reply.rewind(mark);
             }
             self.clients.drop_excess_output(client);

@@ -1,6 +1,7 @@
 //! State of the current execution unit, command and event-loop iteration.
 
 use super::limits::UnitUsage;
+use aikv_clients::client::ReplyMode;
 use aikv_db::client_id::{ClientId, ClientIndex};
 use aikv_db::command::KeyHashHint;
 use aikv_db::command::table::Command;
@@ -76,6 +77,8 @@ pub(crate) struct CallStart {
     pub repl_offset: ReplOffset,
     /// ID of the client whose command encloses this one, or [`ClientId::INTERNAL`].
     pub outer_client_id: ClientId,
+    /// The client's mode before the command.
+    pub reply_mode: ReplyMode,
 }
 
 /// The result of looking up a request before it runs.

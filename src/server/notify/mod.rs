@@ -107,7 +107,7 @@ impl Notifier<'_> {
             KeyspaceChange::Fields { db, key, event, fields } => {
                 self.notify_field_event(*db, key, *event, fields)
             }
-            KeyspaceChange::Flush(_) | KeyspaceChange::Trim | KeyspaceChange::Swap(..) => {}
+            KeyspaceChange::Flush(_) | KeyspaceChange::Trim(_) | KeyspaceChange::Swap(..) => {}
         }
     }
 

@@ -13,6 +13,10 @@ use aikv_db::command::table::Command;
 use aikv_db::keyspace::change_log::{ChangeKind, KeyspaceChange, event};
 use aikv_db::resp::Args;
 use aikv_sys::alloc::headroom::Pressure;
+use aikv_sys::util::hash_slot::{SLOTS, key_slot};
+
+/// A larger tracking table is not searched for the keys of a slot, because all clients wait for that search.
+const SEARCHED_KEYS_MAX: usize = 200_000;
 
 /// The receiver of an invalidation.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -72,13 +76,51 @@ impl Notifier<'_> {
                 }
             }
             KeyspaceChange::Key { .. } | KeyspaceChange::Fields { .. } => {}
-            KeyspaceChange::Flush(_) | KeyspaceChange::Trim | KeyspaceChange::Swap(..) => {
-                self.tracking.clear();
-                let mut all = Invalidation::new(None);
+            KeyspaceChange::Flush(_) | KeyspaceChange::Swap(..) => self.invalidate_all(),
+            KeyspaceChange::Trim(slots) => {
+                self.invalidate_slots(slots);
                 for id in self.tracking.ids() {
-                    self.send_invalidation(id, &mut all);
+                    if self.tracking.get(id).is_some_and(|tracker| tracker.mode == TrackingMode::Broadcast) {
+                        self.invalidate_cache(id);
+                    }
                 }
             }
+        }
+    }
+
+    fn invalidate_all(&mut self) {
+        self.tracking.clear();
+        let mut all = Invalidation::new(None);
+        for id in self.tracking.ids() {
+            self.send_invalidation(id, &mut all);
+        }
+    }
+
+    /// Invalidates the tracked keys in `slots`, whether they exist or not. Some libraries mishandle the
+    /// invalidation of all keys, so that is only the last resort.
+    pub(crate) fn invalidate_slots(&mut self, slots: &[u16]) {
+        if slots.is_empty() {
+            return;
+        }
+        if self.tracking.key_count() > SEARCHED_KEYS_MAX {
+            return self.invalidate_all();
+        }
+        let mut is_listed = vec![false; usize::from(SLOTS)];
+        for slot in slots {
+            is_listed[usize::from(*slot)] = true;
+        }
+        for tracked in self.tracking.take_matching(|key| is_listed[usize::from(key_slot(key))]) {
+            self.invalidate(Some(0), &tracked, None);
+        }
+    }
+
+    /// Invalidates what a session has read from the previous leader.
+    pub(crate) fn invalidate_moved_cache(&mut self, id: ClientId) {
+        let keys = self.tracking.get_mut(id).and_then(|tracker| tracker.moved_keys.take());
+        let keys = keys.filter(|keys| keys.iter().all(|key| self.can_read_tracked_key(id, None, key)));
+        let names = keys.as_ref().map(|keys| Vec::from_iter(keys.iter().map(|key| &**key)));
+        if names.as_ref().is_none_or(|names| !names.is_empty()) {
+            self.send_invalidation(id, &mut Invalidation::new(names.as_deref()));
         }
     }
 
@@ -104,7 +146,7 @@ impl Notifier<'_> {
     }
 
     /// Invalidates everything that a tracking client has cached.
-    pub(crate) fn invalidate_cache(&mut self, id: ClientId) {
+    fn invalidate_cache(&mut self, id: ClientId) {
         self.send_invalidation(id, &mut Invalidation::new(None));
     }
 

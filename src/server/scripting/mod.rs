@@ -534,7 +534,7 @@ impl Server {
         });
         // The first part of the reply was already sent or dropped according to the CLIENT REPLY mode at the
         // time of the first suspension. The rest of the reply must be treated the same way. A CLIENT REPLY
-        // later in the same transaction therefore takes effect only after EXEC.
+        // ON later in the same transaction therefore takes effect only after EXEC.
         let initial_mode = self.scripting.suspended_reply_mode;
         let requested_mode = std::mem::replace(&mut client.reply_mode, initial_mode);
         match ended {
@@ -550,7 +550,8 @@ impl Server {
             }
             Some(call) => {
                 // Earlier slices may have written the start of the reply, so hold all unsent output.
-                let call_start = CallStart { output_offset: client.bytes_out, ..call_start };
+                let call_start =
+                    CallStart { output_offset: client.bytes_out, reply_mode: initial_mode, ..call_start };
                 self.blocked.unblock(&mut client);
                 self.finish_command(&mut client, call.command, Some(&call.args.as_args()), call_start);
                 if requested_mode != initial_mode {

@@ -23,6 +23,7 @@ mod size;
 mod slowness;
 mod swarm;
 mod upgrades;
+mod waiting_clients;
 
 use crate::world::{self, SimStats, World, world};
 use std::time::Duration;

@@ -245,6 +245,43 @@ fn subscriber_that_has_missed_a_message_gets_no_later_one() {
 }
 
 #[test]
+fn message_waits_for_the_writes_before_it() {
+    run(|| {
+        let (conn, writer) = (subscriber(1), Conn::open(0, PortKind::Service));
+        world(World::keep_messages_in_order);
+        world(|world| world.distance_us = 20_000);
+        for (number, failover) in [(1, ""), (2, "\r\nFAILOVER")] {
+            let transaction = format!("MULTI\r\nPUBLISH news first\r\nSET key {number}\r\nEXEC");
+            writer.send(&format!("{transaction}\r\nPUBLISH news second{failover}"));
+            let sent_us = world(|world| world.now);
+            assert!(conn.reply().contains("first"));
+            // The write travels to a follower and back, and only then does the message leave.
+            assert!(world(|world| world.now) >= sent_us + 3 * 20_000);
+            assert!(conn.reply().contains("second"));
+            assert_eq!(reader(1).ask("GET key"), number.to_string());
+        }
+        sleep_ms(3_000);
+        assert!(shard_primary_of(0) != Some(0) && !conn.is_closed());
+    });
+}
+
+#[test]
+fn held_messages_stop_publishers_and_are_dropped_with_the_leadership() {
+    run(|| {
+        let conn = subscriber(1);
+        world(|world| world.isolate(0, Direction::Both));
+        let publish = "EVAL \"for i = 1, 50 do redis.call('publish', 'news', string.rep('x', 1e5)) end\" 0";
+        Conn::open(0, PortKind::Node).send(&["SET key new", publish, publish].join("\r\n"));
+        sleep_ms(200);
+        assert!(info_field(0, "waiting_requests_by_cause").contains("throttle=1"));
+        assert_eq!(conn.reply(), CLOSED);
+        world(World::heal);
+        sleep_ms(3_000);
+        assert_eq!(Conn::open(0, PortKind::Node).ask("PUBLISH news later"), "Int(0)");
+    });
+}
+
+#[test]
 fn publisher_waits_for_the_raft_thread_but_not_for_a_follower() {
     run(|| {
         world(|world| world.isolate(1, Direction::Both));

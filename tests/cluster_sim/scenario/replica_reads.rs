@@ -14,8 +14,8 @@ use aikv_sys::util::hash_slot::key_slot;
 
 const CONSISTENT: (&str, &str) = ("cluster-consistent-reads", "yes");
 /// In the directed scenarios, these nodes hold `key`. Their shard does not have slot 0.
-const PRIMARY: usize = 1;
-const REPLICA: usize = 3;
+pub const PRIMARY: usize = 1;
+pub const REPLICA: usize = 3;
 
 fn ask(idx: usize, line: &str) -> String {
     Conn::open(idx, PortKind::Node).ask(line)
@@ -28,7 +28,7 @@ fn reader(idx: usize) -> Conn {
 }
 
 /// Runs a scenario on two shards of two nodes, after `key` has been set to `old`.
-fn run_with(seed: u64, prepare: impl Fn(&mut World), scenario: impl Fn()) -> Result<SimStats, String> {
+pub fn run_with(seed: u64, prepare: impl Fn(&mut World), scenario: impl Fn()) -> Result<SimStats, String> {
     let config = ScenarioConfig { merges: false, shards: 2, members: 2, ..ScenarioConfig::from_seed(seed) };
     run_in_world(seed, &config, &|config, size| {
         world(&prepare);
@@ -48,7 +48,7 @@ fn is_redirect(reply: &str, kind: &str, to: usize) -> bool {
     reply.contains(&format!("{kind} {} {}:", key_slot(b"key"), host(to)))
 }
 
-fn move_key(atomic: bool, from: usize, to: usize) {
+pub fn move_key(atomic: bool, from: usize, to: usize) {
     Operator { moving: SlotMove::new(key_slot(b"key"), atomic, from, to) }.finish_migration().unwrap();
     assert_eq!(owner_of(key_slot(b"key")), Some(to));
 }
@@ -81,7 +81,7 @@ fn replica_with_an_old_topology_must_not_serve_a_slot_that_has_left() {
             move_key(atomic, PRIMARY, 0);
             assert_eq!(ask(0, "SET key new"), "OK");
             let reply = reader(REPLICA).ask("GET key");
-            assert_eq!(is_redirect(&reply, "MOVED", PRIMARY), disabled.is_none(), "{atomic}: {reply}");
+            assert_eq!(is_redirect(&reply, "ASK", PRIMARY), disabled.is_none(), "{atomic}: {reply}");
         };
         run_with(1, prepare, scenario).unwrap();
     }
@@ -112,7 +112,7 @@ fn unconfirmed_read_is_redirected_and_closes_nothing() {
         world(|world| world.isolate(REPLICA, Direction::Both));
         assert_eq!(ask(PRIMARY, "SET key new"), "OK");
         for _ in 0..3 {
-            assert!(is_redirect(&conn.ask("GET key"), "MOVED", PRIMARY));
+            assert!(is_redirect(&conn.ask("GET key"), "ASK", PRIMARY));
             sleep_ms(3_000);
         }
         world(World::heal);
@@ -125,8 +125,7 @@ fn unconfirmed_read_is_redirected_and_closes_nothing() {
         assert_eq!(ask(REPLICA, "CONFIG SET cluster-consistent-reads yes cluster-write-acks local"), "OK");
         let sent_us = world(|world| world.now);
         assert!(
-            is_redirect(&conn.ask("GET key"), "MOVED", PRIMARY)
-                && world(|world| world.now) < sent_us + 100_000
+            is_redirect(&conn.ask("GET key"), "ASK", PRIMARY) && world(|world| world.now) < sent_us + 100_000
         );
     });
 }
@@ -181,14 +180,15 @@ fn cluster_slots_lists_only_replicas_that_can_serve() {
         world(|world| world.isolate(REPLICA, Direction::Both));
         sleep_ms(3_000);
         assert!(!(0..3).any(is_listed_by) && ask(0, "CLUSTER SHARDS").contains("fail"));
-        assert!(!ask(0, "CLUSTER NODES").contains("fail"));
+        assert!(ask(0, "CLUSTER NODES").contains("slave,fail"));
         assert!((0..4).all(|idx| ask(REPLICA, "CLUSTER SLOTS").contains(&node_id_of(idx))));
         world(World::heal);
         expect_within(3_000, "the listing", || is_listed_by(0)).unwrap();
 
         call(REPLICA, &["CLUSTER", "REPLICATE", &node_id_of(0)]).unwrap();
         assert!(!is_listed_by(PRIMARY) && ask(PRIMARY, "CLUSTER SHARDS").contains("loading"));
+        assert!(!ask(PRIMARY, "CLUSTER NODES").contains("fail"));
         expect_within(5_000, "the listing", || is_listed_by(PRIMARY)).unwrap();
-        assert!(!reader(REPLICA).ask("GET b").contains("MOVED"));
+        assert!(!reader(REPLICA).ask("GET b").contains("ASK"));
     });
 }

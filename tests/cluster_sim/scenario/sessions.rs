@@ -38,7 +38,7 @@ impl Connection {
     }
 
     /// Opens a connection, and sends requests that are separated by commas.
-    fn with(idx: usize, lines: &str) -> Connection {
+    pub fn with(idx: usize, lines: &str) -> Connection {
         let mut connection = Connection::open(idx).expect("the service port is open");
         for line in lines.split(", ") {
             connection.send(&line.split(' ').collect::<Vec<_>>());
@@ -76,7 +76,7 @@ impl Connection {
     }
 
     /// Returns the next reply, or `None` if there is none within `ms`.
-    fn receive(&mut self, ms: u64) -> Option<RespReply> {
+    pub fn receive(&mut self, ms: u64) -> Option<RespReply> {
         (0..ms).find_map(|_| {
             self.exchange(4096);
             self.take_reply().or_else(|| {
@@ -86,7 +86,7 @@ impl Connection {
         })
     }
 
-    fn expect(&mut self, replies: &[&str]) {
+    pub fn expect(&mut self, replies: &[&str]) {
         for expected in replies {
             assert_eq!(self.receive(5_000).map(|reply| reply.text()).as_deref(), Some(*expected));
         }
@@ -296,7 +296,7 @@ fn leader() -> usize {
 }
 
 /// Runs a scenario on three nodes with service ports. Node 0 leads.
-fn run_service(seed: u64, scenario: fn() -> Result<(), String>) -> Result<SimStats, String> {
+pub fn run_service(seed: u64, scenario: fn() -> Result<(), String>) -> Result<SimStats, String> {
     run_in_world(seed, &layout(1, 3, true), &|config, size| {
         world(World::open_service_ports);
         make_cluster(config, size)?;
@@ -306,7 +306,7 @@ fn run_service(seed: u64, scenario: fn() -> Result<(), String>) -> Result<SimSta
     })
 }
 
-fn hand_over() -> Result<(), String> {
+pub fn hand_over() -> Result<(), String> {
     let successor = (leader() + 1) % 3;
     call(successor, &["CLUSTER", "FAILOVER"])?;
     expect_within(1_000, "topology", || leader() == successor)
@@ -716,7 +716,7 @@ fn waits_for_copies_keep_their_deadline_across_handovers() {
                 assert_eq!([wait.receive(250), wait_aof.receive(250)], [None, None]);
             }
             wait.expect(&["Int(2)", "PONG"]);
-            wait_aof.expect(&["Array([Int(0), Int(2)])"]);
+            wait_aof.expect(&["Array([Int(1), Int(2)])"]);
             let waited_ms = world(|world| (world.now - start) / 1000);
             // The clocks of the nodes can run fast.
             assert!((2_950..3_500).contains(&waited_ms), "{waited_ms} ms");

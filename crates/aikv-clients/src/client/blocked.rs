@@ -466,7 +466,7 @@ impl BlockedClients {
             KeyspaceChange::Key { db, key, kind, .. } => self.on_key_changed(*db, key, *kind),
             KeyspaceChange::Flush(Some(db)) => self.on_flush(&[*db]),
             KeyspaceChange::Flush(None) => self.on_flush(&Vec::from_iter(0..self.by_key.len())),
-            KeyspaceChange::Trim => self.on_flush(&[0]),
+            KeyspaceChange::Trim(_) => self.on_flush(&[0]),
             KeyspaceChange::Swap(a, b) => {
                 // A key that did not exist at the time of WATCH and does not exist now is unaffected.
                 let exists = |(db, key): &DbKey| keyspace.peek(*db, HashedKey::new(key)).is_some();

@@ -201,7 +201,7 @@ impl OutputStats {
 }
 
 /// All characters of the `flags` field, except `N`, which means that no flag is set.
-pub const FLAG_CHARS: &str = "OSMPxtRBbdcAUreTw";
+pub const FLAG_CHARS: &str = "OSMPxbtRBdcAUreTw";
 
 /// Returns the `flags` field of CLIENT LIST.
 pub fn flags(client: &Client, tracker: Option<&Tracker>, watching: Option<&WatchedKeys>) -> String {
@@ -211,10 +211,10 @@ pub fn flags(client: &Client, tracker: Option<&Tracker>, watching: Option<&Watch
         ('M', client.role == ClientRole::Primary),
         ('P', client.subscriptions.is_some()),
         ('x', client.multi.is_some()),
+        ('b', client.blocked.is_some()),
         ('t', tracker.is_some()),
         ('R', tracker.is_some_and(|t| t.redirect_broken)),
         ('B', tracker.is_some_and(|t| t.mode == TrackingMode::Broadcast)),
-        ('b', client.blocked.is_some()),
         ('d', watching.is_some_and(|watching| watching.changed)),
         ('c', client.close == Some(CloseMode::AfterReply)),
         ('A', client.close == Some(CloseMode::Now)),

@@ -10,7 +10,7 @@ use super::{
 };
 use crate::acl::{Acl, User};
 use crate::pubsub::{Pubsub, SubscriptionKind, Subscriptions};
-use crate::tracking::{Tracker, Tracking, TrackingMode, TrackingOptions};
+use crate::tracking::{KeyNames, Tracker, Tracking, TrackingMode, TrackingOptions};
 use aikv_db::client_id::ClientId;
 use aikv_db::command::KeyHashHint;
 use aikv_db::command::spec::Flags;
@@ -114,6 +114,8 @@ struct TrackerRecord {
     redirect: Option<u64>,
     caching: bool,
     prefixes: Vec<Binary>,
+    /// `None` if the client may have cached any key.
+    cached_keys: Option<Vec<Binary>>,
 }
 
 /// The deadline of a request that blocks for the second time.
@@ -165,10 +167,11 @@ impl Client {
     }
 
     /// Returns the session's record, or `None` if another node cannot continue the session. The caller must
-    /// check that no output is held.
+    /// check that no output is held. `cached_keys` is `None` if the client's tracked keys are not known.
     pub fn session_record(
         &self,
         tracking: &Tracking,
+        cached_keys: Option<KeyNames>,
         watches: &BlockedClients,
         now: MonoMs,
     ) -> Option<SessionRecord> {
@@ -237,7 +240,7 @@ impl Client {
             multi: multi.as_deref().map(MultiRecord::new),
             is_watching: watches.watching(*id).is_some(),
             subscriptions: subscriptions.as_deref().map(subscribed_names),
-            tracker: tracking.get(*id).map(TrackerRecord::new),
+            tracker: tracking.get(*id).map(|tracker| TrackerRecord::new(tracker, cached_keys)),
             first_request: self.first_request(),
             wait_ms: restart.deadline.map(|deadline| deadline.ms_since(now)),
         })
@@ -341,22 +344,26 @@ impl MultiRecord {
 }
 
 impl TrackerRecord {
-    fn new(tracker: &Tracker) -> TrackerRecord {
+    fn new(tracker: &Tracker, cached_keys: Option<KeyNames>) -> TrackerRecord {
+        let cached_keys = cached_keys.filter(|_| tracker.mode != TrackingMode::Broadcast);
         TrackerRecord {
             mode: tracker.mode,
             noloop: tracker.noloop,
             redirect: tracker.redirect.map(ClientId::get),
             caching: tracker.caching,
             prefixes: tracker.prefixes().iter().map(|prefix| Binary(prefix.to_vec())).collect(),
+            cached_keys: cached_keys.map(|keys| keys.into_iter().map(|key| Binary(key.into())).collect()),
         }
     }
 
     fn restore(self, client: &mut Client, tracking: &mut Tracking) -> Result<(), ResumeError> {
-        let TrackerRecord { mode, noloop, redirect, caching, prefixes } = self;
+        let TrackerRecord { mode, noloop, redirect, caching, prefixes, cached_keys } = self;
         let prefixes = prefixes.into_iter().map(|prefix| prefix.0.into()).collect();
         let options = TrackingOptions { mode, noloop, redirect: redirect.map(ClientId::new), prefixes };
         tracking.enable(client.id, options).map_err(|_| ResumeError::State)?;
-        tracking.get_mut(client.id).expect("tracking was just enabled").caching = caching;
+        let tracker = tracking.get_mut(client.id).expect("tracking was just enabled");
+        tracker.caching = caching;
+        tracker.moved_keys = cached_keys.map(|keys| keys.into_iter().map(|key| key.0.into()).collect());
         client.flags.is_tracking = true;
         Ok(())
     }

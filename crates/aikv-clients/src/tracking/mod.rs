@@ -43,6 +43,18 @@ pub struct TrackingOptions {
     pub prefixes: Vec<Box<[u8]>>,
 }
 
+/// The names of keys that a client may have cached.
+pub type KeyNames = Vec<Box<[u8]>>;
+
+/// The two connections of `CLIENT TRACKING ON REDIRECT`.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Redirect {
+    /// The client that receives the invalidations.
+    pub target: ClientId,
+    /// The client that reads the keys.
+    pub tracker: ClientId,
+}
+
 /// The tracking state of one client.
 #[derive(Clone, Debug)]
 pub struct Tracker {
@@ -56,6 +68,8 @@ pub struct Tracker {
     pub redirect_broken: bool,
     /// Whether CLIENT CACHING applies to the next command.
     pub caching: bool,
+    /// What a session that has just moved here has read from the previous leader, if that is known.
+    pub moved_keys: Option<KeyNames>,
     /// The BCAST prefixes. No prefix starts with another one. The only exception is the empty prefix, which
     /// matches every key and can be present alongside other prefixes.
     prefixes: BTreeSet<Box<[u8]>>,
@@ -75,6 +89,7 @@ impl Tracker {
             redirect: None,
             redirect_broken: false,
             caching: false,
+            moved_keys: None,
             prefixes,
             bytes: 0,
         }
@@ -194,6 +209,15 @@ impl Tracking {
         self.clients.values().any(|tracker| tracker.redirect == Some(id))
     }
 
+    /// Returns all redirects, sorted by their target.
+    pub fn redirects(&self) -> Vec<Redirect> {
+        let redirect =
+            |(id, it): (&ClientId, &Tracker)| Some(Redirect { target: it.redirect?, tracker: *id });
+        let mut redirects = Vec::from_iter(self.clients.iter().filter_map(redirect));
+        redirects.sort();
+        redirects
+    }
+
     /// Returns the IDs of all tracking clients, sorted.
     pub fn ids(&self) -> Vec<ClientId> {
         let mut ids: Vec<ClientId> = self.clients.keys().copied().collect();
@@ -295,6 +319,25 @@ impl Tracking {
         let entry = self.table.remove(hash_bytes(key), key)?;
         self.pair_count -= packed_ids(&entry).len();
         Some(TrackedKey(entry))
+    }
+
+    /// Removes the keys whose names match from the table. Visits all keys.
+    pub fn take_matching(&mut self, is_match: impl Fn(&[u8]) -> bool) -> Vec<TrackedKey> {
+        let matching = self.table.iter().filter(|entry| is_match(entry.name()));
+        let names: KeyNames = matching.map(|entry| entry.name().into()).collect();
+        names.iter().filter_map(|name| self.take(name)).collect()
+    }
+
+    /// Returns the keys of each client, or `None` if they would take more than `max_bytes` in total.
+    pub fn keys_by_client(&self, max_bytes: usize) -> Option<HashMap<ClientId, KeyNames>> {
+        let (mut keys, mut bytes_left) = (HashMap::<ClientId, KeyNames>::new(), max_bytes);
+        for entry in &self.table {
+            for id in packed_ids(&entry).iter().copied().map(unpack).filter(|id| self.get(*id).is_some()) {
+                bytes_left = bytes_left.checked_sub(size_of::<Box<[u8]>>() + entry.name().len())?;
+                keys.entry(id).or_default().push(entry.name().into());
+            }
+        }
+        Some(keys)
     }
 
     fn take_random(&mut self, rng: &mut Rng) -> Option<TrackedKey> {
@@ -453,6 +496,16 @@ mod tests {
             std::iter::repeat_with(|| tracking.shrink(10, &mut rng).len()).take_while(|n| *n > 0).collect();
         assert_eq!(rounds, [100, 200, 300, 390]);
         assert!(tracking.shrink(0, &mut rng).is_empty());
+    }
+
+    #[test]
+    fn keys_are_listed_by_client_only_within_the_limit() {
+        let mut tracking = Tracking::default();
+        tracking.enable(CLIENT, options(TrackingMode::Default, &[])).unwrap();
+        tracking.remember(CLIENT, b"key");
+        tracking.remember(ClientId::new(2), b"of a closed client");
+        assert_eq!(tracking.keys_by_client(19), Some([(CLIENT, vec![(*b"key").into()])].into()));
+        assert_eq!(tracking.keys_by_client(18), None);
     }
 
     #[test]

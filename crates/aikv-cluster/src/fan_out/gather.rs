@@ -84,6 +84,7 @@ pub struct Gather {
     max_bytes: usize,
     pacing: Pacing,
     timing: Timing,
+    silence_timeout_ms: u64,
     state: State,
     last_seq: u64,
     pending: BTreeMap<u64, Pending>,
@@ -105,6 +106,7 @@ impl Gather {
             max_bytes,
             pacing: Pacing::Sliced,
             timing,
+            silence_timeout_ms: timing.scale(SILENCE_TIMEOUT_MS),
             state: State::Waiting(MonoMs::default()),
             last_seq: 0,
             pending: BTreeMap::new(),
@@ -113,6 +115,11 @@ impl Gather {
             first_failure: None,
             backoff_ms: 1,
         }
+    }
+
+    /// Replaces the time after which a silent receiver counts as unreachable.
+    pub fn set_silence_timeout(&mut self, ms: u64) {
+        self.silence_timeout_ms = ms;
     }
 
     /// Removes and returns the messages that the caller must send.
@@ -128,7 +135,7 @@ impl Gather {
             State::Failed(_) => MonoMs::default(),
             State::Running(_) => {
                 let oldest = self.pending.values().map(|pending| pending.last_message).min();
-                oldest.map_or(MonoMs::default(), |at| at.plus_ms(self.timing.scale(SILENCE_TIMEOUT_MS)))
+                oldest.map_or(MonoMs::default(), |at| at.plus_ms(self.silence_timeout_ms))
             }
         }
     }
@@ -239,7 +246,7 @@ impl Gather {
             return Some(GatherError::DefinitionsChanged);
         }
         let is_lost = |pending: &&Pending| {
-            now >= pending.last_message.plus_ms(self.timing.scale(SILENCE_TIMEOUT_MS))
+            now >= pending.last_message.plus_ms(self.silence_timeout_ms)
                 || (needs_primaries && !topology.is_primary(&pending.node_id))
         };
         self.pending.values().find(is_lost).map(|pending| GatherError::Unreachable(pending.node_id.clone()))

@@ -424,7 +424,15 @@ impl ClusterHealth {
             // The node is known, but has not reported from this shard yet.
             return ReplicaHealth::Loading;
         };
+        // The voter has led, or has lost its leader, and has not answered the leader of the new term.
+        let is_left_behind = member.is_voter
+            && leader.is_some()
+            && member.lag_entries.is_none()
+            && member.report.as_ref().is_some_and(|report| {
+                report.term < group.term && report.leader.is_none_or(|leader| leader == report.member_id)
+            });
         match member.state {
+            _ if is_left_behind => ReplicaHealth::Fail,
             MemberState::Unreachable if is_led => ReplicaHealth::Fail,
             MemberState::Unreachable => ReplicaHealth::Online,
             MemberState::DiskStalled | MemberState::Stuck | MemberState::Halted | MemberState::Starved => {

@@ -7,7 +7,7 @@ use crate::health::{
     ClockSkew, ClusterHealth, Fitness, HealthLog, HealthMonitor, MemberHealth, MemberReport, MemberState,
     NodeReport, SLOW_FSYNC_MS,
 };
-use crate::ids::{MemberId, NodeId};
+use crate::ids::{MemberId, NodeId, Term};
 use crate::message::ClusterMessage;
 use crate::raft_group::MemberRanks;
 use crate::timing::Timing;
@@ -32,6 +32,8 @@ pub(super) struct HealthState {
     assessed_us: u64,
     /// The topology version at the last assessment. `None` if a node has appeared since.
     assessed_version: Option<u64>,
+    /// The term and the leader of this node's shard at the last assessment.
+    leadership: (Term, Option<MemberId>),
     /// The report that was last sent.
     sent: Arc<NodeReport>,
     sent_us: u64,
@@ -128,6 +130,13 @@ impl MultiRaft {
         if state.is_stopping != status.is_stopping.load(Ordering::Relaxed) {
             // The process may exit before the next regular report.
             (state.is_stopping, state.assessed_us) = (!state.is_stopping, 0);
+        }
+        let data = self.groups.data();
+        let leadership = (data.term(), data.live_leader_id());
+        if std::mem::replace(&mut state.leadership, leadership) != leadership {
+            // The report must precede the topology that names the new primary, which would otherwise list a
+            // dead node as a healthy replica, or a live one as failed.
+            state.assessed_us = 0;
         }
         state.has_local_acks = status.has_local_acks.load(Ordering::Relaxed);
         let is_small = topology.nodes.len() <= SMALL_CLUSTER_NODES;

@@ -324,6 +324,8 @@ bits! { Flags, FLAG_NAMES, "The flags and their names in COMMAND INFO. Internal 
     NAMES_TARGET_INDEX = 53, "";
     /// The reply is the only copy of what the command removes, so a client that has gone would lose it.
     TAKES_DATA = 54, "";
+    /// Concerns only its own connection, so a node serves it wherever the slots of its channels are.
+    NOT_ROUTED = 56, "";
     /// A data command whose user and client address the server log records.
     LOGS_CALLER = 49, "";
     /// In Redis, a module provides this command. As for all module commands, the flags imply neither the ACL

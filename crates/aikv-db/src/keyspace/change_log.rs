@@ -178,9 +178,8 @@ pub enum KeyspaceChange {
     },
     /// A database was flushed, or all of them if `None`.
     Flush(Option<usize>),
-    /// The keys of some hash slots were deleted from database 0. The keys are not listed, so clients must
-    /// assume that any key has changed.
-    Trim,
+    /// The keys of these hash slots were deleted from database 0.
+    Trim(Box<[u16]>),
     /// Two databases were swapped (SWAPDB).
     Swap(usize, usize),
 }

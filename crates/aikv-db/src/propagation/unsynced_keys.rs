@@ -33,7 +33,7 @@ impl UnsyncedKeys {
                 }
                 self.buckets[bucket_index(KeyDigest::new(*db, key))] = offset;
             }
-            KeyspaceChange::Flush(_) | KeyspaceChange::Trim | KeyspaceChange::Swap(..) => {
+            KeyspaceChange::Flush(_) | KeyspaceChange::Trim(_) | KeyspaceChange::Swap(..) => {
                 self.last_global_write = offset
             }
         }

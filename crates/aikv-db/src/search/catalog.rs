@@ -454,7 +454,7 @@ impl Catalog {
                     self.flush(ks, *db);
                 }
                 // The indexes keep the documents of all other slots, and a sweep removes the rest.
-                KeyspaceChange::Trim => previous = None,
+                KeyspaceChange::Trim(_) => previous = None,
                 KeyspaceChange::Swap(a, b) => {
                     previous = None;
                     self.swap(*a, *b);

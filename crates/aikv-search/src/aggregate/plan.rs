@@ -346,9 +346,10 @@ impl Planner<'_> {
         }
         let returned = self.plan.columns.list.iter().filter(|column| column.role == Role::Returned);
         let returned: Vec<String> = returned.map(|column| column.name.clone()).collect();
+        let all_fields = self.plan.columns.list.iter().position(|column| column.role == Role::AllFields);
         for NamedReducer { reducer, name } in reducers {
             let column = |name: &str| self.resolve(name, AggregateError::UnknownExpressionProperty);
-            grouping.reducers.push(reducer.bind(&returned, column)?);
+            grouping.reducers.push(reducer.bind(&returned, all_fields, column)?);
             columns.add(name, Role::Returned)?;
         }
         self.plan.columns = columns;

@@ -39,7 +39,7 @@ pub(super) struct Reducer<P> {
     function: Function,
     /// The properties that are reduced. Only COLLECT has more than one.
     inputs: Vec<P>,
-    /// The names of `inputs`, for the results of COLLECT.
+    /// The names of `inputs`, for the results of COLLECT. A last input without a name is that of `LOAD *`.
     names: Vec<Arc<[u8]>>,
     /// The order of the rows, for FIRST_VALUE and COLLECT.
     order: Vec<SortKey<P>>,
@@ -133,15 +133,18 @@ impl Reducer<String> {
         }
     }
 
-    /// Replaces names with columns. `visible` lists the properties that `COLLECT FIELDS *` selects.
+    /// Replaces names with columns. `visible` lists the properties that `COLLECT FIELDS *` selects,
+    /// apart from those in `all_fields`, the column of `LOAD *`.
     pub(super) fn bind(
         &self,
         visible: &[String],
+        all_fields: Option<usize>,
         mut column: impl FnMut(&str) -> Result<usize, AggregateError>,
     ) -> Result<Reducer<usize>, AggregateError> {
         let is_all = self.function == Function::Collect && self.inputs.is_empty();
         let names = if is_all { visible } else { &self.inputs };
-        let inputs = names.iter().map(|name| column(name)).collect::<Result<_, _>>()?;
+        let mut inputs: Vec<usize> = names.iter().map(|name| column(name)).collect::<Result<_, _>>()?;
+        inputs.extend(all_fields.filter(|_| is_all));
         let mut order = Vec::new();
         for key in &self.order {
             order.push(SortKey { property: column(&key.property)?, direction: key.direction });
@@ -322,15 +325,21 @@ impl Reducer<usize> {
         }
     }
 
+    fn to_map(&self, row: Row) -> Value {
+        let mut values = row.into_iter().take(self.inputs.len());
+        let named = self.names.iter().zip(values.by_ref());
+        let mut entries = Vec::from_iter(
+            named.filter_map(|(name, value)| Some(MapEntry { name: name.clone(), value: value? })),
+        );
+        if let Some(Value::Map(fields)) = values.next().flatten() {
+            let is_new = |field: &&MapEntry| entries.iter().all(|entry| entry.name != field.name);
+            entries.extend(Vec::from_iter(fields.iter().filter(is_new).cloned()));
+        }
+        Value::Map(entries.into())
+    }
+
     fn collect(&self, rows: impl Iterator<Item = Row>) -> Value {
-        let maps = rows.map(|row| {
-            let entries = self.names.iter().zip(row);
-            Value::Map(
-                entries
-                    .filter_map(|(name, value)| Some(MapEntry { name: name.clone(), value: value? }))
-                    .collect(),
-            )
-        });
+        let maps = rows.map(|row| self.to_map(row));
         if !self.is_distinct {
             return Value::Array(maps.collect());
         }

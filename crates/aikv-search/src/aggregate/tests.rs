@@ -163,6 +163,7 @@ fn groups_can_be_split_and_grouped_again() {
         ("GROUPBY 1 @n LIMIT 1 1", "4; n=null"),
         ("GROUPBY 0 REDUCE QUANTILE 2 @n 0.5", "1; __generated_aliasquantilen,0.5=2"),
         ("LOAD * GROUPBY 1 @g REDUCE COLLECT 2 FIELDS * AS c LIMIT 0 1", "3; g=a c=[{g=a} {g=a}]"),
+        ("LOAD * GROUPBY 0 REDUCE COLLECT 5 FIELDS * LIMIT 0 1 AS c", "1; c=[{g=a}]"),
     ]);
 }
 

@@ -172,6 +172,7 @@ fn node_line(
         line.push_str(&format!(",{}", address.hostname));
     }
     let is_primary = topology.is_primary(name);
+    let is_failed = health_of(topology, &cluster.raft_status.health(), name, node) == ReplicaHealth::Fail;
     let has_slot_in = |slots: &std::collections::BTreeMap<u16, NodeId>| {
         is_primary && slots.keys().any(|slot| topology.owner_of(*slot) == Some(node.shard_id))
     };
@@ -180,14 +181,14 @@ fn node_line(
     flag(name == cluster.my_id(), "myself");
     flag(is_primary, "master");
     flag(!is_primary, "slave");
-    flag(node.failed, "fail");
+    flag(is_failed, "fail");
     flag(node.no_failover, "nofailover");
     flag(has_slot_in(&topology.migrating), "migrating");
     let importing = || topology.shards.get(&node.shard_id).into_iter().flat_map(|shard| &shard.importing);
     flag(is_primary && importing().next().is_some(), "importing");
     let primary = if is_primary { None } else { topology.primary_of(node.shard_id) };
     let epoch = topology.shards.get(&node.shard_id).map_or(0, |shard| shard.epoch);
-    let state = if node.failed { "disconnected" } else { "connected" };
+    let state = if is_failed { "disconnected" } else { "connected" };
     // AiKv does not record when each node last answered a ping, so report the current time, rounded down to a
     // second. Unreachable nodes are marked by the `fail` flag instead.
     let pong_received_ms = if name == cluster.my_id() { 0 } else { now_ms / 1000 * 1000 };
@@ -297,7 +298,7 @@ pub(super) fn slots(ctx: &mut ServerCtx<'_>) -> CmdResult {
         let mut nodes = nodes_primary_first(topology, &topology.shards[&id]);
         // Clients read from any replica that is listed.
         nodes.retain(|(name, node)| {
-            topology.is_primary(name) || replica_health(&health, name, node) == ReplicaHealth::Online
+            topology.is_primary(name) || health_of(topology, &health, name, node) == ReplicaHealth::Online
         });
         reply.array(2 + nodes.len());
         reply.int(i64::from(first));
@@ -351,11 +352,10 @@ pub(super) fn shards(ctx: &mut ServerCtx<'_>) -> CmdResult {
                 (is_loading, repl_offset) = (server.is_loading(), server.repl_stream.end_offset().0);
             }
             let is_primary = topology.is_primary(name);
-            let health = match replica_health(&health, name, node) {
-                ReplicaHealth::Fail if node.failed || !is_primary => "fail",
-                ReplicaHealth::Loading if !is_primary => "loading",
-                _ if is_loading => "loading",
-                _ => "online",
+            let health = match health_of(topology, &health, name, node) {
+                ReplicaHealth::Fail => "fail",
+                ReplicaHealth::Online if !is_loading => "online",
+                _ => "loading",
             };
             let state =
                 NodeState { role: if is_primary { "master" } else { "replica" }, health, repl_offset };
@@ -408,8 +408,20 @@ struct NodeState {
     repl_offset: u64,
 }
 
-fn replica_health(health: &ClusterHealth, name: &NodeId, node: &ClusterNode) -> ReplicaHealth {
-    if node.failed { ReplicaHealth::Fail } else { health.replica_health(node.shard_id, name) }
+/// The judgment that all topology commands share. Only the topology can mark a primary as failed.
+fn health_of(
+    topology: &Topology,
+    health: &ClusterHealth,
+    name: &NodeId,
+    node: &ClusterNode,
+) -> ReplicaHealth {
+    if node.failed {
+        ReplicaHealth::Fail
+    } else if topology.is_primary(name) {
+        ReplicaHealth::Online
+    } else {
+        health.replica_health(node.shard_id, name)
+    }
 }
 
 pub(super) fn links(ctx: &mut ServerCtx<'_>) -> CmdResult {

@@ -150,7 +150,12 @@ impl Server {
         let blocked: Vec<(ClientId, ClientIndex)> =
             self.clients.iter().filter(is_blocked).map(|client| (client.id, client.index)).collect();
         for (id, index) in blocked {
-            if self.unblock(id, Some(&ROLE_CHANGED)) {
+            if !self.unblock(id, Some(&ROLE_CHANGED)) {
+                continue;
+            }
+            if self.cluster.is_enabled() {
+                self.with_sessions(|it| it.close_with_redirect_target(index, CloseMode::AfterReply));
+            } else {
                 self.close_client(index, CloseMode::AfterReply);
             }
         }

@@ -68,7 +68,11 @@ impl Sessions {
             subscriber: session(service, node, &["PSUBSCRIBE n*"]),
             tracker: session(service, node, &["HELLO 3", "CLIENT TRACKING ON BCAST PREFIX cached"]),
             redirect_target,
-            _redirecting: session(service, node, &[&format!("CLIENT TRACKING ON REDIRECT {target}")]),
+            _redirecting: session(
+                service,
+                node,
+                &[&format!("CLIENT TRACKING ON REDIRECT {target}"), "GET absent"],
+            ),
         }
     }
 
@@ -86,7 +90,7 @@ impl Sessions {
         self.subscriber.line("GET key").assert_error("only (P|S)SUBSCRIBE");
         self.tracker.assert_receives(&INVALIDATE_ALL.repeat(handovers));
         self.tracker.assert_receives(">2\r\n$10\r\ninvalidate\r\n*1\r\n$6\r\ncached\r\n");
-        assert!(format!("{:?}", self.redirect_target.read()).contains("__redis__:invalidate"));
+        assert!(format!("{:?}", self.redirect_target.read()).contains("absent"));
     }
 }
 

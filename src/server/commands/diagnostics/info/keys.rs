@@ -9,7 +9,12 @@ use aikv_metrics::info::{InfoField, InfoValue, field};
 /// Lists the hot keys sampled for the dashboard, and those of the last HOTKEYS session.
 pub(super) fn hot_keys(s: &Server, f: &mut Fields) {
     let session = s.stats.hot_keys.session();
-    f.add("hotkeys_tracking", u8::from(s.stats.hot_keys.is_tracking()));
+    if session.is_some() {
+        f.add("hotkeys-tracking-active", u8::from(s.stats.hot_keys.is_tracking()));
+    }
+    if !f.is_named {
+        return;
+    }
     for (i, (hot, percent)) in s.stats.hot_keys.hottest().iter().enumerate() {
         let key = quote_key(&hot.key);
         f.add(format!("hotkey{i}"), format!("db={},percent={percent:.2},key={key}", hot.db));

@@ -63,6 +63,7 @@ const SECTIONS: &[Section] = &[
     ("Stats", Inclusion::ByDefault, stats::stats),
     ("Replication", Inclusion::ByDefault, replication::replication),
     ("CPU", Inclusion::ByDefault, process::cpu),
+    ("Hotkeys", Inclusion::ByDefault, keys::hot_keys),
     ("Modules", Inclusion::ByDefault, process::modules),
     ("Search", Inclusion::WithModules, keys::search),
     ("Indexes", Inclusion::WhenNamed, keys::indexes),
@@ -73,12 +74,12 @@ const SECTIONS: &[Section] = &[
     ("Raft", Inclusion::InCluster, replication::raft),
     ("Health", Inclusion::WhenNamed, |s, f| s.health().add_info_fields(&mut f.info)),
     ("Debug", Inclusion::WhenNamed, process::debug),
-    ("Hotkeys", Inclusion::WhenNamed, keys::hot_keys),
     ("Bigkeys", Inclusion::WhenNamed, keys::big_keys),
     ("Keyspace", Inclusion::ByDefault, keys::keyspace),
 ];
 
-/// The sections that contain key or index names. They are shown only to users who may read every key.
+/// The sections that contain key or index names when they are requested by name. Only users who may read
+/// every key can do that.
 const KEY_SECTIONS: [&str; 3] = ["hotkeys", "bigkeys", "indexes"];
 
 /// Collects the fields of an INFO reply.
@@ -90,6 +91,8 @@ struct Fields {
     conn: ConnInfo,
     /// The client has selected one of the `maxmemory-exempt-databases`.
     is_exempt: bool,
+    /// The current section was requested by its name.
+    is_named: bool,
 }
 
 impl Fields {
@@ -140,8 +143,13 @@ fn collect(server: &Server, requested: &[String], client: Option<&Client>) -> In
     let is_node = server.cluster.is_enabled() && conn.port == PortKind::Node;
     let is_exempt =
         client.is_some_and(|client| server.config.maxmemory_exempt_databases.contains(&client.db));
-    let mut fields =
-        Fields { info: Info::default(), used_memory: alloc::used_memory() as u64, conn, is_exempt };
+    let mut fields = Fields {
+        info: Info::default(),
+        used_memory: alloc::used_memory() as u64,
+        conn,
+        is_exempt,
+        is_named: false,
+    };
     for (name, inclusion, write) in SECTIONS {
         let is_implied = match inclusion {
             Inclusion::ByDefault => all || default,
@@ -150,7 +158,8 @@ fn collect(server: &Server, requested: &[String], client: Option<&Client>) -> In
             Inclusion::WithModules => all || is_requested("modules"),
             Inclusion::WhenNamed => false,
         };
-        if is_implied || is_requested(name) {
+        fields.is_named = is_requested(name);
+        if is_implied || fields.is_named {
             fields.info.begin_section(name);
             write(server, &mut fields);
         }

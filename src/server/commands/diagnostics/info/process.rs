@@ -72,7 +72,9 @@ pub(super) fn clients(s: &Server, f: &mut Fields) {
     let blocked = s.blocked.stats();
     let waiting = s.blocked.waiting();
     let waiting_count = |cause: WaitCause| waiting.of(cause).count();
-    f.add("connected_clients", s.clients.len() - s.replication.replicas.len());
+    // As in Redis, a replica counts its primary. Lettuce subscribes at the node with the fewest clients.
+    let primaries = usize::from(s.cluster.is_sharded(&s.config) && s.lifecycle.is_replica());
+    f.add("connected_clients", s.clients.len() - s.replication.replicas.len() + primaries);
     let connections = s.cluster.node().map(|cluster| &cluster.raft_status.connections);
     f.add("cluster_connections", connections.map_or(0, |count| count.load(Ordering::Relaxed)));
     f.add("maxclients", s.config.maxclients);
