@@ -212,8 +212,15 @@ impl MultiRaft {
     /// too, so that no leader waits for it while an unfit member could serve.
     fn rank_members(&mut self) {
         let state = &self.health;
-        let is_unfit =
-            |member: &MemberHealth| member.is_stopping || state.fitness.suspicion(&member.node_id).is_some();
+        // Ports that close together are detected some seconds apart. So an undialable node takes even one
+        // failed probe as a sign that another node is no better.
+        let own_report = state.latest.nodes.get(&self.node_id);
+        let own_report = own_report.filter(|_| state.latest.is_undialable(&self.node_id));
+        let is_unfit = |member: &MemberHealth| {
+            member.is_stopping
+                || state.fitness.suspicion(&member.node_id).is_some()
+                || own_report.is_some_and(|report| report.probe_failure(&member.node_id).is_some())
+        };
         let is_unavailable =
             |member: &MemberHealth| member.state != MemberState::Online && member.node_id != self.node_id;
         for local in self.groups.shards_mut() {
