@@ -30,6 +30,7 @@ impl Server {
     pub(super) fn record_flush(&mut self, client: &Client, command: &Command) {
         log_change(client, command, &[]);
         history(&self.cluster, &self.persistence, &self.config, self.time.now.unix()).record_flush();
+        self.stats.keys_restored_since_flush = 0;
         // A flush that is replayed has happened at an earlier time.
         if !self.is_loading() && self.cluster.node().is_none_or(|node| node.has_applied_log()) {
             self.stats.last_flush = Some(self.time.now.unix());

@@ -45,7 +45,7 @@ row! {
     timestamp_ms: i64,
     /// Commands per second.
     commands: u64,
-    /// Error replies per second, without redirects.
+    /// Error replies per second, without redirects and BUSYKEY, by which an undo skips an existing key.
     errors: f64,
     /// Refusals per second. A refusal is a rejected connection or an error reply with one of the
     /// [`REFUSAL_CODES`].
@@ -114,6 +114,7 @@ struct Totals {
     commands: u64,
     errors: u64,
     redirects: u64,
+    busy_keys: u64,
     /// The number of replies with each of the [`REFUSAL_CODES`].
     refusals: [u64; REFUSAL_CODES.len()],
     rejected_connections: u64,
@@ -273,6 +274,7 @@ fn read_snapshot(snapshot: &MetricsSnapshot) -> (Row, Totals) {
             "total_commands_processed" => totals.commands = number(),
             "total_error_replies" => totals.errors = number(),
             "errorstat_MOVED" | "errorstat_ASK" => totals.redirects += count(value, "count"),
+            "errorstat_BUSYKEY" => totals.busy_keys = count(value, "count"),
             "rejected_connections" => totals.rejected_connections = number(),
             "relay_connections_refused" => totals.relay_refusals = number(),
             "keyspace_hits" => totals.hits = number(),
@@ -296,7 +298,7 @@ fn read_snapshot(snapshot: &MetricsSnapshot) -> (Row, Totals) {
         row.keys += count(&database.value, "keys");
         row.keys_with_ttl += count(&database.value, "expires");
     }
-    totals.errors = totals.errors.saturating_sub(totals.redirects) + totals.relay_refusals;
+    totals.errors = totals.errors.saturating_sub(totals.redirects + totals.busy_keys) + totals.relay_refusals;
     row.clients += row.relayed_clients;
     (row, totals)
 }

@@ -180,6 +180,7 @@ fn restore(ctx: &mut ServerCtx<'_>) -> CmdResult {
         assert!(server.keyspace.insert_restored(db, entry).is_ok(), "the key is absent");
         server.keyspace.record_write(db, key.bytes, RESTORED);
         server.keyspace.record_overwrite(db, key, old_kind);
+        server.stats.keys_restored_since_flush += 1;
     }
     ctx.client.reply.ok();
     Ok(Outcome::Done)

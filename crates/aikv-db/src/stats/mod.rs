@@ -153,6 +153,8 @@ pub struct Stats {
     pub large_replies: SlowLog,
     /// When this process last ran FLUSHALL or FLUSHDB, other than to catch up with a log.
     pub last_flush: Option<UnixMs>,
+    /// The keys that RESTORE has written since the last flush, or else since the start.
+    pub keys_restored_since_flush: u64,
     /// Hot-key tracking.
     pub hot_keys: HotKeys,
     /// Usage per hash slot, in cluster mode.
@@ -198,6 +200,7 @@ impl Stats {
             large_requests: SlowLog::default(),
             large_replies: SlowLog::default(),
             last_flush: None,
+            keys_restored_since_flush: 0,
             hot_keys: HotKeys::default(),
             slots: SlotStats::default(),
             latency: LatencyMonitor::default(),

@@ -28,10 +28,22 @@ const addElement = (tag, parent, text, css) => {
   return element;
 };
 
+/** Lets a tap open and close a card. On a phone, a closed card shows only its heading and its headline. */
+function makeFoldable(card, head) {
+  const button = addElement("button", head, undefined, "fold narrow");
+  button.setAttribute("aria-label", "Details of " + head.firstChild.textContent);
+  const setOpen = isOpen => {
+    card.classList.toggle("is-closed", !isOpen);
+    button.setAttribute("aria-expanded", isOpen);
+  };
+  button.addEventListener("click", () => setOpen(card.classList.contains("is-closed")));
+  setOpen(false);
+}
+
 // The rows of the history and the INFO fields, which `poll` updates.
 let rows = [], info = {};
 
 const isHaMode = () => info.cluster_mode === "ha";
-/** Returns a role in the terms of the guide for this mode. */
-const roleName = role => isHaMode() && { primary: "leader", replica: "follower" }[role] || role;
+/** Returns a role in the words of `aikv status`. */
+const roleName = role => info.raft_role && { primary: "leader", replica: "follower" }[role] || role;
 

@@ -65,6 +65,7 @@ const plots = PLOTS.map(plot => {
   const head = addElement("div", card, undefined, "head");
   addElement("h2", head, plot.title);
   plot.caption = addElement("small", head, plot.note || "");
+  makeFoldable(card, head);
   plot.value = addElement("div", card, "–", "headline");
   plot.box = addElement("div", card, undefined, "plot");
   plot.box.innerHTML = '<svg viewBox="0 0 1000 100" preserveAspectRatio="none" role="img"></svg>';
@@ -141,7 +142,9 @@ function seriesMarkup(plot, index, shown, x, y) {
 }
 
 function drawPlot(plot, shown, selected, time) {
-  const fields = plot.series.map(([field]) => field);
+  // Only the last series of a plot can be left out, so the others keep their colors.
+  const fields = plot.series.map(([field]) => field)
+    .filter(field => field !== "relayed_clients" || info.service_state);
   const { y, ticks, limit } = valueAxis(plot, shown.flatMap(r => fields.map(field => r[field])));
   const horizontal = (at, css = "") => `<line class="${css}" x1="0" x2="1000" y1="${at}" y2="${at}"/>`;
   const vertical = (at, css = "") => `<line class="${css}" x1="${at}" x2="${at}" y1="0" y2="104"/>`;
@@ -164,8 +167,8 @@ function drawPlot(plot, shown, selected, time) {
   addElement("small", plot.value, caption);
   plot.values.forEach((element, i) => {
     const value = selected[fields[i]];
-    element.parentNode.hidden = fields[i] === "relayed_clients" && !info.service_state;
-    element.textContent = plot.log && !value ? "–" : plot.unit(value);
+    element.parentNode.hidden = !fields[i];
+    element.textContent = !fields[i] || plot.log && !value ? "–" : plot.unit(value);
   });
   const note = plot === plots[0] && failovers.length
     ? `┆ new ${roleName("primary")} at ${timeOfDay(failovers.at(-1))}`

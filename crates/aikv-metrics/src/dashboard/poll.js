@@ -15,6 +15,9 @@ function drawHeader(data) {
     "times in " + timeZone(data.timestamp_ms)];
   document.title = `${data.hostname}:${info.tcp_port} · AiKv`;
   document.getElementById("about").textContent = parts.filter(Boolean).join(" · ");
+  const scope = document.getElementById("scope");
+  scope.hidden = !data.cluster;
+  scope.textContent = `Figures of this node only: ${data.hostname}, port ${info.tcp_port}`;
   const warningCount = data.warnings.length;
   if (data.unhealthy_reason) setState("bad", data.unhealthy_reason);
   else if (warningCount) setState("warning", "ready, with " + plural(warningCount, "warning"));

@@ -130,7 +130,9 @@ function persistenceRows(data) {
   const oldest = +info.oldest_recoverable_time;
   const recoverable = oldest ? utcTime(oldest) : "no history";
   const flush = !+info.last_flush_time ? "none since the start" : { text: utcTime(+info.last_flush_time),
-    detail: "To get the keys back, run aikv undo" };
+    detail: +info.keys_restored_since_flush
+      ? `Since then, ${plural(+info.keys_restored_since_flush, "key")} came back by an undo or a RESTORE`
+      : "To get the keys back, run aikv undo" };
   return [...found, ["Last save", save], ["Changes since", count(+info.rdb_changes_since_last_save)],
     ["Last backup", backup], ["Recoverable since", recoverable], ["Last flush", flush]];
 }
@@ -248,6 +250,7 @@ for (const table of TABLES) {
   const head = addElement("div", table.card, undefined, "head");
   addElement("h2", head, table.title);
   table.noteElement = addElement("small", head);
+  makeFoldable(table.card, head);
   table.body = addElement("div", table.card);
 }
 
