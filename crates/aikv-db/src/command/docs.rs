@@ -86,6 +86,16 @@ const UNSUPPORTED: &[(&str, &str)] = &[
     ("COMMANDLOG ... MAGNITUDE (Valkey 9.2)", "Would add overhead to every command."),
     ("CLUSTER SLOT-STATS memory-bytes (Redis 8.4)", "Memory usage is not tracked per slot."),
     ("The eighth element of SLOWLOG GET (Redis 8.12)", "CPU time is not measured separately."),
+    ("CONFIG INFO (Valkey)", "The configuration reference lists the type and range of each option."),
+    ("ACL DIGEST (Valkey)", "Compare the replies of ACL LIST instead."),
+    (
+        "BITCONVERT, BITROAROP (Redis 8.12)",
+        "Redis sends them to its replicas with `bitmap-default-roaring`. In AiKv, a bitmap is a string.",
+    ),
+    ("CMS.INCRBY with a negative increment", "The counters of a count-min sketch only grow."),
+    ("CELL_SIZE of CMS.INITBYDIM and CMS.INITBYPROB", "A counter always has 32 bits."),
+    ("SQ8 compression of a vector field", "An index stores its vectors in the type that the schema names."),
+    ("INFO streams", "Run XINFO STREAM for each stream instead."),
     ("`preload-file` (Redis 8.10)", "Run `aikv restore FILE` before the start."),
 ];
 
