@@ -40,6 +40,8 @@
 #                         [TESTS='-k NAME'] [BINARY=FILE]. Needs root and python3-fusepy
 #   make test-vm          Check cgroup v2, SMB, NFS and an old CPU on Debian's kernel [TESTS='-k NAME']
 #                         [BINARY=FILE]. Needs root, mmdebstrap and QEMU
+#   make test-clients     Run the documented settings of client libraries through failovers [BINARY=FILE]
+#                         [TESTS='lettuce shards']. Needs root, nft, HAProxy, Node, Maven and Go
 #   make fuzz             Run the fuzzers, and kill servers under load [SEED=N|random]
 #   make fuzz-guided      Run the coverage-guided fuzzers [FUZZ_SECONDS=300]. Needs cargo-fuzz
 #   make sanitize         Test the crates that have unsafe code under AddressSanitizer
@@ -202,7 +204,7 @@ stress: all
 test-partitions:
 	$(CARGO) test --test partitions -- --ignored --nocapture
 
-.PHONY: test-power test-vm
+.PHONY: test-power test-vm test-clients
 TESTED := AIKV=$(abspath $(or $(BINARY),aikv))
 STATES ?= 40
 # The namespaces end all mounts and processes with the test. Only the system's Python finds python3-fusepy.
@@ -216,6 +218,9 @@ $(TARGET)/vm/root.img: tests/system/build-vm
 
 test-vm: $(TARGET)/vm/root.img $(or $(BINARY),all)
 	$(TESTED) tests/system/run-in-vm $(TARGET)/vm python3 -B -m unittest -v $(TESTS) test_cpu test_memory test_volumes
+
+test-clients: $(or $(BINARY),all)
+	$(TESTED) PYTHONPATH=tests/system python3 -B tests/clients/run.py $(TARGET)/clients $(TESTS)
 
 fuzz:
 	$(SEEDED) $(CARGO) test --test fuzz_frames --test fuzz_rdb -- --ignored --nocapture $(OR_SHOW_COMMAND)

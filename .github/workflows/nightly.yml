@@ -101,6 +101,21 @@ jobs:
       - run: make portable
       - run: sudo make ${{ matrix.target }} BINARY=target/portable/dist/aikv TARGET="$RUNNER_TEMP"
 
+  clients:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v4
+      - uses: ./.github/actions/setup
+      - uses: actions/setup-go@v5
+        with:
+          go-version-file: tests/clients/go/go.mod
+          cache: false
+      # The runner has Node, Java and Maven.
+      - run: sudo apt-get update && sudo apt-get install -y haproxy nftables python3-venv
+      - run: make
+      - run: sudo env PATH="$PATH" make test-clients BINARY=aikv TARGET="$RUNNER_TEMP"
+
   compat:
     runs-on: ubuntu-24.04
     timeout-minutes: 180

@@ -6,6 +6,7 @@
 
 mod acl;
 mod acl_paths;
+mod client_pages;
 mod cluster_version;
 mod cold_values;
 mod collections;

@@ -1,4 +1,4 @@
-"""Starts servers and talks to them, for `make test-power` and `make test-vm`. Each has a network of its own."""
+"""Starts servers and talks to them, for `make test-power`, `test-vm` and `test-clients`. Each has its own network."""
 
 import os
 import signal
@@ -37,12 +37,12 @@ def wait_until(what, condition):
 
 
 class Client:
-    def __init__(self, port):
+    def __init__(self, port, host="127.0.0.1"):
         self.socket = socket.socket()
         self.socket.settimeout(TIMEOUT_S)
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.input = self.socket.makefile("rb")
-        self.socket.connect(("127.0.0.1", port))
+        self.socket.connect((host, port))
 
     def __del__(self):
         self.input.close()
@@ -82,10 +82,11 @@ class Server:
 
     running = []
 
-    def __init__(self, directory, options, port=6379, program=(AIKV,)):
+    def __init__(self, directory, options, port=6379, program=(AIKV,), host="127.0.0.1"):
+        self.host = host
         self.port = port
         self.output = tempfile.TemporaryFile()
-        command = [*program, "--port", str(port), "--bind", "127.0.0.1", "--dir", directory, *options.split()]
+        command = [*program, "--port", str(port), "--bind", host, "--dir", directory, *options.split()]
         self.process = subprocess.Popen(command, stdout=self.output, stderr=self.output, start_new_session=True)
         Server.running.append(self)
 
@@ -97,7 +98,7 @@ class Server:
 
         def try_connect():
             assert self.process.poll() is None, f"the server has exited:\n{self.log()}"
-            client = Client(port or self.port)
+            client = Client(port or self.port, self.host)
             client("DBSIZE")
             return client
 
