@@ -127,7 +127,7 @@ fn page_follows_failover_links_to_other_nodes_and_reports_lost_quorum() {
     page.wait_for(&badge("bad", "disconnected"));
     page.evaluate(&format!("{}.querySelector('a').click()", rows[1]));
     page.wait_for(&format!("location.port === '{}'", ports[1]));
-    page.wait_for(&format!("[{}, {}].some(row => row.innerText.includes('primary'))", rows[1], rows[2]));
+    page.wait_for(&format!("[{}, {}].some(row => row.innerText.includes('leader'))", rows[1], rows[2]));
     page.wait_for(&warning(&format!("{} is unreachable", address(&cluster, 0))));
 
     cluster.nodes[2].kill();
