@@ -1,7 +1,9 @@
 //! The options that were set on the service port, or with `cluster-wide-settings`. They are part of the
 //! replicated state, and override the configuration of every node.
 
-use aikv_config::{Config, EditWatch, EntryDigests, OPTIONS, OptionSpec, Scope, SetError, lookup};
+use aikv_config::{
+    CommandLine, Config, EditWatch, EntryDigests, OPTIONS, OptionSpec, Scope, SetError, lookup,
+};
 use aikv_sys::log;
 use aikv_sys::util::checksum::crc64;
 use std::collections::BTreeMap;
@@ -16,6 +18,14 @@ pub(crate) struct OptionValues(BTreeMap<Vec<u8>, Vec<u8>>);
 impl OptionValues {
     pub(crate) fn from_pairs<'a>(pairs: impl Iterator<Item = (&'a [u8], &'a [u8])>) -> OptionValues {
         OptionValues(pairs.map(|(name, value)| (name.to_vec(), value.to_vec())).collect())
+    }
+
+    fn of(config: &Config, options: impl Iterator<Item = &'static OptionSpec>) -> OptionValues {
+        let mut values = OptionValues::default();
+        for option in options {
+            values.insert(option, config);
+        }
+        values
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
@@ -41,8 +51,10 @@ impl OptionValues {
 pub(crate) struct ClusterOptions {
     /// May include the options of a newer release, which this node passes on without applying them.
     replicated: OptionValues,
-    /// The configuration as of the start or the last CONFIG REWRITE.
+    /// The configuration as of the start or the last CONFIG REWRITE. UNSET reads an option again.
     configured: Box<Config>,
+    /// `None` if the configuration cannot be loaded again, because it came from standard input.
+    command_line: Option<CommandLine>,
     edits: EditWatch,
 }
 
@@ -55,8 +67,30 @@ impl ClusterOptions {
         *self.configured = config.clone();
     }
 
-    pub(crate) fn configured(&self) -> &Config {
-        &self.configured
+    pub(crate) fn set_command_line(&mut self, line: &CommandLine) {
+        self.command_line = (!line.stdin).then(|| line.clone());
+    }
+
+    /// Returns the configuration that a restart would load, or else the one that was last loaded or saved.
+    pub(crate) fn read_files(&self) -> Config {
+        match self.command_line.as_ref().map(|line| Config::load(line, &self.configured.start_dir)) {
+            Some(Ok((config, _warnings))) => return config,
+            Some(Err(error)) => log::warn!("UNSET uses the configuration as it was last loaded: {error}"),
+            None => {}
+        }
+        Config::clone(&self.configured)
+    }
+
+    /// Reads the configured values of the options whose override ends with `values`.
+    fn refresh_unset_options(&mut self, values: &OptionValues) {
+        let unset = Vec::from_iter(self.overridden().filter(|option| !values.contains(option)));
+        if unset.is_empty() {
+            return;
+        }
+        let current = OptionValues::of(&self.read_files(), unset.into_iter());
+        if let Err(error) = self.configured.set(&Vec::from_iter(current.iter())) {
+            log::warn!("UNSET uses the configuration as it was last loaded: {error}");
+        }
     }
 
     /// Returns the replicated options that this release knows.
@@ -97,6 +131,7 @@ impl ClusterOptions {
     /// Replaces the replicated options, and returns the values that the server must put into effect. An
     /// option that is no longer replicated returns to its configured value.
     pub(crate) fn replace(&mut self, values: OptionValues) -> OptionValues {
+        self.refresh_unset_options(&values);
         let mut effective = self.configured_values(self.overridden());
         let old = std::mem::replace(&mut self.replicated, values);
         for (name, value) in &self.replicated.0 {
@@ -137,11 +172,7 @@ impl ClusterOptions {
     }
 
     fn configured_values(&self, options: impl Iterator<Item = &'static OptionSpec>) -> OptionValues {
-        let mut values = OptionValues::default();
-        for option in options {
-            values.insert(option, &self.configured);
-        }
-        values
+        OptionValues::of(&self.configured, options)
     }
 }
 

@@ -11,6 +11,7 @@ use aikv_clients::client::{Client, Clients, CloseMode};
 use aikv_config::Config;
 use aikv_db::command::table::CommandTable;
 use aikv_db::propagation::ReplStream;
+use aikv_sys::util::quote::split_args;
 use std::sync::Arc;
 
 /// Maps a user name to its change: `None` if unchanged, `Some(None)` if deleted, or `Some(Some(new))`.
@@ -167,17 +168,36 @@ impl UserAdmin<'_> {
     }
 }
 
-/// Returns the user `name` as the ACL file declares it now. Without a readable file, returns the user as it
-/// was last loaded or saved. Parses only that user's line, because ACL UNSET can name many users.
+/// Returns the user `name` as `config` or its ACL file declares it now. If that declaration is unreadable,
+/// returns the user as it was last loaded or saved.
 pub(crate) fn read_file_user(acl: &Acl, config: &Config, name: &[u8]) -> Option<Arc<User>> {
+    let users = if config.aclfile.is_empty() {
+        parse_directive(acl, config, name)
+    } else {
+        read_line(acl, config, name)
+    };
+    users.as_ref().unwrap_or(acl.file_users()).get(name).cloned()
+}
+
+/// Parses the `user` directive for `name`, if there is one.
+fn parse_directive(acl: &Acl, config: &Config, name: &[u8]) -> Option<Users> {
+    let mut directives = config.users.iter().filter_map(|line| split_args(line.as_bytes()));
+    let Some(args) = directives.find(|args| args.first().is_some_and(|first| first == name)) else {
+        return Some(Users::new());
+    };
+    let rules = Vec::from_iter(args[1..].iter().map(Vec::as_slice));
+    let user = acl.apply_rules(name, None, &rules, config.new_users_have_all_channels()).ok()?;
+    Some([(name.to_vec(), Arc::new(user))].into())
+}
+
+/// Parses only the line for `name` in the ACL file, because ACL UNSET can name many users.
+fn read_line(acl: &Acl, config: &Config, name: &[u8]) -> Option<Users> {
     let declares_user = |line: &&[u8]| {
         line.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty()).nth(1) == Some(name)
     };
-    let users = std::fs::read(&config.aclfile).ok().and_then(|text| {
-        let lines = Vec::from_iter(text.split(|byte| *byte == b'\n').filter(declares_user)).join(&b'\n');
-        acl.parse_file(&config.aclfile, &lines, config.new_users_have_all_channels()).ok()
-    });
-    users.as_ref().unwrap_or(acl.file_users()).get(name).cloned()
+    let text = std::fs::read(&config.aclfile).ok()?;
+    let lines = Vec::from_iter(text.split(|byte| *byte == b'\n').filter(declares_user)).join(&b'\n');
+    acl.parse_file(&config.aclfile, &lines, config.new_users_have_all_channels()).ok()
 }
 
 /// Reads and parses the ACL file.

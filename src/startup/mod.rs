@@ -83,6 +83,7 @@ fn run_server(
     let supervised = config.supervised;
     let mut server = Server::new(config, Clock::real(), process::os_random_u64(), background)?;
     server.persistence.locks = locks;
+    server.cluster.options_mut().set_command_line(line);
     if server.config.is_ha_mode() {
         server.clients.randomize_ids(process::os_random_u64());
     }

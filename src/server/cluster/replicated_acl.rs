@@ -168,9 +168,14 @@ impl UserAdmin<'_> {
     }
 
     fn return_to_files(&mut self, name: &[u8]) {
-        self.acl.set_file_user(name, read_file_user(self.acl, self.config, name));
+        let files = self.cluster.options().read_files();
+        self.acl.set_file_user(name, read_file_user(self.acl, &files, name));
         if name == DEFAULT_USER {
-            self.config.requirepass = self.cluster.options().configured().requirepass.clone();
+            // A password from the environment is read only at the start.
+            if !self.config.has_external_password() {
+                self.acl.set_file_password(&files);
+                self.config.requirepass = files.requirepass;
+            }
             self.acl.return_default_user_to_files();
         }
     }

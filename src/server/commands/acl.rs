@@ -337,21 +337,26 @@ fn draft_deluser(ctx: &ClusterCtx<'_>, _: &SharedSettings, args: Args<'_>) -> Re
 
 fn unset(ctx: &mut ServerCtx<'_>) -> CmdResult {
     ctx.check_can_unset("ACL")?;
-    change_named_users(ctx, draft_unset)
-}
-
-fn draft_unset(ctx: &ClusterCtx<'_>, _: &SharedSettings, args: Args<'_>) -> Result<Draft, CmdError> {
-    let users = change_to(&UserRecord::Unset, args);
-    if users.records.contains_key(DEFAULT_USER)
-        && ctx.acl.user_to_change(DEFAULT_USER).is_some_and(|user| !user.is_open())
-        && ctx.acl.is_open_without_override(read_file_user(ctx.acl, ctx.config, DEFAULT_USER).as_ref())
+    let acl = &ctx.server.acl;
+    let would_be_open = || {
+        let files = ctx.server.cluster.options().read_files();
+        let declared = read_file_user(acl, &files, DEFAULT_USER);
+        acl.is_open_without_override(Some(&declared.unwrap_or_else(|| acl.implied_default_user(&files))))
+    };
+    if ctx.args.iter().skip(2).any(|name| name == DEFAULT_USER)
+        && acl.user_to_change(DEFAULT_USER).is_some_and(|user| !user.is_open())
+        && would_be_open()
     {
         return Err(CmdError::new(
             "ERR The files of this node give the user 'default' no password. First save the password on each \
              node with CONFIG REWRITE, or with ACL SAVE if it has an aclfile",
         ));
     }
-    Ok(Draft { users, ..Draft::default() })
+    change_named_users(ctx, draft_unset)
+}
+
+fn draft_unset(_: &ClusterCtx<'_>, _: &SharedSettings, args: Args<'_>) -> Result<Draft, CmdError> {
+    Ok(Draft { users: change_to(&UserRecord::Unset, args), ..Draft::default() })
 }
 
 fn getuser(ctx: &mut ServerCtx<'_>) -> CmdResult {

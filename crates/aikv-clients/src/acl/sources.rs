@@ -101,9 +101,13 @@ impl Acl {
 
     /// Records the `requirepass` that the next start would use.
     pub fn set_file_password(&mut self, config: &Config) {
-        let user = self.with_password(self.unrestricted_default_user(), config);
-        self.node.implied_default = Some(Arc::new(user));
+        self.node.implied_default = Some(self.implied_default_user(config));
         self.on_files_changed();
+    }
+
+    /// Returns the default user that `config` gives if the files declare none.
+    pub fn implied_default_user(&self, config: &Config) -> Arc<User> {
+        Arc::new(self.with_password(self.unrestricted_default_user(), config))
     }
 
     /// Records that the current users were written to the file from which this node loads its users.
@@ -262,7 +266,7 @@ impl Acl {
         if user.name == DEFAULT_USER {
             match self.cluster_user(DEFAULT_USER).filter(|_| !sets_password) {
                 Some(old) => user.copy_passwords(&old),
-                None => change.sets_password = true,
+                None => change.sets_password |= sets_password,
             }
         }
         change.records.insert(user.name.clone(), UserRecord::Rules(user.describe()));
@@ -429,6 +433,16 @@ mod tests {
         fn run(&mut self, step: &str) -> String {
             match step.strip_prefix("start") {
                 Some(password) => self.start(password.trim()),
+                None if step == "other node" => {
+                    let mut other = Node {
+                        acl: Acl::new(CommandCatalog::new(Vec::new())),
+                        copy: Vec::new(),
+                        cluster: self.cluster.clone(),
+                    };
+                    other.run("start a");
+                    other.run("-@all");
+                    self.acl.replace_replicated(other.cluster);
+                }
                 None if step == "unset" => {
                     self.acl.record_replicated(DEFAULT_USER, UserRecord::Unset);
                     self.acl.return_default_user_to_files();
@@ -446,7 +460,8 @@ mod tests {
     #[test]
     fn default_user_has_the_right_passwords_through_restarts_and_repetitions() {
         const OPEN: &str = "file env a b any";
-        let histories: [&[(&str, &str)]; 6] = [
+        let histories: [&[(&str, &str)]; 7] = [
+            &[("start env", "env"), ("other node", "env")],
             &[("start file", "file"), (">a", "file a"), ("start b", "file a"), ("unset", "b")],
             &[("start env", "env"), ("resetpass >a", "a"), ("start env", "env"), ("resetpass >a", "a")],
             &[

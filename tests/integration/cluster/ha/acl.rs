@@ -246,3 +246,24 @@ fn uncommitted_acl_change_is_undone() {
     assert_eq!(service.cluster.run(leader, "ACL LIST"), users);
     assert_eq!(service.info(leader, "configured_hz"), "10");
 }
+
+#[test]
+fn unset_returns_to_the_configuration_file_as_it_is_now() {
+    let dir = tempfile::tempdir().expect("create a temporary directory");
+    let path = dir.path().join("shared.conf");
+    let write = |text: &str| std::fs::write(&path, text).expect("write the file");
+    write("hz 11\nuser app on >old\nuser removed on >old\n");
+    let service = ServiceCluster::start_with(|_| vec!["--include".to_owned(), path.display().to_string()]);
+    let mut client = service.connect(0);
+    for line in ["CONFIG SET hz 12", "ACL SETUSER app >other", "ACL SETUSER removed >other"] {
+        assert_eq!(client.line(line), ok());
+    }
+    write("hz 13\nuser app on >new\n");
+    assert_eq!(["CONFIG UNSET hz", "ACL UNSET app removed"].map(|line| client.line(line)), [ok(), ok()]);
+    for index in 0..3 {
+        wait_for_reply(&service, index, "ACL GETUSER removed", &Reply::Nil);
+        assert_eq!(service.cluster.run(index, "AUTH app new"), ok());
+        service.cluster.run(index, "AUTH app old").assert_error("WRONGPASS");
+        assert!(service.cluster.run(index, "CONFIG GET hz").text().contains("13"));
+    }
+}
