@@ -163,8 +163,8 @@ impl Server {
         }
     }
 
-    /// Closes the REDIRECT target of a client that ends, if the cause may have spared that target: the failure
-    /// of a follower, or a read that this node could not confirm. Must precede the end of its tracking.
+    /// Closes the REDIRECT target of a client that ends, if the cause may have spared that target: the
+    /// failure of a follower, or a read that this node could not confirm. Must precede the end of tracking.
     pub(crate) fn on_client_ending(&mut self, index: ClientIndex) {
         let (service, Some(client)) = (self.cluster.service(), self.clients.get(index)) else { return };
         let Some(target) = self.tracking.get(client.id).and_then(|it| it.redirect) else { return };
