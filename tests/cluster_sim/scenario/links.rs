@@ -163,6 +163,25 @@ fn leader_whose_entries_reach_no_quorum_is_replaced() {
 }
 
 #[test]
+fn leader_stays_while_a_large_entry_arrives_slowly() {
+    run(|| {
+        world(|world| world.network.small_mtu = Some(0));
+        write_large_value();
+        for _ in 0..2 * STUCK_TIMEOUT_MS / 500 {
+            world(|world| {
+                let sender = world.nodes[0].node_id.clone();
+                for follower in &mut world.nodes[1..] {
+                    follower.raft.as_mut().expect("the node runs").on_partial_delivery(&sender);
+                }
+            });
+            sleep_ms(500);
+        }
+        assert_eq!(leader(), 0);
+        Ok(())
+    });
+}
+
+#[test]
 fn leader_whose_entries_wait_stays_without_a_successor_a_timeout_or_a_network_fault() {
     fn expect_no_leader_change() -> Result<(), String> {
         let term = info_field(0, "raft_term");
