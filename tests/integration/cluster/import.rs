@@ -357,8 +357,7 @@ fn start_primary_and_replica() -> [ServerProcess; 2] {
 }
 
 fn swap_roles(primary: &ServerProcess, replica: &ServerProcess) {
-    let failover = format!("FAILOVER TO 127.0.0.1 {}", replica.port);
-    wait_until("the failover", || primary.connect().line(&failover) == ok());
+    wait_until("the failover", || primary.connect().line("FAILOVER") == ok());
     wait_until("the new replica", || primary.connect().info("master_link_status") == "up");
 }
 

@@ -90,8 +90,11 @@ impl<'a> Follower<'a> {
                 self.applier.sync()?;
                 published = offset;
                 self.progress.publish(offset, self.applier.client_writes());
+                // FAILOVER promotes the first replica that has acknowledged everything, which must not be
+                // this one.
+                let acknowledged = offset.saturating_sub(1).to_string();
                 // A broken link shows when it is read, after the commands that have still arrived.
-                let _lost = link.send(&[b"REPLCONF", b"ACK", offset.to_string().as_bytes()]);
+                let _lost = link.send(&[b"REPLCONF", b"ACK", acknowledged.as_bytes()]);
                 if last_info.is_none() && self.progress.should_finish() {
                     // INFO reports the replication offset and the key count from the same instant. The thread
                     // stops at that offset, so that the count can be compared with the target.
