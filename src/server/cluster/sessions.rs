@@ -12,7 +12,7 @@ use crate::server::exec::reader_port::CANNOT_READ;
 use crate::server::scripting::state::ScriptState;
 use aikv_clients::acl::Acl;
 use aikv_clients::client::session::{FirstRequest, ResumeCtx, ResumeError, SessionRecord};
-use aikv_clients::client::{BlockReason, BlockedClients, Client, Clients, CloseMode, PortKind};
+use aikv_clients::client::{BlockReason, BlockedClients, Client, ClientRole, Clients, CloseMode, PortKind};
 use aikv_clients::pubsub::Pubsub;
 use aikv_clients::tracking::{KeyNames, Redirect, Tracking};
 use aikv_cluster::ids::NodeId;
@@ -282,7 +282,9 @@ impl Sessions<'_> {
         });
         let first = handover.redirects.partition_point(|it| it.target < client.id);
         let redirects = handover.redirects[first..].iter().take_while(|it| it.target == client.id);
-        let trackers = redirects.map(|it| it.tracker.get()).collect();
+        let trackers = redirects.filter_map(|it| self.client_of(it.tracker));
+        let trackers =
+            trackers.filter(|it| self.is_own_target(it, client.id)).map(|it| it.id.get()).collect();
         let session = MovedSession { record, awaited_in, scripts_of, trackers };
         let session = serde_json::to_string(&session).expect("a record has no maps");
         Some(OutgoingSession { index: client.index, session, is_awaited: awaited_in.is_some(), pending })
@@ -415,7 +417,7 @@ impl Sessions<'_> {
     }
 
     fn open_index_of(&self, id: ClientId) -> Option<ClientIndex> {
-        self.clients.index_of(id).filter(|at| self.clients.get(*at).is_some_and(|it| it.close.is_none()))
+        self.client_of(id).filter(|client| client.close.is_none()).map(|client| client.index)
     }
 
     /// Closes each end of a REDIRECT whose other end has not arrived. `awaited` comes from the targets that
@@ -525,10 +527,22 @@ impl Sessions<'_> {
 
     /// The application watches only the target, and would otherwise keep its cache for good.
     fn close_redirect_target(&mut self, tracker: ClientIndex) {
-        let target = self.clients.get(tracker).and_then(|client| self.tracking.get(client.id)?.redirect);
+        let Some(client) = self.clients.get(tracker) else { return };
+        let target = self.tracking.get(client.id).and_then(|it| it.redirect);
+        let target = target.filter(|id| self.is_own_target(client, *id));
         if let Some(index) = target.and_then(|id| self.open_index_of(id)) {
             self.close_after_released_replies(index);
         }
+    }
+
+    /// REDIRECT can name any client, and must not let a user close the connections of others.
+    fn is_own_target(&self, tracker: &Client, target: ClientId) -> bool {
+        let name = |client: &Client| client.user().map(|user| user.name.clone());
+        self.client_of(target).is_some_and(|it| it.role == ClientRole::Normal && name(it) == name(tracker))
+    }
+
+    fn client_of(&self, id: ClientId) -> Option<&Client> {
+        self.clients.get(self.clients.index_of(id)?)
     }
 }
 

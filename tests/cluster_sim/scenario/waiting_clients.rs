@@ -170,6 +170,10 @@ fn redirect_target_on_the_service_port_moves_and_ends_with_its_tracker() {
             let id = id.replace(|c: char| !c.is_ascii_digit(), "");
             let mut tracker = Connection::with(2, &format!("CLIENT TRACKING ON REDIRECT {id}, {CACHE}"));
             tracker.expect(&["OK", "Nil"]);
+            let login = "ACL SETUSER other on nopass +@all, AUTH other any";
+            Connection::with(2, &format!("{login}, CLIENT TRACKING ON REDIRECT {id}, QUIT"))
+                .expect(&["OK"; 4]);
+            assert_eq!((target.receive(500), target.has_ended), (None, false));
             hand_over()?;
             assert!(target.receive(1_000).unwrap().text().contains(INVALIDATION));
             world(|world| world.kill(2));
