@@ -31,8 +31,8 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 
 /// A record exists in up to this many forms at once: as a struct, as JSON, and in a trailer or preamble.
 const RECORD_COPIES: usize = 4;
-/// The names of cached keys get this fraction of [`moved_bytes_max`], which is about 100,000 names.
-const CACHED_KEYS_DIVISOR: usize = 64;
+/// Limit of the names of cached keys in a handover. These are about 100,000 names, which lengthen the pause.
+const CACHED_KEYS_BYTES_MAX: usize = 4 << 20;
 /// Limit of the scripts that move with the leadership.
 const MOVED_SCRIPT_BYTES_MAX: usize = 16 << 20;
 /// How long a stopping node keeps relaying. Docker kills a container 10 s after SIGTERM.
@@ -245,11 +245,13 @@ impl Sessions<'_> {
         let Some(announcement) = self.cluster.service_mut().moves.outgoing.take_if(|_| is_due) else {
             return Vec::new();
         };
+        // The names must leave most of the room to the sessions.
+        let name_bytes = CACHED_KEYS_BYTES_MAX.min(moved_bytes_max(self.config) / (4 * RECORD_COPIES));
         let mut handover = Handover {
             id: announcement.id,
             receivers: self.push_receivers(),
             redirects: self.tracking.redirects(),
-            cached_keys: self.tracking.keys_by_client(moved_bytes_max(self.config) / CACHED_KEYS_DIVISOR),
+            cached_keys: self.tracking.keys_by_client(name_bytes),
         };
         let depart = |client| self.departure_of(client, &mut handover);
         let departures = Vec::from_iter(self.clients_that_fit().into_iter().filter_map(depart));

@@ -172,7 +172,10 @@ fn node_line(
         line.push_str(&format!(",{}", address.hostname));
     }
     let is_primary = topology.is_primary(name);
-    let is_failed = health_of(topology, &cluster.raft_status.health(), name, node) == ReplicaHealth::Fail;
+    // The node that replies is not dead.
+    let is_failed = node.failed
+        || (name != cluster.my_id()
+            && health_of(topology, &cluster.raft_status.health(), name, node) == ReplicaHealth::Fail);
     let has_slot_in = |slots: &std::collections::BTreeMap<u16, NodeId>| {
         is_primary && slots.keys().any(|slot| topology.owner_of(*slot) == Some(node.shard_id))
     };
