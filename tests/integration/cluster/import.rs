@@ -356,7 +356,7 @@ fn start_primary_and_replica() -> [ServerProcess; 2] {
     [primary, replica]
 }
 
-fn swap_roles(primary: &ServerProcess, replica: &ServerProcess) {
+fn swap_roles(primary: &ServerProcess) {
     wait_until("the failover", || primary.connect().line("FAILOVER") == ok());
     wait_until("the new replica", || primary.connect().info("master_link_status") == "up");
 }
@@ -367,7 +367,7 @@ fn import_finds_the_next_primary_of_a_standalone_source_and_pauses_that() {
     let mut import = cut_over_at_terminal(&source[0], &target);
     import.wait_for("[yes/no]");
     run(&source[..1], &["INCR count"]);
-    swap_roles(&source[0], &source[1]);
+    swap_roles(&source[0]);
     import.wait_for(&format!("Resumed from {}", address(&source[1])));
     run(&source[1..], &["INCR count"]);
     import.enter("yes");
@@ -393,10 +393,10 @@ fn failover_during_the_cutover_fails_it_and_leaves_the_source_writable() {
     target.signal(libc::SIGSTOP);
     import.enter("yes");
     wait_until("the end of the stream", || source[0].connect().info("connected_slaves") == "1");
-    swap_roles(&source[0], &source[1]);
+    swap_roles(&source[0]);
     target.signal(libc::SIGCONT);
     import.expect(false, "has failed over");
-    swap_roles(&source[1], &source[0]);
+    swap_roles(&source[1]);
     run(&source[..1], &["SET a 1"]);
 }
 
