@@ -581,6 +581,8 @@ impl Reply {
             return self.start_chunk(bytes);
         }
         let (needed, limit) = (self.buf.len() + bytes, self.limit_kib as usize * 1024);
+        // A buffer beyond the fixed size counts as unsent output even while it is empty, so avoid that.
+        let limit = if needed <= FIXED_BYTES { limit.min(FIXED_BYTES) } else { limit };
         let mut capacity = (2 * self.buf.capacity()).max(needed).min(limit);
         if self.limit_kib != u32::MAX {
             let new_bytes = capacity.saturating_sub(self.buf.len() + ALWAYS_ALLOWED_BYTES);
@@ -911,3 +913,18 @@ impl std::io::Write for Reply {
 
 /// A partly sent buffer is compacted only after more than this many of its bytes have been sent.
 const RECLAIM_SENT_BYTES: usize = 64 * 1024;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reply_that_fits_the_fixed_size_does_not_grow_the_buffer_beyond_it() {
+        let mut reply = Reply::new(Proto::Resp2);
+        reply.bulk(&[0; 9000]);
+        reply.bulk(&[0; 100]);
+        assert_eq!(reply.buffer_capacity(), FIXED_BYTES);
+        reply.bulk(&[0; 9000]);
+        assert_eq!(reply.buffer_capacity(), 2 * FIXED_BYTES);
+    }
+}
