@@ -69,8 +69,14 @@ fn stopped_node_closes_the_gate_until_it_is_back() {
     service.cluster.nodes[2].kill();
     let stopped = format!("127.0.0.1:{}", service.cluster.nodes[2].port);
     assert_status(node_port, "--wait 0", 1, &format!("Cannot connect to {stopped}"));
-    wait_until("the verdict", || status(port, "").contains("may not survive another failure"));
-    assert_status(node_port, "", 1, &format!("{stopped}: unreachable"));
+    // Any node may lead, and a follower learns of the loss only from the leader's next report.
+    let verdict = ["may not survive another failure", &format!("{stopped}: unreachable"), "exit status: 1"];
+    for port in [port, node_port] {
+        wait_until("the verdict", || {
+            let output = status(port, "");
+            verdict.iter().all(|part| output.contains(part))
+        });
+    }
 
     service.cluster.nodes[1].kill();
     wait_until("the outage", || status(node_port, "").contains("FAILING"));
