@@ -45,11 +45,13 @@ impl Machines {
     /// Replaces the ports, hosts and paths of a script or file, and drops the user `aikv`.
     fn localize(&self, machine: u8, text: &str) -> String {
         static OTHER_HOST: LazyLock<Regex> = LazyLock::new(|| Regex::new(" (?:redis|ha)-([1-3])").unwrap());
+        // A member's directory is named by two random hexadecimal IDs, and so can contain "db-" too.
+        static OWN_HOST: LazyLock<Regex> = LazyLock::new(|| Regex::new(r"(?-u)\bdb-").unwrap());
         let (ip, root) = (format!("127.0.0.{machine}"), self.root(machine));
-        OTHER_HOST
-            .replace_all(&self.sandbox.move_ports(text), " 127.0.0.1$1")
+        let text = self.sandbox.move_ports(text);
+        OWN_HOST
+            .replace_all(&OTHER_HOST.replace_all(&text, " 127.0.0.1$1"), "127.0.0.")
             .replace("10.0.0.", "127.0.0.")
-            .replace("db-", "127.0.0.")
             .replace("0.0.0.0", &ip)
             .replace("localhost", &ip)
             .replace(" -o aikv", "")
