@@ -16,7 +16,7 @@
 #   make clean            Remove all build output
 #
 # Checks:
-#   make lint             Check formatting, and run Clippy
+#   make lint             Check formatting, run Clippy, and lint the scripts. Needs the tools of scripts/lint-scripts
 #   make rustdoc          Check the links in doc comments
 #   make test-compat      Compare with Redis and Valkey
 #   make test-tcl         Fetch and run the Tcl suite of Redis [UNITS='unit/scan'] [REDIS_SRC=DIR] [BINARY=FILE]
@@ -97,7 +97,7 @@ cluster: all
 
 COMPARE = $(CARGO) bench --target-dir $(TARGET)/bench -p aikv-testkit --bench compare --
 
-check: lint
+check: lint-rust
 	@$(RUN_TESTS) --unit
 
 check-packaging: all
@@ -141,7 +141,13 @@ test-containers: image
 test-kubernetes:
 	cd tests/containers && IMAGE=$(IMAGE) python3 -B -m unittest -v $(TESTS) test_kubernetes
 
-lint:
+.PHONY: lint-rust lint-scripts
+lint: lint-scripts lint-rust
+
+lint-scripts:
+	scripts/lint-scripts
+
+lint-rust:
 	$(CARGO) fmt --all --check
 	$(CARGO) clippy --all-targets --features aikv-testkit/stress -- -D warnings
 
