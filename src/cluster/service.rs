@@ -137,8 +137,8 @@ pub(crate) struct RelayedBy {
     pub node_id: NodeId,
     /// The secret with which that follower recognizes a returned session.
     pub marker: String,
-    /// The count in the preamble. `None` if the follower's build sends none.
-    pub drops: Option<RelayDrops>,
+    /// The count in the preamble.
+    pub drops: RelayDrops,
     /// When this node accepted the client.
     pub since: MonoMs,
 }
@@ -146,7 +146,7 @@ pub(crate) struct RelayedBy {
 impl RelayedBy {
     /// Returns true if the follower reports that it has closed its end, even if no FIN has arrived.
     fn is_dropped(&self, health: &ClusterHealth) -> bool {
-        self.drops.zip(health.relay_drops(&self.node_id)).is_some_and(|(own, reported)| own < reported)
+        health.relay_drops(&self.node_id).is_some_and(|reported| self.drops < reported)
     }
 }
 

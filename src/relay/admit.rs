@@ -229,7 +229,7 @@ fn detach(server: &Server, term: Term, outgoing: OutgoingSession) -> DetachedSes
     origin.session = Some(session);
     origin.is_awaited = is_awaited;
     origin.marker = by.map(|by| by.marker.clone()).unwrap_or_default();
-    origin.drops = by.and_then(|by| by.drops);
+    origin.drops = by.map(|by| by.drops).unwrap_or_default();
     let follower = by.map(|by| Follower { node_id: by.node_id.clone(), term });
     DetachedSession { origin, route: follower.map_or(Route::Direct, Route::Accepted), pending }
 }

@@ -595,7 +595,7 @@ impl<N: Network> Relay<N> {
         }
         session.check_for_hangup(now);
         session.origin.marker = new_marker();
-        session.origin.drops = Some(self.drops);
+        session.origin.drops = self.drops;
         let dial = self.net.dial(Preamble::encode(&session.origin), LinkId::Leader(key.token()))?;
         session.stage = Stage::Dialing(dial, now.plus_ms(self.timing.scale(DIAL_TIMEOUT_MS)));
         Ok(())

@@ -23,8 +23,8 @@ pub(super) struct ClientOrigin {
     /// a new one.
     pub(super) marker: String,
     /// The follower's count at the dial. The leader closes the connection once that follower reports a higher
-    /// one. `None` if the follower's build sends none.
-    pub(super) drops: Option<RelayDrops>,
+    /// one.
+    pub(super) drops: RelayDrops,
     /// The session that the previous leader has returned, if the client is not new.
     pub(super) session: Option<String>,
     /// If the client has closed its connection while it waited for a leader, the length of that wait. The

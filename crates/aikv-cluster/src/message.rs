@@ -362,9 +362,6 @@ impl ClusterMessage {
             ClusterMessage::NodeReport(report) => {
                 bytes.push(b'R');
                 push_postcard(bytes, &**report);
-                if let Some(links) = &report.links {
-                    push_postcard(bytes, links);
-                }
             }
             ClusterMessage::ObservedAddress(host) => bytes.extend(b"w".iter().chain(host.as_bytes())),
             ClusterMessage::MovedNodes(addresses) => push_json(bytes, b'M', addresses),
@@ -415,13 +412,7 @@ impl ClusterMessage {
             },
             b'L' => ClusterMessage::MetaLeaderAlive(GroupId(reader.read_u64()?)),
             b'D' => ClusterMessage::ShardDissolved(GroupId(reader.read_u64()?)),
-            b'R' => {
-                let (report, rest) = postcard::take_from_bytes(reader.0).ok()?;
-                ClusterMessage::NodeReport(Arc::new(NodeReport {
-                    links: postcard::from_bytes(rest).ok(),
-                    ..report
-                }))
-            }
+            b'R' => ClusterMessage::NodeReport(Arc::new(postcard::from_bytes(reader.0).ok()?)),
             b'w' => ClusterMessage::ObservedAddress(to_utf8(reader.0)?),
             b'M' => ClusterMessage::MovedNodes(serde_json::from_slice(reader.0).ok()?),
             b'J' => ClusterMessage::MergeRequest(serde_json::from_slice(reader.0).ok()?),

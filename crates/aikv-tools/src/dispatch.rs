@@ -160,30 +160,18 @@ fn run_server(args: Vec<OsString>, first: &str) -> CommandResult<u8> {
     Ok(0)
 }
 
-/// Returns the command for which someone may write `word` or `--word`.
-fn intended_command(word: &str) -> Option<String> {
-    match word {
-        "list-backups" => Some("backups, or aikv history for a data directory".to_owned()),
-        "check-config" | "check-rdb" | "check-aof" => Some(word.replace('-', " ")),
-        "version" => Some("--version".to_owned()),
-        _ => command_names().find(|name| name == word),
-    }
-}
-
-/// Fails if the server's command line has a command in the form of an option, or a mistyped one.
+/// Fails if the first argument is a mistyped command.
 fn check_not_command(line: &CommandLine, first: &str) -> Result<(), String> {
     const MAX_TYPO_EDITS: usize = 2;
-    for name in line.options.lines().filter_map(|option| option.split([' ', '=']).next()) {
-        if let Some(command) = intended_command(name) {
-            return Err(format!("--{name} is not an option. Use the command aikv {command}"));
-        }
-    }
     let is_file_name = line.config.as_deref() == Some(Path::new(first));
     if !is_file_name || first.contains(['.', '/']) || aikv_sys::file::exists(Path::new(first)).unwrap_or(true)
     {
         return Ok(());
     }
-    let intended = intended_command(first).or_else(|| nearest(first, command_names(), MAX_TYPO_EDITS));
+    let intended = match first {
+        "version" => Some("--version".to_owned()),
+        _ => nearest(first, command_names(), MAX_TYPO_EDITS),
+    };
     let advice = intended.map(|command| format!(" Did you mean aikv {command}?")).unwrap_or_default();
     Err(format!("'{first}' is neither a command nor a configuration file.{advice}"))
 }

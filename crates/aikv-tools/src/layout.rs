@@ -268,16 +268,12 @@ pub(super) fn is_ha_mode(connection: &mut Connection, info: &Info) -> ToolResult
 
 /// Returns the reply of CLUSTER NODES. Only AiKv knows the argument INTERNAL.
 fn fetch_nodes(connection: &mut Connection, info: &Info) -> ToolResult<String> {
-    if connection.address_kind() == AddressKind::Internal && info.is_aikv() {
-        let reply = connection.try_call(&[b"CLUSTER", b"NODES", b"INTERNAL"])?;
-        match reply.error() {
-            None => return Ok(reply.into_text()),
-            Some(error) if error.starts_with("ERR ") => {}
-            // After a temporary error, the plain form could succeed, and return the client addresses.
-            Some(error) => return Err(format!("{} rejected CLUSTER: {error}", connection.address())),
-        }
-    }
-    Ok(connection.call(&[b"CLUSTER", b"NODES"])?.into_text())
+    let reply = if connection.address_kind() == AddressKind::Internal && info.is_aikv() {
+        connection.call(&[b"CLUSTER", b"NODES", b"INTERNAL"])?
+    } else {
+        connection.call(&[b"CLUSTER", b"NODES"])?
+    };
+    Ok(reply.into_text())
 }
 
 /// Parses `IP:PORT@CLUSTER_PORT[,HOSTNAME[,...]]`.

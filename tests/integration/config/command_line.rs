@@ -28,11 +28,6 @@ fn lost_output_is_an_error_unless_its_reader_has_left() {
 #[test]
 fn wrong_command_line_exits_with_2_and_names_the_right_one() {
     for (line, advice) in [
-        ("aikv --backup localhost --to x", "aikv backup"),
-        ("aikv a.conf --dir . --restore x", "aikv restore"),
-        ("aikv --rebalance=localhost", "aikv rebalance"),
-        ("aikv --list-backups x", "aikv history"),
-        ("aikv --check-aof --fix x", "aikv check aof"),
         ("aikv improt --help", "Did you mean aikv import?"),
         ("aikv backup --to x --kep 1", "--keep"),
         ("aikv backup --to x --from-user u", "unexpected argument"),

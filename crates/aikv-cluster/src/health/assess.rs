@@ -139,7 +139,7 @@ impl<'a> GroupView<'a> {
         let running_voters =
             Vec::from_iter(self.members.iter().filter(|it| is_voter(it) && it.node.is_some()));
         let leader_links = self.members.iter().find(|it| leader_report.is_some_and(|r| r.member_id == it.id));
-        let leader_links = leader_links.and_then(|leader| leader.node?.links.as_ref());
+        let leader_links = leader_links.and_then(|leader| Some(&leader.node?.links));
         let health = |member: &Member<'_>| MemberHealth {
             node_id: member.node_id.clone(),
             is_voter: is_voter(member),

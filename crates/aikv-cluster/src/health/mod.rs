@@ -144,15 +144,14 @@ pub struct NodeReport {
     pub versions: Option<NodeVersions>,
     /// The node's data lags so far that it redirects READONLY reads, as a new replica does.
     pub is_behind: bool,
-    /// The second struct of the encoding. `None` if the node's build does not send it.
-    #[serde(skip)]
-    pub links: Option<LinkReport>,
+    /// What the node has found out about its links.
+    pub links: LinkReport,
 }
 
 impl NodeReport {
     /// Returns how this node's latest probes of `target` have failed, or `None` if the last one has passed.
     pub(crate) fn probe_failure(&self, target: &NodeId) -> Option<&ProbeFailure> {
-        self.links.as_ref()?.probe_failures.get(target)
+        self.links.probe_failures.get(target)
     }
 
     fn cannot_dial(&self, target: &NodeId) -> bool {
@@ -448,7 +447,7 @@ impl ClusterHealth {
     pub fn failed_dials(&self) -> impl Iterator<Item = (Link, &str)> {
         let running = self.running_nodes();
         let failures = self.nodes.iter().flat_map(|(sender, report)| {
-            let failures = report.links.iter().flat_map(|links| &links.probe_failures);
+            let failures = report.links.probe_failures.iter();
             failures.filter(|(_, failure)| failure.is_lasting()).map(|(receiver, failure)| {
                 (Link { receiver: receiver.clone(), sender: sender.clone() }, &failure.error[..])
             })
@@ -485,9 +484,9 @@ impl ClusterHealth {
         members.any(|member| member.is_undialable && member.node_id == *node_id)
     }
 
-    /// Returns the count in the node's last report, or `None` if its build sends none.
+    /// Returns the count in the node's last report, or `None` without a report.
     pub fn relay_drops(&self, node_id: &NodeId) -> Option<RelayDrops> {
-        Some(self.nodes.get(node_id)?.links.as_ref()?.relay_drops)
+        Some(self.nodes.get(node_id)?.links.relay_drops)
     }
 
     /// Returns the nodes that have recently reported as members of the metadata group.

@@ -126,7 +126,7 @@ fn report_encoding_is_stable_and_can_be_extended() {
     };
     assert_eq!(decode(&bytes), report);
     let links = LinkReport { starved_members: [MemberId(WITNESS)].into(), ..LinkReport::default() };
-    let report = NodeReport { links: Some(links), ..report };
+    let report = NodeReport { links, ..report };
     bytes.extend([0, 0, 1, 3, 0]);
     assert_eq!(ClusterMessage::NodeReport(report.clone().into()).encode().to_vec(), bytes);
     bytes.extend(b"the fields of a later release");

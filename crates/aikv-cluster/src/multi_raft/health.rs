@@ -100,9 +100,7 @@ impl MultiRaft {
             self.groups.data_mut().set_member_full(member.member_id, member.is_disk_full);
             self.groups.data_mut().set_member_observed(member.member_id, !report.is_unobserved);
         }
-        // A build that reports nothing about its links may be receiving.
-        let is_receiving =
-            |id: &MemberId| report.links.as_ref().is_none_or(|it| it.receiving_members.contains(id));
+        let is_receiving = |id: &MemberId| report.links.receiving_members.contains(id);
         for member_id in report.members.iter().map(|member| member.member_id).filter(is_receiving) {
             for (_, group) in self.groups.iter_mut() {
                 group.on_member_receiving(member_id);
@@ -204,7 +202,7 @@ impl MultiRaft {
             is_stopping: state.is_stopping,
             is_behind: !self.groups.data().has_caught_up(),
             metrics_address: status.metrics_address.get().copied(),
-            links: Some(self.link_report(status)),
+            links: self.link_report(status),
         }
     }
 
