@@ -8,11 +8,9 @@ use aikv_cluster::version::{NodeVersions, PROTOCOL_VERSION, write_format};
 use aikv_config::{ClusterVersion, Config};
 use aikv_sys::log;
 
-const _: () = assert!(ClusterVersion::NEXT.0 == PROTOCOL_VERSION.0 + 1);
-
 /// Returns the newest version that this server announces.
 pub(crate) fn release_version(config: &Config) -> ClusterVersion {
-    if config.debug_next_version { ClusterVersion::NEXT } else { PROTOCOL_VERSION }
+    config.debug.release.unwrap_or(PROTOCOL_VERSION)
 }
 
 /// Fails if the cluster uses features that this release lacks. The format of the directory normally prevents

@@ -127,7 +127,7 @@ impl SimServer {
         config.cluster_stuck_timeout = STUCK_TIMEOUT_MS;
         config.cluster_election_timeout = node.election_timeout_ms;
         config.cluster_mode = mode;
-        config.debug_next_version = node.release > aikv_cluster::version::PROTOCOL_VERSION;
+        config.debug.release = Some(node.release);
         config.renamed_commands.clone_from(&node.renamed_commands);
         let seed = bootstrap.seed;
         // Half of the nodes defer every read that can be large, so that faults and writes hit those reads.

@@ -17,15 +17,13 @@ const FROZEN_VERSION: ClusterVersion = ClusterVersion(5);
 const GATED_IN_CODE: &[(&str, ClusterVersion)] = &[];
 
 const INSTRUCTIONS: &str = "\
-Until the first release, delete the list in tests/fixtures, and write it again:
-    AIKV_UPDATE_FIXTURES=1 cargo test --test in_process cluster_version::
-After it, a node would halt at these in a rolling upgrade. Do not add to the frozen list then.
-- Once per release, raise PROTOCOL_VERSION and ClusterVersion::NEXT.
+A node of the last release would halt at these in a rolling upgrade. Do not add to the frozen list.
+- Once per release, add a constant to ClusterVersion, and raise PROTOCOL_VERSION to it.
 - For a new command or replicated option, set min_cluster_version to the new version.
 - For a new argument, record or RDB type, check that version before you write it, as with
   Ctx::require_cluster_version. Then add the line above to GATED_IN_CODE in this test.
 - Restore what was removed, because the logs of the last release can contain it.
-- If only the name of a placeholder or constant has changed, correct its line in the list.
+- Keep the names of placeholders and constants, because the list cannot change.
 See 'Add a command' in CONTRIBUTING.md.";
 
 /// Something that a follower must be able to apply.
@@ -132,13 +130,13 @@ fn additions_to_the_frozen_version_need_a_newer_one() {
     let violations = find_violations(&frozen, &features);
     assert!(violations.is_empty(), "{}\n\n{INSTRUCTIONS}", violations.join("\n"));
     for Feature { line, min_version, .. } in &features {
-        let is_for_tests = line.starts_with("option debug-next-option:");
-        assert!(is_for_tests || *min_version <= PROTOCOL_VERSION, "raise PROTOCOL_VERSION for {line}");
+        assert!(*min_version <= PROTOCOL_VERSION, "raise PROTOCOL_VERSION for {line}");
     }
 }
 
 #[test]
 fn added_changed_and_removed_writes_are_reported() {
+    const NEXT_VERSION: ClusterVersion = ClusterVersion(FROZEN_VERSION.0 + 1);
     const OLD: Spec = Spec { name: "old", usage: "key", flags: Flags::WRITE, ..SPEC };
     const NEW: Spec = Spec { name: "new", ..OLD };
     let check = |specs: &[Spec]| {
@@ -149,9 +147,9 @@ fn added_changed_and_removed_writes_are_reported() {
     assert_eq!(check(&[Spec { usage: "key [NX]", ..OLD }]), ["has no newer version: command old: key [NX]"]);
     assert_eq!(check(&[]), ["was removed: command old"]);
     assert_eq!(
-        check(&[Spec { usage: "key [NX]", min_cluster_version: ClusterVersion::NEXT, ..OLD }]),
+        check(&[Spec { usage: "key [NX]", min_cluster_version: NEXT_VERSION, ..OLD }]),
         ["was released, so gate only its new argument: command old"]
     );
-    assert!(check(&[OLD, Spec { min_cluster_version: ClusterVersion::NEXT, ..NEW }]).is_empty());
+    assert!(check(&[OLD, Spec { min_cluster_version: NEXT_VERSION, ..NEW }]).is_empty());
     assert!(check(&[OLD, Spec { flags: Flags::READONLY, ..NEW }]).is_empty());
 }

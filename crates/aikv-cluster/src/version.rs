@@ -13,7 +13,7 @@ use std::path::Path;
 use std::{fs, io};
 
 /// The newest protocol version that this release supports.
-pub const PROTOCOL_VERSION: ClusterVersion = ClusterVersion(5);
+pub const PROTOCOL_VERSION: ClusterVersion = ClusterVersion::V6;
 /// The oldest protocol version that this release supports.
 pub const MIN_PROTOCOL_VERSION: ClusterVersion = ClusterVersion(5);
 

@@ -23,7 +23,6 @@ mod zset;
 
 use aikv_db::command::{DataFn, Spec};
 pub use hash::set_fields;
-pub use list::next_version::NEXT_VERSION_COMMANDS;
 pub use search::SEARCH;
 pub use search::manage::drop_commands;
 

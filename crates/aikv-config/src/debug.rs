@@ -1,7 +1,9 @@
 //! Settings changed by DEBUG subcommands. They last until the process exits and are not visible to CONFIG GET
 //! or CONFIG REWRITE.
 
-/// Test switches controlled by DEBUG subcommands.
+use super::ClusterVersion;
+
+/// Test switches controlled by DEBUG subcommands, or by the cluster simulation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DebugSettings {
     /// Enables active expiration (SET-ACTIVE-EXPIRE).
@@ -21,6 +23,8 @@ pub struct DebugSettings {
     pub aof_flush_sleep_us: u64,
     /// Pauses the keyspace scan of a snapshot (SNAPSHOT PAUSE). SNAPSHOT STEP then advances the scan.
     pub pause_snapshot_scan: bool,
+    /// The cluster version that a simulated node announces. `None` announces that of this release.
+    pub release: Option<ClusterVersion>,
 }
 
 /// Default interval at which the peak usage of a reply buffer is reset.
@@ -37,6 +41,7 @@ impl Default for DebugSettings {
             reply_peak_reset_ms: Some(REPLY_PEAK_RESET_MS),
             aof_flush_sleep_us: 0,
             pause_snapshot_scan: false,
+            release: None,
         }
     }
 }

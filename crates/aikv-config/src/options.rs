@@ -20,8 +20,8 @@ use super::enums::*;
 use super::ignored::*;
 use super::setting::*;
 use super::{
-    ALLOW_SAME_VALUE, ApplyHook, ClusterVersion, DENY_LOADING, HIDDEN, IMMUTABLE, LOCAL_IF_SHARDED,
-    MODIFIABLE, MULTI_ARG, NEVER_REWRITTEN, PROTECTED, SENSITIVE, Scope, VOLATILE,
+    ALLOW_SAME_VALUE, ApplyHook, DENY_LOADING, HIDDEN, IMMUTABLE, LOCAL_IF_SHARDED, MODIFIABLE, MULTI_ARG,
+    NEVER_REWRITTEN, PROTECTED, SENSITIVE, Scope, VOLATILE,
 };
 use aikv_timeseries::{DuplicatePolicy, Encoding};
 use checks::*;
@@ -804,11 +804,6 @@ options_with_ignored! {
         /// Those writes are lost. This is the last resort if no node of a shard can apply its log.
         "cluster-skip-entries" cluster_skip_entries: String = String::new(),
             checked("a range such as 7-12", index_range), MODIFIABLE, apply: ApplyHook::Cluster;
-        /// For tests: announce the next cluster version, and add the write command DEBUG.PUSH.
-        "debug-next-version" debug_next_version: bool = false, YesNo, IMMUTABLE | HIDDEN;
-        /// For tests: a replicated option without effect that needs the next cluster version.
-        "debug-next-option" debug_next_option: bool = false, YesNo, MODIFIABLE | HIDDEN,
-            scope: Scope::Cluster, min_cluster_version: ClusterVersion::NEXT;
         /// Disk space that a node keeps free for deletions, in addition to the room for its next snapshot.
         /// A shard without this space rejects new data. 0 uses an eighth of the disk, up to 256 MiB.
         "cluster-disk-reserve" cluster_disk_reserve: u64 = 0, Memory { min: 0, max: 1 << 60 }, MODIFIABLE;

@@ -26,8 +26,8 @@ pub struct ClusterVersion(pub u32);
 impl ClusterVersion {
     /// The requirement of a feature that every supported release has.
     pub const ANY: ClusterVersion = ClusterVersion(1);
-    /// The version that `debug-next-version` imitates.
-    pub const NEXT: ClusterVersion = ClusterVersion(6);
+    /// The version of release 0.2.0.
+    pub const V6: ClusterVersion = ClusterVersion(6);
     /// The version of a standalone server, which may use every feature.
     pub const STANDALONE: ClusterVersion = ClusterVersion(u32::MAX);
 }

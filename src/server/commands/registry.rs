@@ -4,7 +4,7 @@
 
 use crate::server::commands;
 use crate::server::{ServerFn, ServerHandler};
-use aikv_commands::{COMMAND_GROUPS, NEXT_VERSION_COMMANDS};
+use aikv_commands::COMMAND_GROUPS;
 use aikv_config::Config;
 use aikv_db::command::spec::{Acl, Flags};
 use aikv_db::command::table::{CommandTable, Handler, RenameError};
@@ -21,8 +21,10 @@ pub(crate) fn build_table(config: &Config) -> Result<(CommandTable, Vec<ServerFn
         ServerHandler::Script(function, source) => Handler::Script(register(function), source),
         ServerHandler::Container => Handler::Container,
     };
-    let next_version = config.debug_next_version.then_some(NEXT_VERSION_COMMANDS);
-    let data = COMMAND_GROUPS.iter().copied().chain(next_version).flatten().map(|(spec, run)| {
+    let groups = COMMAND_GROUPS.iter().copied();
+    #[cfg(test)]
+    let groups = groups.chain([crate::server::tests::versions::GATED_COMMANDS]);
+    let data = groups.flatten().map(|(spec, run)| {
         (spec, if spec.flags.has(Flags::CONTAINER) { Handler::Container } else { Handler::Data(*run) })
     });
     let server = commands::GROUPS.iter().copied().flatten().map(|(spec, run)| (spec, handler(*run)));

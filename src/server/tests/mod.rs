@@ -11,6 +11,7 @@
 //! - `primary` and `replica`: the two sides of replication.
 //! - `routing`: request routing in cluster mode.
 //! - `shards`: client addresses, and the comparison of settings between shards.
+//! - `versions`: commands that wait for the cluster version.
 
 mod aof;
 mod aof_expiry;
@@ -24,3 +25,4 @@ mod primary;
 mod replica;
 mod routing;
 mod shards;
+pub(super) mod versions;

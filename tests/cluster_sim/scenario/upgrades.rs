@@ -1,19 +1,22 @@
-//! Rolling upgrades to the release that `debug-next-version` imitates, under writes and leader kills. The
-//! world fails if a node halts, or cannot start on its directory.
+//! The rise of the cluster version in rolling upgrades, under writes and leader kills. An old node is this
+//! build, which announces the version of the last release. The world fails if a node halts, or cannot start
+//! on its directory.
 
 use super::checks::final_check;
 use super::disasters::{layout, pause};
 use super::halts::raft_field;
 use super::liveness::{expect_within, sleep_ms, start_cluster};
-use super::operator::{call, shard_primary_of};
+use super::operator::shard_primary_of;
 use super::run_in_world;
 use crate::run_seeds;
 use crate::world::{SimEvent, SimStats, World, world};
 use aikv_cluster::ids::ClusterVersion;
-use aikv_cluster::version::PROTOCOL_VERSION;
+use aikv_cluster::version::{MIN_PROTOCOL_VERSION, PROTOCOL_VERSION};
 
-const OLD: ClusterVersion = PROTOCOL_VERSION;
-const NEW: ClusterVersion = ClusterVersion(OLD.0 + 1);
+const OLD: ClusterVersion = MIN_PROTOCOL_VERSION;
+const NEW: ClusterVersion = PROTOCOL_VERSION;
+const VERSION: &str = "raft_cluster_version";
+const FORMAT: &str = "raft_directory_format";
 
 fn restart(idx: usize, release: ClusterVersion) {
     world(|world| {
@@ -29,43 +32,40 @@ fn kill_leader() {
     restart(idx, world(|world| world.nodes[idx].release));
 }
 
-fn write_new_command() -> Result<(), String> {
-    call(shard_primary_of(0).unwrap(), &["DEBUG.PUSH", "new", "1"]).map(drop)
-}
-
 fn has_version(idx: usize, field: &str, version: ClusterVersion) -> bool {
     raft_field(idx, field) == Some(version.0.into())
 }
 
-/// Checks that the leader refuses the new command, and that `nodes` could still go back.
+/// Checks that `nodes` use no new feature, and could still go back.
 fn expect_old_version(nodes: &[usize]) -> Result<(), String> {
-    expect_within(5_000, "refusal", || {
-        let error = write_new_command().expect_err("a node lacks the command");
-        error.contains("needs cluster version") || error.contains("unknown command")
-    })?;
-    for field in ["raft_cluster_version", "raft_directory_format"] {
-        assert!(nodes.iter().all(|idx| has_version(*idx, field, OLD)), "{field} has risen");
-    }
+    expect_within(5_000, "the old version", || nodes.iter().all(|idx| has_version(*idx, VERSION, OLD)))?;
+    assert!(nodes.iter().all(|idx| has_version(*idx, FORMAT, OLD)), "a format has risen");
     Ok(())
 }
 
-/// Runs `upgrade`, which leaves all three nodes on the new release, and then uses the new command.
+/// Runs `upgrade`, which leaves all three nodes on the new release, and waits for its version.
 fn run_upgrade(seed: u64, upgrade: &dyn Fn() -> Result<(), String>) -> Result<SimStats, String> {
     run_in_world(seed, &layout(1, 3, true), &|config, size| {
+        world(|world| {
+            for node in &mut world.nodes {
+                node.release = OLD;
+            }
+        });
         start_cluster(seed, config, size)?;
         world(|world| world.schedule(1_000, SimEvent::StartOp(0)));
         upgrade()?;
-        expect_within(10_000, "new version", || write_new_command().is_ok())?;
-        assert!((0..size).all(|idx| has_version(idx, "raft_directory_format", NEW)));
+        let is_raised = || (0..size).all(|idx| has_version(idx, VERSION, NEW));
+        expect_within(10_000, "new version", is_raised)?;
+        assert!((0..size).all(|idx| has_version(idx, FORMAT, NEW)));
         kill_leader();
-        expect_within(5_000, "write after a failover", || write_new_command().is_ok())?;
+        expect_within(5_000, "new version after a failover", is_raised)?;
         world(World::heal);
         final_check(size)
     })
 }
 
 #[test]
-fn new_command_waits_for_the_last_node_in_every_order() {
+fn version_waits_for_the_last_node_in_every_order() {
     run_seeds(2, |seed| {
         let mut total = SimStats::default();
         let orders = [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]];

@@ -6,7 +6,6 @@ use aikv_cluster::formation::{NodeProfile, Plan, Settings};
 use aikv_cluster::multi_raft::RecoveredMember;
 use aikv_cluster::topology::merge::NodeSecret;
 use aikv_cluster::topology::{NodeAddress, TopologyMode};
-use aikv_cluster::version::PROTOCOL_VERSION;
 
 impl World {
     /// Writes the first Raft members to the disk of each node, and starts the nodes.
@@ -15,7 +14,7 @@ impl World {
         let (mode, initial_nodes) = (TopologyMode::default(), self.nodes.len());
         let plan = serde_json::json!({
             "cluster_id": self.rng.next_u64(),
-            "settings": Settings { mode, initial_nodes, shards, protocol_version: PROTOCOL_VERSION },
+            "settings": Settings { mode, initial_nodes, shards, protocol_version: self.nodes[0].release },
             "founders": Vec::from_iter((0..initial_nodes).map(|idx| self.profile_of(idx))),
         });
         let plan: Plan = serde_json::from_value(plan).unwrap();

@@ -39,7 +39,7 @@ fn assert_keys_and_stop(mut node: ServerProcess, case: &str) {
 /// Returns the data directory of a node that has stopped cleanly.
 fn stopped_node() -> tempfile::TempDir {
     let dir = tempfile::tempdir().unwrap();
-    copy_dir(&fixture(aikv_cluster::version::PROTOCOL_VERSION.0), &dir.path().join("cluster"));
+    copy_dir(&fixture(aikv_cluster::version::MIN_PROTOCOL_VERSION.0), &dir.path().join("cluster"));
     let node = try_start(dir.path()).unwrap();
     wait_until("a write", || node.connect().line("SET newest 3") == Reply::Text("OK".into()));
     assert_keys_and_stop(node, "the first start");

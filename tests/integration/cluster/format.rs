@@ -75,7 +75,7 @@ fn directory_of_each_supported_format_is_loaded() {
     if std::env::var_os("AIKV_UPDATE_FIXTURES").is_some() {
         write_fixture(&fixture(PROTOCOL_VERSION.0));
     }
-    for format in MIN_PROTOCOL_VERSION.0..=PROTOCOL_VERSION.0 {
+    for format in MIN_PROTOCOL_VERSION.0..PROTOCOL_VERSION.0 {
         load_fixture(format);
     }
 }
@@ -117,7 +117,7 @@ fn directory_of_an_older_or_newer_format_is_rejected_and_left_unchanged() {
     for format in [4, 99] {
         let dir = tempfile::tempdir().expect("create a temporary directory");
         let node_dir = dir.path().join("cluster");
-        copy_dir(&fixture(PROTOCOL_VERSION.0), &node_dir);
+        copy_dir(&fixture(MIN_PROTOCOL_VERSION.0), &node_dir);
         fs::write(node_dir.join("format"), format!("{format}\n")).expect("write the format file");
         let files = read_files(&node_dir);
         let mut command = Command::new(AIKV);

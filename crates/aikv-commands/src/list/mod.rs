@@ -4,7 +4,6 @@
 pub(crate) mod blocking;
 pub(crate) mod lmove;
 pub(crate) mod lmovem;
-pub(crate) mod next_version;
 
 use aikv_db::command::args::{ArgCursor, int, int_in, is_keyword, non_negative};
 use aikv_db::command::error::{self, CmdError, CmdResult};

@@ -15,7 +15,6 @@ mod relay;
 mod scope;
 mod search;
 mod sentinel;
-mod upgrade;
 
 use super::harness::{Cluster, ELECTION_TIMEOUT, text};
 use crate::AIKV;
