@@ -19,6 +19,7 @@
 #   make lint             Check formatting, run Clippy, and lint the scripts. Needs the tools of scripts/lint-scripts
 #   make rustdoc          Check the links in doc comments
 #   make test-compat      Compare with Redis and Valkey
+#   make test-upgrade     Upgrade clusters of the last release, which it builds once [TESTS='-k NAME'] [BINARY=FILE]
 #   make test-tcl         Fetch and run the Tcl suite of Redis [UNITS='unit/scan'] [REDIS_SRC=DIR] [BINARY=FILE]
 #   make test-full        Run `make test` with more seeds, I/O threads, fork snapshots, cold values and the
 #                         system calls of macOS
@@ -218,6 +219,14 @@ test-power: $(or $(BINARY),all)
 	cd tests/system && $(TESTED) $(SEEDED) STATES=$(STATES) \
 		REDIS=$(abspath $(or $(AIKV_REFERENCES),target/references))/redis-8 \
 		unshare --mount-proc --net --pid --kill-child /usr/bin/python3 -B -m unittest -v $(TESTS) test_power
+
+.PHONY: test-upgrade
+LAST_RELEASE := $(abspath $(TARGET))/last-release/aikv-$(shell cat tests/fixtures/last-release 2>/dev/null)
+$(LAST_RELEASE):
+	CARGO='$(CARGO)' scripts/build-last-release $@
+
+test-upgrade: $(or $(BINARY),all) $(LAST_RELEASE)
+	cd tests/system && $(TESTED) LAST_RELEASE=$(LAST_RELEASE) python3 -B -m unittest -v $(TESTS) test_upgrade
 
 $(TARGET)/vm/root.img: tests/system/build-vm
 	$< $(@D)

@@ -16,10 +16,17 @@ jobs:
       matrix:
         runner: [ubuntu-24.04, ubuntu-24.04-arm]
     runs-on: ${{ matrix.runner }}
-    timeout-minutes: 60
+    timeout-minutes: 90
     steps:
+      # `make test-upgrade` builds the last release from the history.
       - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0
       - uses: ./.github/actions/setup
+      - uses: actions/cache@v4
+        with:
+          path: target/last-release
+          key: last-release-${{ matrix.runner }}-${{ hashFiles('tests/fixtures/last-release') }}
       - name: Lint, test and build
         run: .ci/run
 
