@@ -41,6 +41,7 @@ mod server;
 mod shown_output;
 mod sketch_limits;
 mod snapshot;
+mod stored;
 mod strangers;
 mod terminal;
 mod tls;

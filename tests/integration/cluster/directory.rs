@@ -1,8 +1,9 @@
 //! Mistakes in a node's directory. A start either exits and changes nothing, or serves all data.
 
-use super::format::{copy_dir, fixture, read_files};
+use super::format::{copy_dir, read_files};
 use super::harness::{Cluster, text};
 use crate::AIKV;
+use crate::stored::oldest_node_dir;
 use aikv_testkit::port::free_port;
 use aikv_testkit::{Reply, ServerProcess, wait_until};
 use std::collections::BTreeMap;
@@ -12,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// The keys of [`stopped_node`], from its snapshot, its older segment and its newest segment.
-const KEYS: [(&str, &str); 3] = [("in-snapshot", "1"), ("in-log", "2"), ("newest", "3")];
+const KEYS: [(&str, &str); 3] = [("in-snap", "1"), ("in-log", "1"), ("newest", "3")];
 
 /// Starts a node in `dir`. Returns the node once it serves, or its output if it exits.
 fn try_start(dir: &Path) -> Result<ServerProcess, String> {
@@ -39,7 +40,7 @@ fn assert_keys_and_stop(mut node: ServerProcess, case: &str) {
 /// Returns the data directory of a node that has stopped cleanly.
 fn stopped_node() -> tempfile::TempDir {
     let dir = tempfile::tempdir().unwrap();
-    copy_dir(&fixture(aikv_cluster::version::MIN_PROTOCOL_VERSION.0), &dir.path().join("cluster"));
+    copy_dir(&oldest_node_dir(), &dir.path().join("cluster"));
     let node = try_start(dir.path()).unwrap();
     wait_until("a write", || node.connect().line("SET newest 3") == Reply::Text("OK".into()));
     assert_keys_and_stop(node, "the first start");

@@ -7,7 +7,7 @@ mod dashboard;
 mod directory;
 mod duplicates;
 mod failover;
-mod format;
+pub mod format;
 mod forming;
 mod guide;
 pub mod ha;
