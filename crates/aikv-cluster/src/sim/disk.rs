@@ -8,6 +8,7 @@ use crate::raft_group::{Chunk, LogId, MemberKind, MemberLog, WalBatch};
 use crate::wal::file_system::FileSystem;
 use crate::wal::{FsyncPolicy, SnapshotJob, Wal, load_member, snapshot_data_path};
 use aikv_sys::util::rng::Rng;
+use raft::eraftpb::HardState;
 use std::collections::VecDeque;
 use std::path::Path;
 use std::rc::Rc;
@@ -126,6 +127,17 @@ impl Disk {
         self.synced_commit = LogIndex(self.written.hard_state.commit);
     }
 
+    /// Returns the term and the vote with which the member would start after a power loss.
+    pub(super) fn durable_hard_state(&self) -> HardState {
+        let files = Rc::new(self.files.durable_copy());
+        let log = load_member(&files, Path::new(MEMBER_DIR), DiskIntegrity::PowerLoss);
+        log.expect("nothing is corrupt").hard_state
+    }
+
+    pub(super) fn is_synced(&self) -> bool {
+        self.files.is_synced()
+    }
+
     /// See [`SimFiles::cut_power`].
     pub(super) fn cut_power(&mut self, rng: Option<&mut Rng>) {
         self.files.cut_power(rng);
@@ -181,7 +193,7 @@ mod tests {
     use super::*;
     use crate::ids::{MemberId, Term};
     use crate::raft_group::GroupSnapshot;
-    use raft::eraftpb::{Entry, HardState};
+    use raft::eraftpb::Entry;
 
     const POLICY: FsyncPolicy = FsyncPolicy::Always;
 

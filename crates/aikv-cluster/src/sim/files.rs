@@ -43,6 +43,26 @@ impl SimFiles {
         Ok(())
     }
 
+    /// Returns a copy of the files as the worst power loss would leave them.
+    pub(super) fn durable_copy(&self) -> SimFiles {
+        let copy = SimFiles::default();
+        for (path, file) in self.synced_names.borrow().iter() {
+            let Inode { bytes, synced_size } = &*file.borrow();
+            let inode = Inode { bytes: bytes[..*synced_size].to_vec(), synced_size: *synced_size };
+            copy.names.borrow_mut().insert(path.clone(), Rc::new(inode.into()));
+        }
+        copy
+    }
+
+    /// Returns true if no power loss can remove or shorten a file.
+    pub(super) fn is_synced(&self) -> bool {
+        let synced = self.synced_names.borrow();
+        self.names.borrow().iter().all(|(path, file)| {
+            let Inode { bytes, synced_size } = &*file.borrow();
+            *synced_size == bytes.len() && synced.get(path).is_some_and(|durable| Rc::ptr_eq(durable, file))
+        })
+    }
+
     /// Loses a random part of what was not fsynced, or all of it if there is no `rng`.
     pub(super) fn cut_power(&self, mut rng: Option<&mut Rng>) {
         let mut up_to = |max: usize| rng.as_mut().map_or(0, |rng| rng.below(max as u64 + 1) as usize);

@@ -8,6 +8,7 @@
 //! - `state_machine`: the replicated data.
 //! - `disk`, `files`: the real WAL on simulated files.
 //! - `faults`: fault injection.
+//! - `promises`: the check of each vote and acknowledgment.
 //! - `linearizability`, `check`: the final checks.
 //! - `tests`, `cost_tests`, `repair_tests`, `rule_tests`, `peer_tests`, `timing_tests`: the scenarios.
 
@@ -17,6 +18,7 @@ mod disk;
 mod faults;
 mod files;
 mod peer_tests;
+mod promises;
 mod repair_tests;
 mod rule_tests;
 mod state_machine;
@@ -560,6 +562,7 @@ impl Sim {
     // ---- network ----
 
     fn send(&mut self, idx: usize, envelope: RaftMessage) {
+        self.assert_backed_by_disk(idx, &envelope);
         self.stats.removal_notices += u64::from(matches!(envelope.body, MessageBody::MemberRemoved));
         let to = self.machine_of(envelope.to);
         let msg_type =
