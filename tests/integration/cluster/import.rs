@@ -516,18 +516,25 @@ fn import_outlives_a_stopped_primary_of_the_target_only_in_import_mode() {
     import.expect(false, "import-mode was off");
 }
 
+/// Returns the reply, without its line end, of an empty node that has all slots.
+fn fake_node_reply(command: &str) -> String {
+    let bulk = |text: &str| format!("${}\r\n{text}", text.len());
+    match command {
+        "INFO" => bulk("cluster_enabled:1\r\nrole:master\r\n"),
+        "CLUSTER" => bulk("id 127.0.0.1:1@2 myself,master - 0 0 1 connected 0-16383"),
+        _ => "+OK".to_owned(),
+    }
+}
+
 /// Starts a cluster of one node that responds to each INCR with the next of `replies`, and then disconnects.
 fn fake_cluster(replies: &'static [&'static str]) -> u16 {
-    let bulk = |text: &str| format!("${}\r\n{text}", text.len());
     start_fake(move |mut client| {
         let mut replies = replies.iter();
         while let Some(Reply::Array(args)) = client.read() {
             let reply = match args.into_iter().next().map(text).unwrap().to_uppercase().as_str() {
-                "INFO" => bulk("cluster_enabled:1\r\nrole:master\r\n"),
-                "CLUSTER" => bulk("id 127.0.0.1:1@2 myself,master - 0 0 1 connected 0-16383"),
                 "INCR" if let Some(reply) = replies.next() => (*reply).to_owned(),
                 "INCR" => return,
-                _ => "+OK".to_owned(),
+                command => fake_node_reply(command),
             };
             let _gone = client.try_send_raw(format!("{reply}\r\n").as_bytes());
         }
@@ -548,6 +555,64 @@ fn import_stops_if_a_write_has_overtaken_a_refused_one_or_has_no_reply() {
         }
         import.expect(false, reason);
     }
+}
+
+/// The number of keys of [`source_of_many_batches`].
+const BATCHED_KEYS: usize = 1000;
+
+fn source_of_many_batches() -> ServerProcess {
+    let source = start("");
+    source.connect().line(&format!("DEBUG POPULATE {BATCHED_KEYS} key 2000"));
+    source
+}
+
+/// Starts a cluster of one node. `restore` gets the key of each RESTORE and the number of earlier ones on its
+/// connection, and returns the bytes to send.
+fn fake_restoring_cluster(restore: impl Fn(String, usize) -> String + Clone + Send + 'static) -> u16 {
+    start_fake(move |mut client| {
+        let mut counts = 0..;
+        while let Some(Reply::Array(args)) = client.read() {
+            let mut words = args.into_iter().map(text);
+            let reply = match words.next().unwrap().as_str() {
+                "RESTORE" => restore(words.next().unwrap(), counts.next().unwrap()),
+                command => fake_node_reply(command) + "\r\n",
+            };
+            let _gone = client.try_send_raw(reply.as_bytes());
+        }
+    })
+}
+
+/// A target that waits for its disk replies late. This one replies only once it has all keys.
+#[test]
+fn import_sends_many_batches_before_it_needs_a_reply() {
+    let source = source_of_many_batches();
+    let target = fake_restoring_cluster(|_, earlier| {
+        "+OK\r\n".repeat(if earlier + 1 == BATCHED_KEYS { BATCHED_KEYS } else { 0 })
+    });
+    let mut import = std::process::Command::new(crate::AIKV);
+    import.args(["import", &address(&source), "--to", &format!("127.0.0.1:{target}"), "--skip-existing"]);
+    let output = import.output().unwrap();
+    assert!(String::from_utf8_lossy(&output.stdout).contains("Copied 1000 keys"), "{output:?}");
+}
+
+#[test]
+fn all_refused_batches_go_to_the_next_primary_once_and_in_order() {
+    let (source, (sender, requests)) = (source_of_many_batches(), channel());
+    let connections = std::sync::Arc::new(std::sync::atomic::AtomicUsize::new(0));
+    let target = fake_restoring_cluster(move |key, earlier| {
+        connections.fetch_add(usize::from(earlier == 0), Ordering::Relaxed);
+        let is_refused = connections.load(Ordering::Relaxed) == 1 && earlier >= 10;
+        let _gone = sender.send((key, is_refused));
+        (if is_refused { "-CLUSTERDOWN down\r\n" } else { "+OK\r\n" }).to_owned()
+    });
+    let _import = Import::follow_ports(source.port, target);
+    let (mut refused, mut accepted) = (Vec::new(), Vec::new());
+    while accepted.len() < BATCHED_KEYS {
+        let (key, is_refused) = requests.recv_timeout(aikv_testkit::TEST_TIMEOUT).unwrap();
+        if is_refused { refused.push(key) } else { accepted.push(key) }
+    }
+    assert!(!refused.is_empty() && accepted[10..].starts_with(&refused));
+    assert_eq!(std::collections::BTreeSet::from_iter(accepted).len(), BATCHED_KEYS);
 }
 
 const CUTOVER: &[&str] = &["--follow", "--cutover", "--yes"];

@@ -50,11 +50,6 @@ impl Batch {
         self.bytes.len()
     }
 
-    pub(super) fn clear(&mut self) {
-        self.bytes.clear();
-        self.requests.clear();
-    }
-
     pub(super) fn take_key(&mut self, index: usize) -> Option<Key> {
         self.requests[index].key.take()
     }

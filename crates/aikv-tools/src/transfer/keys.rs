@@ -5,7 +5,7 @@ use super::batch::Batch;
 use super::options::{ImportMode, Purpose};
 use super::outcomes::{Collection, KeyId, Outcomes};
 use super::pieces;
-use super::target::{KeyReply, Target};
+use super::target::{KeyReply, Target, WINDOW_BYTES};
 use crate::connection::{Value, is_refusal};
 use crate::warn;
 use aikv_db::value::{self, DigitBuffer, Entry, hash};
@@ -13,7 +13,7 @@ use aikv_persistence::rdb::{Compression, dump};
 use aikv_sys::util::hash_slot::key_slot;
 
 /// A larger payload may make the target close the connection. The limits of a request are at least 1 MiB.
-const MAX_PIPELINED_BYTES: usize = 512 << 10;
+const SAFE_PAYLOAD_BYTES: usize = 512 << 10;
 /// With this many failures in a row, the keys are not the cause.
 const MAX_CONSECUTIVE_FAILURES: u32 = 1000;
 
@@ -114,11 +114,19 @@ pub(crate) struct KeyWriter {
     purpose: Purpose,
     outcomes: Outcomes,
     consecutive_failures: u32,
+    /// The largest payload that the target is known to take. A larger one is sent alone.
+    pipelined_bytes_max: usize,
 }
 
 impl KeyWriter {
     pub(crate) fn new(mode: ImportMode, purpose: Purpose) -> KeyWriter {
-        KeyWriter { mode, purpose, outcomes: Outcomes::default(), consecutive_failures: 0 }
+        KeyWriter {
+            mode,
+            purpose,
+            outcomes: Outcomes::default(),
+            consecutive_failures: 0,
+            pipelined_bytes_max: SAFE_PAYLOAD_BYTES,
+        }
     }
 
     pub(crate) fn mode(&self) -> ImportMode {
@@ -137,7 +145,7 @@ impl KeyWriter {
         }
         if !pieces::is_needed_for(entry) {
             key.encode(entry, target);
-            if key.payload.len() <= MAX_PIPELINED_BYTES {
+            if key.payload.len() <= self.pipelined_bytes_max {
                 target.push_key(key)?;
                 return self.judge_replies(target);
             }
@@ -183,6 +191,7 @@ impl KeyWriter {
     fn on_restored(&mut self, key: &Key, target: &mut Target) -> ToolResult<()> {
         self.consecutive_failures = 0;
         self.outcomes.restored += 1;
+        self.pipelined_bytes_max = self.pipelined_bytes_max.max(key.payload.len().min(WINDOW_BYTES));
         key.field_ttls.iter().try_for_each(|ttl| target.push(key_slot(&key.name), &ttl.command(&key.name)))
     }
 

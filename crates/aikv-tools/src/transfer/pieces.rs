@@ -5,7 +5,7 @@
 use super::ToolResult;
 use super::batch::Batch;
 use super::keys::{FieldTtl, Key};
-use super::target::{BATCH_BYTES, Target};
+use super::target::{BATCH_BYTES, Target, WINDOW_BYTES};
 use crate::connection::Value;
 use aikv_db::resp::OwnedArgs;
 use aikv_db::value::{
@@ -67,7 +67,13 @@ pub(super) fn is_needed_for(entry: &Entry) -> bool {
 pub(super) fn send(entry: &Entry, key: &Key, target: &mut Target) -> ToolResult<Value> {
     let (commands, temporary) =
         (Commands::of(entry).expect("the type has pieces"), temporary_name(key.name()));
-    let mut upload = Upload { target, commands, temporary: &temporary, piece: OwnedArgs::default() };
+    let mut upload = Upload {
+        target,
+        commands,
+        temporary: &temporary,
+        piece: OwnedArgs::default(),
+        queued: Batch::default(),
+    };
     match upload.write(entry, key) {
         Ok(()) => Ok(Value::Nil),
         Err(Failure::Fatal(error)) => Err(error),
@@ -99,14 +105,17 @@ struct Upload<'a> {
     temporary: &'a [u8],
     /// The command with the elements that are not sent yet.
     piece: OwnedArgs,
+    /// The complete pieces that are not sent yet. Those that are sent together share the wait for an fsync.
+    queued: Batch,
 }
 
 impl Upload<'_> {
     fn write(&mut self, entry: &Entry, key: &Key) -> Result<(), Failure> {
         // A user who may not run the script or set the TTL must not create the key.
-        self.run_and_renew(Batch::of(&[b"EVAL", b"return 1", b"1", self.temporary]))?;
+        self.queue(&[b"EVAL", b"return 1", b"1", self.temporary])?;
+        self.run_queued()?;
         self.add_elements(entry)?;
-        self.send_piece()?;
+        self.queue_piece()?;
         let mut min_length = value::reported_len(entry).expect("the type has a length");
         if value::next_field_expiry(entry).is_some() {
             // The length is exact only as long as no field can expire.
@@ -149,7 +158,7 @@ impl Upload<'_> {
     fn add_string(&mut self, bytes: &[u8]) -> Result<(), Failure> {
         for (index, part) in bytes.chunks(BATCH_BYTES).enumerate().rev() {
             let offset = (index * BATCH_BYTES).to_string();
-            self.run_and_renew(Batch::of(&[self.commands.add, self.temporary, offset.as_bytes(), part]))?;
+            self.queue(&[self.commands.add, self.temporary, offset.as_bytes(), part])?;
         }
         Ok(())
     }
@@ -163,34 +172,24 @@ impl Upload<'_> {
             self.piece.push(arg.bytes(&mut DigitBuffer::default()));
         }
         if self.piece.bytes() >= BATCH_BYTES || self.piece.len() >= MAX_PIECE_ARGS {
-            self.send_piece()
+            self.queue_piece()
         } else {
             Ok(())
         }
     }
 
-    fn send_piece(&mut self) -> Result<(), Failure> {
-        if self.piece.is_empty() {
-            return Ok(());
-        }
-        let mut batch = Batch::default();
-        batch.push(std::mem::take(&mut self.piece).as_args().iter());
-        self.run_and_renew(batch)
+    fn queue_piece(&mut self) -> Result<(), Failure> {
+        let piece = std::mem::take(&mut self.piece);
+        if piece.is_empty() { Ok(()) } else { self.queue(&Vec::from_iter(piece.as_args().iter())) }
     }
 
     fn set_field_ttls(&mut self, entry: &Entry) -> Result<(), Failure> {
-        let mut batch = Batch::default();
-        for ttl in FieldTtl::list(entry) {
-            batch.push(ttl.command(self.temporary).into_iter());
-            if batch.len_bytes() >= BATCH_BYTES {
-                self.run_and_renew(std::mem::take(&mut batch))?;
-            }
-        }
-        self.run_and_renew(batch)
+        FieldTtl::list(entry).try_for_each(|ttl| self.queue(&ttl.command(self.temporary)))
     }
 
     /// Runs a command that replies with `expected` if no piece is missing.
     fn check(&mut self, args: &[&[u8]], expected: usize) -> Result<(), Failure> {
+        self.run_queued()?;
         if self.run(&Batch::of(args))? == Value::Int(expected as i64) {
             return Ok(());
         }
@@ -199,8 +198,15 @@ impl Upload<'_> {
         ))
     }
 
-    fn run_and_renew(&mut self, mut batch: Batch) -> Result<(), Failure> {
-        batch.push([b"PEXPIRE", self.temporary, TEMPORARY_TTL_MS].into_iter());
+    /// Queues a command, and renews the TTL of the key that the command may create.
+    fn queue(&mut self, args: &[&[u8]]) -> Result<(), Failure> {
+        self.queued.push(args.iter().copied());
+        self.queued.push([b"PEXPIRE", self.temporary, TEMPORARY_TTL_MS].into_iter());
+        if self.queued.len_bytes() >= WINDOW_BYTES { self.run_queued() } else { Ok(()) }
+    }
+
+    fn run_queued(&mut self) -> Result<(), Failure> {
+        let batch = std::mem::take(&mut self.queued);
         self.run(&batch).map(drop)
     }
 

@@ -1,6 +1,6 @@
 //! Writes to the target: routes commands by hash slot and pipelines them.
 //!
-//! One batch is in flight while the next one is encoded. The caller judges the replies for keys, and any
+//! Many batches are in flight while the next one is encoded. The caller judges the replies for keys, and any
 //! other error reply ends the import. So does a connection that breaks with a batch in flight, because the
 //! outcome of that batch is unknown.
 //!
@@ -19,12 +19,15 @@ use crate::progress;
 use aikv_db::resp::push_request;
 use aikv_sys::clock::boot_time_us;
 use aikv_sys::util::hash_slot::{SLOTS, key_slot};
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 /// The queued commands are sent when their size, summed over all nodes, reaches this many bytes.
 pub(crate) const BATCH_BYTES: usize = 256 << 10;
+/// Replies are awaited only beyond this many unanswered bytes, summed over all nodes. The target needs longer
+/// to run that much than to fsync and replicate it, so the import does not wait for a slow disk.
+pub(super) const WINDOW_BYTES: usize = 8 << 20;
 /// Number of bytes of a key that an error message shows.
 const SHOWN_KEY_BYTES: usize = 100;
 const INDEXING_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -39,10 +42,14 @@ struct TargetNode {
     /// The time of the last request, in microseconds since boot.
     used_at_us: u64,
     queued: Batch,
-    /// The batch whose replies are unread. It is kept so that an error can name the command and its key.
-    in_flight: Batch,
     /// The import enabled `import-mode` on this node and must disable it.
     must_leave_import_mode: bool,
+}
+
+/// A batch whose replies are unread. It is kept so that an error can name the command and its key.
+struct SentBatch {
+    node: usize,
+    batch: Batch,
 }
 
 /// The replies to the queued commands so far.
@@ -103,6 +110,9 @@ pub(crate) struct Target {
     owners: Vec<usize>,
     db: u64,
     queued_bytes: usize,
+    /// Oldest first.
+    in_flight: VecDeque<SentBatch>,
+    in_flight_bytes: usize,
     replies: Replies,
     /// Set for an import with `--follow` into a cluster.
     follows_failovers: bool,
@@ -211,12 +221,10 @@ impl Target {
                 owners[usize::from(slot)] = index;
             }
             let connection = Connection::open(&primary.address, &access)?;
-            let (queued, in_flight) = (Batch::default(), Batch::default());
             nodes.push(TargetNode {
                 connection,
                 used_at_us: boot_time_us(),
-                queued,
-                in_flight,
+                queued: Batch::default(),
                 must_leave_import_mode: false,
             });
         }
@@ -228,6 +236,8 @@ impl Target {
             owners,
             db: 0,
             queued_bytes: 0,
+            in_flight: VecDeque::new(),
+            in_flight_bytes: 0,
             replies: Replies::default(),
             follows_failovers: false,
             indexes: Arc::default(),
@@ -266,7 +276,7 @@ impl Target {
         let start = batch.len_bytes();
         append(batch);
         self.queued_bytes += batch.len_bytes() - start;
-        if self.queued_bytes >= BATCH_BYTES { self.send_batch() } else { Ok(()) }
+        if self.queued_bytes >= BATCH_BYTES { self.send_queued() } else { Ok(()) }
     }
 
     /// Runs `batch` on the owner of `key` with nothing else in flight, so that the import can go on if the
@@ -317,23 +327,34 @@ impl Target {
         self.nodes[node].connection.require_success(args, reply)
     }
 
-    fn send_batch(&mut self) -> ToolResult<()> {
+    fn send_queued(&mut self) -> ToolResult<()> {
         self.queued_bytes = 0;
         for node in 0..self.nodes.len() {
-            let mut batch = std::mem::take(&mut self.nodes[node].in_flight);
-            self.judge_replies(node, &mut batch)?;
-            batch.clear();
-            std::mem::swap(&mut self.nodes[node].queued, &mut batch);
-            self.send(node, &batch)?;
-            self.nodes[node].in_flight = batch;
+            let batch = std::mem::take(&mut self.nodes[node].queued);
+            if batch.len_bytes() > 0 {
+                self.send(node, &batch)?;
+                self.in_flight_bytes += batch.len_bytes();
+                self.in_flight.push_back(SentBatch { node, batch });
+            }
+        }
+        self.await_replies(WINDOW_BYTES)
+    }
+
+    /// Judges the replies for the oldest batches, until at most `max_bytes` are in flight.
+    fn await_replies(&mut self, max_bytes: usize) -> ToolResult<()> {
+        while self.in_flight_bytes > max_bytes {
+            let SentBatch { node, batch } =
+                self.in_flight.pop_front().expect("the bytes are those of a batch");
+            self.in_flight_bytes -= batch.len_bytes();
+            self.judge_replies(node, batch)?;
         }
         Ok(())
     }
 
-    fn judge_replies(&mut self, node: usize, batch: &mut Batch) -> ToolResult<()> {
+    fn judge_replies(&mut self, node: usize, mut batch: Batch) -> ToolResult<()> {
         let mut replies = Vec::new();
         // An error reply explains why the server has closed the connection, so it comes first.
-        let received = self.receive(node, batch, &mut replies);
+        let received = self.receive(node, &batch, &mut replies);
         for (index, reply) in replies.into_iter().enumerate() {
             if let Some(key) = batch.take_key(index) {
                 self.replies.keys.push(KeyReply { key, reply });
@@ -346,25 +367,30 @@ impl Target {
         received
     }
 
-    /// Sends `batch` to a node that has nothing in flight.
     fn send(&mut self, node: usize, batch: &Batch) -> ToolResult<()> {
-        if batch.len_bytes() == 0 {
-            return Ok(());
-        }
-        let TargetNode { connection, used_at_us, .. } = &mut self.nodes[node];
-        let idle = elapsed_since(std::mem::replace(used_at_us, boot_time_us()));
         // A former primary may have stopped by now. Once a write is sent, its outcome would be unknown.
-        if self.follows_failovers
-            && idle >= CHECK_AFTER_IDLE
-            && connection.wait_for_input(Duration::from_micros(1)) != Ok(false)
-        {
-            let cause = format!("The target {} has closed the connection", connection.address());
-            self.reconnect(node, &cause, &mut Backoff::default())?;
+        if self.follows_failovers && elapsed_since(self.nodes[node].used_at_us) >= CHECK_AFTER_IDLE {
+            self.await_replies_of(node)?;
+            let connection = &mut self.nodes[node].connection;
+            if connection.wait_for_input(Duration::from_micros(1)) != Ok(false) {
+                let cause = format!("The target {} has closed the connection", connection.address());
+                self.reconnect(node, &cause, &mut Backoff::default())?;
+            }
         }
-        self.nodes[node].connection.send_bytes(batch.bytes_from(0)).map_err(unknown_outcome)
+        self.nodes[node].used_at_us = boot_time_us();
+        let Err(lost) = self.nodes[node].connection.send_bytes(batch.bytes_from(0)) else { return Ok(()) };
+        // An earlier reply may explain why the server has closed the connection.
+        self.await_replies_of(node)?;
+        Err(unknown_outcome(lost))
     }
 
-    /// Appends the replies for `batch`. The requests that a former primary refuses go to its successor.
+    fn await_replies_of(&mut self, node: usize) -> ToolResult<()> {
+        let later = self.in_flight.iter().rev().take_while(|sent| sent.node != node);
+        self.await_replies(later.map(|sent| sent.batch.len_bytes()).sum())
+    }
+
+    /// Appends the replies for `batch`, which precedes all that are in flight. The requests that a former
+    /// primary refuses go to its successor, together with the later ones.
     fn receive(&mut self, node: usize, batch: &Batch, replies: &mut Vec<Value>) -> ToolResult<()> {
         let mut backoff = Backoff::default();
         loop {
@@ -376,11 +402,19 @@ impl Target {
             let refused = replies.split_off(first);
             let error = refused[0].error().unwrap_or_default();
             let cause = format!("The target {} has refused a write: {error}", connection.address());
-            if !refused.iter().all(is_redirect) {
+            let mut is_all_refused = refused.iter().all(is_redirect);
+            let mut requests = batch.bytes_from(first).to_vec();
+            for later in self.in_flight.iter().filter(|sent| sent.node == node) {
+                let mut later_replies = Vec::new();
+                later.batch.read_replies(connection, &mut later_replies).map_err(unknown_outcome)?;
+                is_all_refused &= later_replies.iter().all(is_redirect);
+                requests.extend_from_slice(later.batch.bytes_from(0));
+            }
+            if !is_all_refused {
                 return Err(format!("{cause}. A later write has run, so the order is lost. {START_AGAIN}"));
             }
             self.reconnect(node, &cause, &mut backoff)?;
-            self.nodes[node].connection.send_bytes(batch.bytes_from(first)).map_err(unknown_outcome)?;
+            self.nodes[node].connection.send_bytes(&requests).map_err(unknown_outcome)?;
         }
     }
 
@@ -409,8 +443,8 @@ impl Target {
 
     /// Waits until the target has acknowledged all queued commands.
     pub(crate) fn sync(&mut self) -> ToolResult<()> {
-        self.send_batch()?;
-        self.send_batch()
+        self.send_queued()?;
+        self.await_replies(0)
     }
 
     pub(crate) fn replies(&mut self) -> &mut Replies {
