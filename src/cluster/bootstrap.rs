@@ -6,6 +6,7 @@ use super::state::ClusterState;
 use super::version::{check_release, release_version};
 use super::{Cluster, ClusterCtx};
 use crate::environment::{ProcessInfo, RaftStartParams};
+use aikv_cluster::formation::seeds_file;
 use aikv_cluster::ids::{ClusterVersion, MemberId, NodeId, ShardId};
 use aikv_cluster::multi_raft::{
     ClusterRequest, MultiRaft, MultiRaftParams, RecoveredMember, bootstrap_members, recover_topology,
@@ -97,7 +98,9 @@ pub(crate) fn load_node_dir(
     let release = release_version(config);
     check_format(&dir, release)?;
     let inspected = wal::inspect_node_dir(&dir)?;
+    let seeds: Vec<String> = config.cluster_seeds.iter().map(ToString::to_string).collect();
     if let Some(topology) = inspected.topology() {
+        seeds_file::check_copy(&dir, &seeds)?;
         check_topology_mode(config, &topology).map_err(io::Error::other)?;
         check_release(config, &topology).map_err(io::Error::other)?;
     }
@@ -106,6 +109,7 @@ pub(crate) fn load_node_dir(
     let mut format = claim_node_dir(&dir, release)?;
     let new_credentials = || (random_hex(20).into(), random_hex(32));
     let (identity, integrity) = NodeIdentity::open(&dir, clock.wall_ms(), new_credentials)?;
+    seeds_file::store(&dir, &seeds)?;
     if recovered.is_empty() && format < release {
         // An empty node starts with a cluster of its own, which has the version of its release.
         write_format(&dir, release)?;

@@ -103,9 +103,13 @@ fn list_files(files: &[PathBuf]) -> String {
 
 /// Returns the RDB file and the AOF of a standalone server or of Redis, if they contain data.
 pub(super) fn standalone_data_files(config: &Config) -> Vec<PathBuf> {
+    standalone_data_files_in(Path::new(""), config)
+}
+
+fn standalone_data_files_in(dir: &Path, config: &Config) -> Vec<PathBuf> {
     let has_data = |path: &Path| may_have_data(path, EncodingLimits::from_config(config));
-    let aof_dir = aof_dir_in(PathBuf::new(), config);
-    let mut found = vec![PathBuf::from(&config.dbfilename), aof_dir.legacy_file()];
+    let aof_dir = aof_dir_in(dir.to_owned(), config);
+    let mut found = vec![dir.join(&config.dbfilename), aof_dir.legacy_file()];
     found.retain(|path| has_data(path));
     let has_aof = match Manifest::load(&aof_dir.manifest_path()) {
         Ok(manifest) => manifest.iter().flat_map(Manifest::files).any(|f| has_data(&aof_dir.file(&f.name))),
@@ -113,6 +117,33 @@ pub(super) fn standalone_data_files(config: &Config) -> Vec<PathBuf> {
     };
     found.extend(has_aof.then(|| aof_dir.path()));
     found
+}
+
+/// Checks the data of a standalone server whose port has become this node's service port. The clients of that
+/// port expect that data.
+///
+/// # Errors
+/// Fails if there is such data, and the node has neither Raft members nor data files of its own.
+pub(crate) fn check_files_of_service_ports(config: &Config) -> Result<(), String> {
+    let dir = config.dir.display();
+    for port in [config.service_port, config.service_tls_port].into_iter().filter(|port| *port != 0) {
+        let Some(old_dir) = config.dir_for_port(port) else { continue };
+        let files = standalone_data_files_in(&old_dir, config);
+        if !files.is_empty()
+            && standalone_data_files(config).is_empty()
+            && node_file::find_node_dirs().map_err(|error| format!("{dir}: {error}"))?.is_empty()
+        {
+            return Err(format!(
+                "This node would serve port {port} without the data that a standalone server on that port \
+                 has left in {}. To found the cluster with that data, start that server, run SAVE, stop it \
+                 and copy its RDB file to {}. If the cluster has the data already, or does not need it, \
+                 move it away",
+                list_files(&files),
+                config.dir.join(&config.dbfilename).display()
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// Checks the data directory before the server starts as a cluster node.

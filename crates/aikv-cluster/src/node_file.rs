@@ -27,12 +27,14 @@ pub(crate) const FAILED_FSYNC_FILE: &str = "fsync-failed";
 const PORT_FILE: &str = "port";
 /// File that holds the cluster port on which the node last listened.
 pub(crate) const CLUSTER_PORT_FILE: &str = "link-port";
-/// Lists the end of each member's log, from a clean stop until the next start.
-pub(crate) const CLEAN_STOP_FILE: &str = "clean-stop";
+/// Lists the end of each member's log, also while the node runs. The recovery guide shows this name.
+pub(crate) const LOG_ENDS_FILE: &str = "clean-stop";
 /// Holds a new node's first Raft snapshot. Only a node that starts with functions or initial data has one.
 pub const INITIAL_SNAPSHOT: &str = "initial.rdb";
 /// See [`crate::formation::plan_file`].
 pub(crate) const PLAN_FILE: &str = "plans";
+/// See [`crate::formation::seeds_file`].
+pub(crate) const SEEDS_FILE: &str = "seeds";
 /// Lists the RDB files that this server has saved. A reset of the node does not delete the RDB files, because
 /// they are outside the node directory. The reset therefore keeps this list too.
 pub const RDB_LIST_FILE: &str = "rdb-files";
@@ -110,7 +112,7 @@ fn may_have_members(dir: &Path) -> bool {
 /// Undoes a failed attempt to become a cluster node, so that the next start is standalone. The directory must
 /// have had no node before the attempt.
 pub fn abandon_node_dir(dir: &Path) {
-    for name in ["node", INITIAL_SNAPSHOT, FORMAT_FILE, LOCK_FILE] {
+    for name in ["node", INITIAL_SNAPSHOT, SEEDS_FILE, FORMAT_FILE, LOCK_FILE] {
         file::remove_if_exists(&dir.join(name));
     }
     let _has_other_files = fs::remove_dir(dir);

@@ -188,7 +188,7 @@ impl Cluster {
                 response.prober_host = alias.to_string();
             }
         }
-        let round = Round::new(replies).with_seed_count(ctx.config.cluster_seeds.len());
+        let round = Round::new(replies);
         self.formation.is_probing = false;
         self.formation.last_round =
             Some(FinishedRound { time: ctx.time.now.mono(), addresses: round.size() });

@@ -60,7 +60,8 @@ impl SeedProber {
 fn run_round(round: SeedRound, tls: Option<TlsContext>) -> Vec<SeedReply> {
     let (mut addresses, mut replies) = (Vec::new(), Vec::new());
     let default_port = round.default_port;
-    for lookup in map_in_parallel(round.seeds.clone(), move |seed| resolve(seed, default_port)) {
+    let seeds = round.seeds.iter().cloned().enumerate().collect();
+    for lookup in map_in_parallel(seeds, move |(index, seed)| resolve(index, seed, default_port)) {
         match lookup {
             Ok(found) => addresses.extend(found),
             Err(failure) => replies.push(*failure),
@@ -92,15 +93,30 @@ fn map_in_parallel<T: Send + 'static, R: Send + 'static>(
     results.iter().take(count).collect()
 }
 
-fn resolve(seed: Seed, default_port: u16) -> Result<BTreeSet<SocketAddr>, Box<SeedReply>> {
-    let port = seed.port.unwrap_or(default_port);
-    (seed.host.as_str(), port).to_socket_addrs().map(BTreeSet::from_iter).map_err(|error| {
-        let result = Err(MeetError::Disconnected(io_error_text(&error)));
-        Box::new(SeedReply { host: seed.host, port, result })
-    })
+/// One address of the entry at `seed_index` in `cluster-seeds`.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct SeedAddress {
+    seed_index: usize,
+    address: SocketAddr,
 }
 
-fn probe(round: &SeedRound, tls: Option<&TlsContext>, address: SocketAddr) -> SeedReply {
+fn resolve(
+    seed_index: usize,
+    seed: Seed,
+    default_port: u16,
+) -> Result<BTreeSet<SeedAddress>, Box<SeedReply>> {
+    let port = seed.port.unwrap_or(default_port);
+    match (seed.host.as_str(), port).to_socket_addrs() {
+        Ok(found) => Ok(found.map(|address| SeedAddress { seed_index, address }).collect()),
+        Err(error) => {
+            let result = Err(MeetError::Disconnected(io_error_text(&error)));
+            Err(Box::new(SeedReply { seed_index, host: seed.host, port, result }))
+        }
+    }
+}
+
+fn probe(round: &SeedRound, tls: Option<&TlsContext>, target: SeedAddress) -> SeedReply {
+    let SeedAddress { seed_index, address } = target;
     let (host, port) = (address.ip().to_canonical().to_string(), address.port());
     let request = MeetRequest::Probe(Box::new(round.request.clone()));
     let initiator = Initiator::new(round.credentials.clone(), random_token(), request);
@@ -110,7 +126,7 @@ fn probe(round: &SeedRound, tls: Option<&TlsContext>, address: SocketAddr) -> Se
         Ok(_) => Err(MeetError::Rejected("unexpected response to a probe".to_owned())),
         Err(error) => Err(error),
     };
-    SeedReply { host, port, result }
+    SeedReply { seed_index, host, port, result }
 }
 
 #[cfg(test)]

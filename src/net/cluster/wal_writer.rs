@@ -13,7 +13,7 @@ use aikv_cluster::multi_raft::{
 };
 use aikv_cluster::node_file;
 use aikv_cluster::raft_group::MemberLog;
-use aikv_cluster::wal::{self, FsyncPolicy, Wal};
+use aikv_cluster::wal::{self, FsyncPolicy, LogEndRecorder, Wal};
 use aikv_sys::clock::boot_time_us;
 use aikv_sys::{alloc, file, log};
 use std::collections::btree_map::Entry;
@@ -150,6 +150,7 @@ pub(super) fn start(params: &RaftStartParams, thread_sender: RaftThreadSender) -
     let retrier = Retrier::default();
     let runner = Arc::new(Mutex::new(JobRunner {
         dir: params.dir.clone(),
+        log_ends: LogEndRecorder::new(&params.dir, node_id.clone()),
         node_id,
         retrier: retrier.clone(),
         status: Arc::clone(&params.raft_status),
@@ -202,6 +203,7 @@ struct JobRunner {
     retrier: Retrier,
     status: Arc<SharedRaftStatus>,
     files: Wals,
+    log_ends: LogEndRecorder,
     jobs: Receiver<WalJob>,
     fsync_always: Arc<AtomicBool>,
     fsyncer: Fsyncer,
@@ -225,11 +227,14 @@ impl JobRunner {
                     self.has_failed = true;
                     return Progress::Failed;
                 };
+                self.log_ends.update(self.files.values());
                 self.thread_sender.send(RaftThreadMsg::Local(LocalInput::WalWritten(written)));
                 alloc::publish();
                 Progress::Ran
             }
             Err(TryRecvError::Empty) => {
+                // A background fsync may have made a new segment durable.
+                self.log_ends.update(self.files.values());
                 Progress::Idle { until_fsync: self.fsyncer.time_until_due(boot_time_us()) }
             }
             Err(TryRecvError::Disconnected) => {
@@ -269,6 +274,7 @@ impl JobRunner {
             WalJob::RemoveMember(GroupMember { group_id, member_id }) => {
                 // The member that replaces this one must be durable first.
                 self.make_all_durable()?;
+                self.retrier.run("Failed to remove WAL files", || self.log_ends.withdraw())?;
                 self.files.remove(&member_id);
                 if let Err(error) = wal::remove_member_files(&self.dir, group_id, member_id) {
                     log::warn!("Failed to remove WAL files: {error}");
@@ -347,6 +353,7 @@ mod tests {
             retrier: Retrier::default(),
             status: Arc::default(),
             files: Wals::new(),
+            log_ends: LogEndRecorder::new(dir.path(), NodeId::default()),
             jobs,
             fsync_always: Arc::default(),
             gauge: DiskGauge::open(dir.path(), Arc::default()).expect("open the directory"),

@@ -3,7 +3,7 @@
 use super::node_dir::ClusterModeSource;
 use super::settings::adopt_options;
 use crate::cluster::bootstrap::{NodeBootstrap, load_node_dir};
-use crate::cluster::data_files::check_files_of_standalone_server;
+use crate::cluster::data_files::{check_files_of_service_ports, check_files_of_standalone_server};
 use crate::cluster::formation::initial_data::copy_initial_data;
 use crate::cluster::options::OptionValues;
 use crate::environment::NetOp;
@@ -18,9 +18,10 @@ impl Server {
     /// Starts this server in cluster mode.
     ///
     /// # Errors
-    /// Fails if the node directory is unusable. Also fails if the node is new and the data directory holds a
-    /// standalone server's data, which the node would not load.
+    /// Fails if the node directory is unusable. Also fails if the node is new and would not load a standalone
+    /// server's data, in its data directory or in that of its service port.
     pub(crate) fn start_as_node(&mut self) -> Result<(), String> {
+        check_files_of_service_ports(&self.config)?;
         if !self.config.cluster_seeds.is_empty() {
             let dir = self.with_node_dir(|dir| dir.lock(ClusterModeSource::Config))?;
             self.with_mode_switch(|switch| switch.enter_cluster_mode(&dir));

@@ -95,7 +95,8 @@ fn check_mistake(original: &Path, relative: &Path, mistake: Mistake) {
     let before = contents(dir.path());
     match try_start(dir.path()) {
         Ok(node) => {
-            let is_optional = ["lock", "port", "link-port", "clean-stop", "owner"].contains(&name(&path));
+            let is_optional =
+                ["lock", "port", "link-port", "clean-stop", "owner", "seeds"].contains(&name(&path));
             assert!(is_optional && mistake != Mistake::Hide, "{case} went unnoticed");
             assert_keys_and_stop(node, &case);
         }
@@ -147,6 +148,27 @@ fn missing_members_are_noticed_after_a_crash_too() {
         }
         assert_refused(dir.path(), "is missing. Put the file back");
     }
+}
+
+#[test]
+fn missing_newest_segment_is_noticed_after_a_crash_and_a_failed_start() {
+    let dir = stopped_node();
+    let mut node = try_start(dir.path()).unwrap();
+    wait_until("a write", || node.connect().line("SET newest latest") == Reply::Text("OK".into()));
+    node.kill();
+    // Like a full disk, this obstacle fails the start after its first write.
+    let obstacle = dir.path().join("cluster/plans");
+    fs::create_dir(&obstacle).unwrap();
+    assert!(try_start(dir.path()).is_err());
+    fs::remove_dir(obstacle).unwrap();
+
+    let has_write = |bytes: &Vec<u8>| bytes.windows(6).any(|window| window == b"latest");
+    let (newest, bytes) = contents(dir.path()).into_iter().find(|(_, bytes)| has_write(bytes)).unwrap();
+    fs::remove_file(&newest).unwrap();
+    assert_refused(dir.path(), "the newest WAL segment is missing. Put the file back");
+    fs::write(&newest, bytes).unwrap();
+    let node = try_start(dir.path()).unwrap();
+    assert_eq!(node.connect().line("GET newest"), Reply::Text("latest".into()));
 }
 
 /// The backup is from the same run as the record of the clean stop, and has a shorter log.

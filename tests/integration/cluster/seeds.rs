@@ -201,7 +201,7 @@ fn removed_node_of_an_earlier_build_starts_without_its_data_member() {
             fs::remove_file(path.join("owner")).unwrap();
         } else if path.is_dir() {
             fs::remove_dir_all(path).unwrap();
-        } else if name.ends_with(".rdb") {
+        } else if name.ends_with(".rdb") || name == "clean-stop" {
             fs::remove_file(path).unwrap();
         }
     }
@@ -272,10 +272,12 @@ fn three_identical_command_lines_serve_a_standalone_client() {
 fn sharded_cluster_forms_across_zones_with_a_password_and_admits_a_replica() {
     let options = ["--cluster-initial-nodes", "4", "--cluster-shards", "2", "--requirepass", "password"];
     let mut fleet = Fleet::new(5, &options);
+    let later_port = fleet.ports.pop();
     for (index, zone) in ["a", "b", "b", "a"].into_iter().enumerate() {
         fleet.start(index, &["--cluster-zone", zone]);
     }
     fleet.wait_until_formed(4);
+    fleet.ports.extend(later_port);
     let shard = |index: usize| fleet.text(index, "CLUSTER MYSHARDID");
     assert!(shard(0) != shard(3) && shard(1) != shard(2), "each shard has one node in each zone");
     assert_eq!(fleet.cluster_info(0, "cluster_slots_assigned").as_deref(), Some("16384"));
@@ -457,10 +459,45 @@ fn invalid_options_and_unusable_data_files_are_startup_errors() {
 }
 
 #[test]
-fn minority_of_the_seeds_founds_no_cluster() {
-    let mut fleet = Fleet::new(2, &["--cluster-initial-nodes", "1"]);
-    fleet.start(0, &[]);
-    fleet.wait_for_reason(0, "the other seeds, which may have a cluster of their own");
+fn empty_nodes_found_no_cluster_while_a_seed_is_silent() {
+    let mut fleet = Fleet::new(4, HA);
+    for index in 0..3 {
+        fleet.start(index, &[]);
+    }
+    for index in 0..3 {
+        fleet.wait_for_reason(index, "an answer from every seed");
+    }
+}
+
+#[test]
+fn copied_nodes_start_with_other_seeds_only_after_the_step_for_a_move() {
+    let mut fleet = Fleet::new(3, HA);
+    fleet.form(3);
+    fleet.call("SET key value");
+    fleet.nodes.fill_with(|| None);
+    for index in 0..3 {
+        let original = fleet.root.path().join(format!("original-{index}"));
+        fs::rename(fleet.dir(index), &original).unwrap();
+        super::format::copy_dir(&original, &fleet.dir(index));
+    }
+    let (node_dir, kept_port) = (fleet.dir(0).join("cluster"), fleet.ports[2]);
+    let before = super::format::read_files(&node_dir);
+    let other_seed = format!("127.0.0.1:{}", free_port());
+    for options in [["--cluster-seeds", &other_seed], ["--cluster-enabled", "yes"]] {
+        let rest = ["--cluster-mode", "ha", "--cluster-secret-file", "../secret"];
+        let error = fleet.startup_error(&[&options[..], &rest].concat());
+        assert!(error.contains("cluster/seeds: this directory is a copy"), "{error}");
+    }
+    assert!(super::format::read_files(&node_dir) == before);
+
+    fleet.ports.fill_with(free_port);
+    for index in 0..2 {
+        fs::remove_file(fleet.dir(index).join("cluster/seeds")).unwrap();
+    }
+    // One entry in common is enough.
+    fleet.ports[2] = kept_port;
+    fleet.form(3);
+    assert_eq!(fleet.call("GET key"), Reply::Text("value".into()));
 }
 
 #[test]
@@ -494,4 +531,32 @@ fn empty_node_names_the_data_of_a_standalone_server_on_another_port() {
     fleet.start(0, &["--dir", "data/{port}"]);
     let is_warning = |line: &str| line.contains("This node starts empty") && line.contains("data/6379");
     wait_until("the warning", || fleet.node(0).log().lines().any(is_warning));
+}
+
+#[test]
+fn new_node_does_not_serve_the_port_of_a_standalone_server_without_its_data() {
+    let old_port = free_port().to_string();
+    let options = ["--cluster-mode", "ha", "--dir", "data/{port}", "--service-port", &old_port];
+    let mut fleet = Fleet::new(1, &[&options[..], &["--cluster-initial-nodes", "1"]].concat());
+    let (old_dir, seed) =
+        (fleet.dir(0).join("data").join(&old_port), format!("127.0.0.1:{}", fleet.ports[0]));
+    fs::create_dir_all(&old_dir).unwrap();
+    let mut server = ServerProcess::aikv(&old_dir, &["--appendonly", "yes"]);
+    server.connect().line("SET key value");
+    server.shut_down(b"NOSAVE");
+    for start in [["--cluster-seeds", &seed], ["--cluster-enabled", "yes"]] {
+        let error =
+            fleet.startup_error(&[&options[..], &start, &["--cluster-secret-file", "../secret"]].concat());
+        assert!(error.contains(&format!("would serve port {old_port} without the data")), "{error}");
+    }
+
+    ServerProcess::aikv(&old_dir, &["--appendonly", "yes"]).shut_down(b"SAVE");
+    let own_rdb = fleet.dir(0).join(format!("data/{}/dump.rdb", fleet.ports[0]));
+    fs::copy(old_dir.join("dump.rdb"), &own_rdb).unwrap();
+    // The second start has only the node's Raft state.
+    for _ in 0..2 {
+        fleet.start(0, &[]);
+        assert_eq!(fleet.call("GET key"), Reply::Text("value".into()));
+        let _moved_aside = fs::remove_file(&own_rdb);
+    }
 }

@@ -2,7 +2,7 @@
 //!
 //! If any seed belongs to a cluster, the node joins that one. Otherwise, the empty nodes create a cluster and
 //! become its *founders*. That takes three steps. Each step needs a round of probes in which exactly
-//! `cluster-initial-nodes` empty nodes respond, all with equal settings:
+//! `cluster-initial-nodes` empty nodes respond, all with equal settings, and no seed is silent:
 //!
 //! 1. The node with the lowest ID proposes a [`Plan`].
 //! 2. Each node durably accepts that plan.
@@ -186,8 +186,8 @@ impl EmptyNode {
         if !round.peers.contains_key(&profile.node_id) {
             return Err(WaitReason::NotInSeeds);
         }
-        if round.may_hide_founders(needed) {
-            return Err(WaitReason::MinorityOfSeeds { needed, failures: round.describe_failures() });
+        if round.has_silent_seed {
+            return Err(WaitReason::SilentSeeds { failures: round.describe_failures() });
         }
         Ok(())
     }

@@ -9,13 +9,15 @@
 //! - `plan`: a proposed cluster, and its first topology and Raft members.
 //! - `join`: how a member responds to a node that asks to join.
 //! - `wait_reason`: the explanations for the operator.
-//! - `plan_file`: the persistent state of an empty node. This is the only part that does I/O.
+//! - `plan_file`: the persistent state of an empty node.
+//! - `seeds_file`: keeps a copied directory out of its original's cluster. Only these two parts do I/O.
 
 mod empty_node;
 mod join;
 mod plan;
 pub mod plan_file;
 mod probe;
+pub mod seeds_file;
 #[cfg(test)]
 mod sim;
 #[cfg(test)]

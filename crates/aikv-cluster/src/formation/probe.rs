@@ -140,6 +140,8 @@ pub enum JoinStatus {
 /// The result of probing one address of a seed.
 #[derive(Clone, Debug)]
 pub struct SeedReply {
+    /// The position in `cluster-seeds` of the entry that has this address.
+    pub seed_index: usize,
     /// An IP address, or the seed's name if the lookup failed.
     pub host: String,
     /// The port that was probed.
@@ -182,8 +184,9 @@ pub struct Round {
     failures: Vec<String>,
     /// Number of addresses that were probed.
     size: usize,
-    /// Number of entries in `cluster-seeds`, each of which may have several addresses.
-    seed_count: usize,
+    /// An entry of `cluster-seeds` has responded at none of its addresses. One address is enough, because a
+    /// name often also resolves to a stale address, or to an IPv6 address on which no node listens.
+    pub(super) has_silent_seed: bool,
 }
 
 impl Round {
@@ -193,14 +196,16 @@ impl Round {
         // the text of the operator's messages.
         replies.sort_by_key(|reply| (reply.host.parse::<IpAddr>().ok(), reply.host.clone(), reply.port));
         let size = replies.len();
+        let answered: BTreeSet<usize> =
+            replies.iter().filter(|reply| reply.result.is_ok()).map(|reply| reply.seed_index).collect();
         let mut round = Round {
             peers: BTreeMap::new(),
             strangers: Vec::new(),
             failures: Vec::new(),
             size,
-            seed_count: 0,
+            has_silent_seed: replies.iter().any(|reply| !answered.contains(&reply.seed_index)),
         };
-        for SeedReply { host, port, result } in replies {
+        for SeedReply { host, port, result, .. } in replies {
             let name = host_and_port(&host, port);
             match result {
                 Ok(response) => {
@@ -212,20 +217,6 @@ impl Round {
             }
         }
         round
-    }
-
-    /// Records the number of entries in `cluster-seeds`.
-    #[must_use]
-    pub fn with_seed_count(self, seed_count: usize) -> Round {
-        Round { seed_count, ..self }
-    }
-
-    /// Returns true if the seeds that did not respond could be a second, complete set of founders. `founders`
-    /// is the number of nodes in such a set. A second set is possible only if `cluster-seeds` has enough
-    /// entries for two sets, and enough addresses did not respond. The second condition alone is not enough,
-    /// because a name often also resolves to an IPv6 address on which no node listens.
-    pub(super) fn may_hide_founders(&self, founders: usize) -> bool {
-        self.seed_count >= 2 * founders && self.strangers.len() + self.failures.len() >= founders
     }
 
     /// Returns the number of addresses that were probed.

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::ids::{ClusterId, NodeId};
+use crate::meet::MeetError;
 use crate::topology::merge::NodeSecret;
 use crate::topology::{NodeAddress, Topology, TopologyChange, TopologyError, TopologyMode};
 use crate::version::PROTOCOL_VERSION;
@@ -27,7 +28,7 @@ fn profile(n: usize) -> NodeProfile {
 fn reply(n: usize, profile: NodeProfile, settings: Settings) -> SeedReply {
     let (state, prober_host) = (NodeState::Empty { plan: None }, "10.0.0.0".to_owned());
     let result = Ok(ProbeResponse { profile, settings, state, prober_host });
-    SeedReply { host: format!("10.0.0.{n}"), port: 7000, result }
+    SeedReply { seed_index: n, host: format!("10.0.0.{n}"), port: 7000, result }
 }
 
 fn replies(nodes: &[usize], settings: Settings) -> Vec<SeedReply> {
@@ -52,6 +53,19 @@ fn node_with_several_addresses_counts_once() {
         EmptyNode::new(Vec::new(), 1).on_round(&profile(0), &settings, &round),
         Decision::Wait(missing)
     );
+}
+
+#[test]
+fn founding_needs_an_answer_from_one_address_of_every_seed() {
+    let settings = settings(3, 1);
+    let decide = |seed_index| {
+        let result = Err(MeetError::Disconnected(String::new()));
+        let silent = SeedReply { seed_index, result, ..reply(9, profile(9), settings) };
+        let round = Round::new([replies(&[0, 1, 2], settings), vec![silent]].concat());
+        EmptyNode::new(Vec::new(), 1).on_round(&profile(0), &settings, &round)
+    };
+    assert_eq!(decide(2), Decision::Accept);
+    assert!(matches!(decide(3), Decision::Wait(WaitReason::SilentSeeds { .. })));
 }
 
 #[test]

@@ -45,8 +45,8 @@ pub enum WaitReason {
     },
     /// The seeds show more empty nodes than a new cluster may start with.
     #[error(
-        "exactly {needed} empty nodes to found a cluster, but the seeds show {found}. Stop the extra nodes \
-         until the cluster exists, or change cluster-initial-nodes on all nodes"
+        "exactly {needed} empty nodes to found a cluster, but the seeds show {found}. Keep the extra nodes \
+         out of cluster-seeds until the cluster exists, or change cluster-initial-nodes on all nodes"
     )]
     TooManyNodes {
         /// The value of `cluster-initial-nodes`.
@@ -57,16 +57,13 @@ pub enum WaitReason {
     /// This node cannot be a founder, because it is not a seed.
     #[error("the other nodes to found a cluster, because cluster-seeds does not include this node")]
     NotInSeeds,
-    /// The founders are no majority of the seeds, so the other seeds could have their own cluster.
+    /// Some seeds do not respond, so they could belong to a cluster.
     #[error(
-        "the other seeds, which may have a cluster of their own{}. To found a cluster, list only its \
-         founders in cluster-seeds, or raise cluster-initial-nodes from {needed} to more than half of the \
-         seeds",
+        "an answer from every seed, because a silent one may belong to a cluster{}. Start those nodes. To \
+         found a new cluster without them, remove them from cluster-seeds",
         in_parentheses(.failures)
     )]
-    MinorityOfSeeds {
-        /// The value of `cluster-initial-nodes`.
-        needed: usize,
+    SilentSeeds {
         /// Descriptions of the probes that failed.
         failures: Vec<String>,
     },

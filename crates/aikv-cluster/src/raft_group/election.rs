@@ -6,6 +6,9 @@
 //! If a majority is recovering, no such proof is possible. A candidate then wins only after **all** voters
 //! have responded, and only if it has the most up-to-date usable log. A witness's log is unusable if every
 //! data member's log ends before the witness's log starts.
+//!
+//! Such an election loses only writes that no fsync had covered. A member whose log was discarded never wins
+//! one, because that member may lack any number of writes, even if some of its files have been put back.
 
 use super::safety_rules::SafetyRule;
 use super::{GroupEvent, LogId, MemberKind, RaftGroup, SenderStatus};
@@ -165,7 +168,7 @@ impl RaftGroup {
             }
             result = VoteResult::Lossy;
         }
-        if result == VoteResult::Lossy && !self.has_best_usable_log() {
+        if result == VoteResult::Lossy && (self.log().was_discarded || !self.has_best_usable_log()) {
             return VoteResult::Pending;
         }
         result

@@ -49,6 +49,26 @@ fn leader_that_steps_down_before_its_first_commit_resumes_recovery() {
 }
 
 #[test]
+fn member_with_discarded_log_is_not_elected_by_recovering_members() {
+    for was_discarded in [false, true] {
+        let mut log = MemberLog::bootstrap(&[MemberId(1), MemberId(2), MemberId(3)]);
+        (log.lost_tail, log.was_discarded) = (true, was_discarded);
+        let mut group = start_member(MemberKind::Data, log);
+        let (term, status) = (group.term().0 + 1, SenderStatus { lost_tail: true, ..Default::default() });
+        group.campaign();
+        for msg_type in [MessageType::MsgRequestPreVoteResponse, MessageType::MsgRequestVoteResponse] {
+            for from in [1, 2] {
+                let body =
+                    MessageBody::Raft(Message { msg_type, from, to: 3, term, ..Message::default() }.into());
+                let vote = RaftMessage { from: MemberId(from), to: group.id(), status, body };
+                group.step(vote, &mut GroupReady::default());
+            }
+        }
+        assert_eq!(group.is_leader(), !was_discarded);
+    }
+}
+
+#[test]
 fn witness_that_was_never_added_asks_to_stop_when_it_leaves_the_topology() {
     let mut group = start_witness(MemberLog::default());
     let desired = DesiredMembership { data_voters: [MemberId(1), MemberId(2)].into(), ..Default::default() };

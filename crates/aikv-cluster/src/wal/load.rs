@@ -12,10 +12,10 @@ use super::node_dir::{
     read_marker, remove_durably, remove_member_dir, reset_cluster_state,
 };
 use super::replay::{ReplayedLog, TornTail, replay_member};
-use super::{ResetMode, clean_stop, member_dir_path, snapshot_data_path};
+use super::{ResetMode, log_ends, member_dir_path, snapshot_data_path};
 use crate::multi_raft::{GroupMember, RecoveredMember, recover_topology};
 use crate::node_file::{
-    CLEAN_STOP_FILE, CLUSTER_PORT_FILE, DiskIntegrity, FORGOTTEN_FILE, NodeIdentity, advise_put_back,
+    CLUSTER_PORT_FILE, DiskIntegrity, FORGOTTEN_FILE, LOG_ENDS_FILE, NodeIdentity, advise_put_back,
     corruption_error,
 };
 use crate::raft_group::MemberKind;
@@ -83,7 +83,7 @@ impl InspectedDir {
         let (identity, integrity) =
             stored.ok_or_else(|| missing(&dir.join("node"), "the node file is missing"))?;
         let has_owners = check_owners(dir, &member_dirs, &identity)?;
-        clean_stop::check_ends(dir, &identity)?;
+        log_ends::check_ends(dir, &identity)?;
         self.read_members(member_dirs, integrity)?;
         let Some(topology) = self.topology() else {
             return Err(self.missing_member("metadata member"));
@@ -173,7 +173,18 @@ impl InspectedDir {
             log::warn!("Discarding cluster state of an interrupted first start or reset");
             return reset_cluster_state(&dir, mode).map(|()| Vec::new());
         }
-        remove_durably(&dir.join(CLEAN_STOP_FILE))?;
+        // The record stays if it can, so that it also outlasts a start that fails, as on a full disk.
+        if !(torn_tails.is_empty() && corrupt.is_empty() && stateless.is_empty()) {
+            remove_durably(&dir.join(LOG_ENDS_FILE))?;
+        }
+        for member in intact.iter().filter(|member| member.log.was_discarded) {
+            log::warn!(
+                "This node has set its log of shard {:x} aside, and waits for another node to refill it. \
+                 Keep corrupt.N until then. If no node can, see \"If every copy was set aside\" in \
+                 docs/guides/cluster-recovery.md",
+                member.group_id
+            );
+        }
         torn_tails.iter().try_for_each(|(tail, state)| remove_torn_tail(&OsFiles, tail, *state))?;
         // A node without members has no snapshot but its copy of the initial data, unless files are lost.
         let is_initial = |path: &PathBuf| file::final_name(path).starts_with("initial.");

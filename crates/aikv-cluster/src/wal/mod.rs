@@ -15,7 +15,7 @@
 //! record has a header line that starts with `#`, and the payload of a shard entry is a sequence of RESP
 //! commands, so AOF tools can read a shard's segments.
 //!
-//! - `clean_stop`: records the end of each log at a stop, and checks it at the next start.
+//! - `log_ends`: records the end of each log, and checks it at the next start.
 //! - `durability`: fsyncs and local snapshots, which can run on other threads.
 //! - `file_system`: the file operations, which the simulator replaces.
 //! - `node_dir`: creates and deletes members.
@@ -29,7 +29,6 @@
 //! - `load`: reads all members at startup, and sets corrupt files aside if the other nodes of the shard can
 //!   replace their contents.
 
-mod clean_stop;
 mod durability;
 pub(crate) mod file_system;
 mod fsync_times;
@@ -37,6 +36,7 @@ mod fsync_times;
 mod index_tests;
 mod kept;
 mod load;
+mod log_ends;
 mod member_files;
 mod node_dir;
 mod offload;
@@ -46,10 +46,10 @@ mod replay;
 #[cfg(test)]
 mod tests;
 
-pub use clean_stop::record_clean_stop;
 pub use durability::{SnapshotJob, SyncTarget, WalPosition, sync_or_exit};
 pub use fsync_times::{latest_fsync_time_us, running_fsync_time_us, take_fsync_times_us};
 pub use kept::{ReplacedLog, is_member_empty, keep_member};
+pub use log_ends::{LogEndRecorder, record_clean_stop};
 pub(crate) use node_dir::list_member_dirs;
 pub use node_dir::{create_members, remove_member_files, reset_cluster_state};
 pub use opened::{OpenedMember, is_sharded_node, member_kind};

@@ -8,7 +8,7 @@ use super::{ResetMode, Segment, Wal, member_dir_path, rdb_path_of, remove_rdb_fi
 use crate::ids::{GroupId, MemberId, NodeId};
 use crate::multi_raft::{GroupMember, RecoveredMember};
 use crate::node_file::{
-    CLEAN_STOP_FILE, CLUSTER_PORT_FILE, FAILED_FSYNC_FILE, FORGOTTEN_FILE, INITIAL_SNAPSHOT, PLAN_FILE,
+    CLUSTER_PORT_FILE, FAILED_FSYNC_FILE, FORGOTTEN_FILE, INITIAL_SNAPSHOT, LOG_ENDS_FILE, PLAN_FILE,
     USERS_FILE, corruption_error,
 };
 use aikv_sys::file;
@@ -149,7 +149,7 @@ pub fn reset_cluster_state(dir: &Path, mode: ResetMode) -> io::Result<()> {
     let member_dirs = list_member_dirs(dir)?;
     write_marker(dir, mode, &member_dirs)?;
     member_dirs.iter().try_for_each(|member_dir| remove_member_dir(member_dir))?;
-    let mut names = vec![CLEAN_STOP_FILE, CLUSTER_PORT_FILE, FAILED_FSYNC_FILE, USERS_FILE];
+    let mut names = vec![LOG_ENDS_FILE, CLUSTER_PORT_FILE, FAILED_FSYNC_FILE, USERS_FILE];
     if mode == ResetMode::Hard {
         names.extend(["node", PLAN_FILE, FORGOTTEN_FILE]);
     }

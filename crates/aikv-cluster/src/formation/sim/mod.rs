@@ -182,7 +182,12 @@ impl<'a> Sim<'a> {
         let target = self.machines.iter_mut().find(|machine| machine.host == host);
         let response = target.and_then(|machine| machine.respond(request, prober_host, settings, now_us));
         let result = response.filter(|_| !self.loses_message());
-        SeedReply { host, port: PORT, result: result.ok_or(MeetError::Disconnected(String::new())) }
+        SeedReply {
+            seed_index: 0,
+            host,
+            port: PORT,
+            result: result.ok_or(MeetError::Disconnected(String::new())),
+        }
     }
 
     fn finish_round(&mut self, index: usize, round: &Round) {
