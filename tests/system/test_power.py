@@ -88,6 +88,14 @@ class Writes:
         self.client("SET", "writable", 1)
 
 
+class LoadedByRedis(Writes):
+    """The files that a power cut leaves must also be enough for Redis."""
+
+    def verify(self, promised):
+        self.program = PROGRAMS["Redis"]
+        super().verify(promised)
+
+
 class Rewrites(Writes):
     def record(self):
         self.start()
@@ -185,6 +193,9 @@ class PowerCuts(unittest.TestCase):
 
     def test_writes_everysec(self):
         self.check(Writes, "everysec")
+
+    def test_loaded_by_redis_always(self):
+        self.check(LoadedByRedis, "always", ["AiKv"])
 
     def test_rewrites_always(self):
         self.check(Rewrites, "always")
