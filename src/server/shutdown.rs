@@ -287,18 +287,13 @@ impl Server {
     }
 
     /// Flushes and fsyncs the AOF. Returns true if the AOF contains every acknowledged write. The result can
-    /// be true even after a write error, because such an error usually affects only writes that were never
-    /// acknowledged. However, the server can acknowledge a write while a flush is postponed. If the error
-    /// keeps such a write out of the file, the result is false.
+    /// be true even after a write error, because no write is acknowledged before it is in the file.
     fn final_aof_flush(&mut self) -> bool {
         if self.persistence.aof.is_open() {
             log::info!("Calling fsync() on the AOF file.");
         }
         let is_complete = self.with_persistence(Persistence::flush_aof_blocking);
-        let aof = &self.persistence.aof;
-        is_complete
-            || (matches!(aof.failure(), Some(AofFailure::Write(_)))
-                && !aof.has_unwritten_acked_writes(&self.repl_stream))
+        is_complete || matches!(self.persistence.aof.failure(), Some(AofFailure::Write(_)))
     }
 
     fn final_rdb_save(&mut self) -> bool {

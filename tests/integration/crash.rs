@@ -1,9 +1,8 @@
 //! Kills a real server at random moments under load and checks the recovered data for each `appendfsync`
 //! policy.
 //!
-//! Under `always` and `no`, every acknowledged write must survive, because killing a process does not lose
-//! data already written to the kernel. Under `everysec`, only writes within the loss window may be missing.
-//! Transactions must be atomic.
+//! Every acknowledged write must survive, because killing a process does not lose data already written to the
+//! kernel. Transactions must be atomic.
 //!
 //! A second test runs under `always` while another client changes the policy, pauses clients, rewrites the
 //! AOF and runs slow scripts. The long variants kill the server 200 to 300 times. Run them with
@@ -14,23 +13,20 @@ use aikv_testkit::{Client, Reply, ServerProcess};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// Number of writing connections.
 const WORKERS: usize = 4;
 /// Number of keys per worker.
 const KEYS: usize = 5;
-/// Maximum age of a write that may be lost under `everysec`: one second between fsyncs, up to two seconds of
-/// postponement, and a margin.
-const LOSS_WINDOW: Duration = Duration::from_millis(3_500);
 
 /// The increasing sequence numbers that a worker wrote to one key.
 #[derive(Default, Clone)]
 struct History {
     /// The last number sent.
     sent: u64,
-    /// Acknowledged numbers, with the time of each acknowledgment.
-    acknowledged: Vec<(Instant, u64)>,
+    /// The last number acknowledged or recovered.
+    acknowledged: u64,
 }
 
 /// A small deterministic random generator.
@@ -82,7 +78,7 @@ fn run_worker(
             _ => client.try_call(&[b"SET", name.as_bytes(), value.as_bytes()]),
         };
         match reply {
-            Some(Reply::Text(_) | Reply::Array(_)) => history.acknowledged.push((Instant::now(), number)),
+            Some(Reply::Text(_) | Reply::Array(_)) => history.acknowledged = number,
             // A script is busy, so the write was not executed.
             Some(Reply::Error(text)) if text.starts_with("BUSY") || text.starts_with("EXECABORT") => {}
             Some(other) => panic!("{other:?}"),
@@ -101,15 +97,12 @@ fn number(reply: &Reply) -> u64 {
 }
 
 /// Checks the recovered values against the histories, and resets the histories for the next round.
-fn check(client: &mut Client, all: &mut [Vec<History>], policy: &str, killed: Instant, round: usize) {
+fn check(client: &mut Client, all: &mut [Vec<History>], policy: &str, round: usize) {
     for (worker, histories) in all.iter_mut().enumerate() {
         for (key, history) in histories.iter_mut().enumerate() {
             let name = format!("w{worker}:{key}");
             let found = number(&client.call(&[b"GET", name.as_bytes()]));
-            let must_survive =
-                |at: &Instant| policy != "everysec" || killed.duration_since(*at) > LOSS_WINDOW;
-            let kept = history.acknowledged.iter().filter(|(at, _)| must_survive(at)).map(|(_, n)| *n).max();
-            let kept = kept.unwrap_or(0);
+            let kept = history.acknowledged;
             assert!(
                 found >= kept && found <= history.sent,
                 "{policy}, kill {round}: {name} is {found}, expected at least {kept}, last sent {}",
@@ -118,9 +111,7 @@ fn check(client: &mut Client, all: &mut [Vec<History>], policy: &str, killed: In
             let twin = number(&client.call(&[b"GET", format!("{name}:twin").as_bytes()]));
             assert!(twin <= found, "{policy}, kill {round}: half a transaction on {name}");
             // The recovered value came from disk, so it must survive all later kills.
-            let before =
-                killed.checked_sub(2 * LOSS_WINDOW).expect("the monotonic clock is far enough from zero");
-            history.acknowledged = vec![(before, found)];
+            history.acknowledged = found;
         }
     }
 }
@@ -243,14 +234,13 @@ fn run_kill_rounds(policy: &str, count: usize, seed: u64, workload: Workload) {
         }
         std::thread::sleep(Duration::from_millis(rng.next(if has_fillers { 60 } else { 150 })));
         server.kill();
-        let killed = Instant::now();
         stop.store(true, Ordering::Relaxed);
         all = workers.into_iter().map(|worker| worker.join().expect("no worker fails")).collect();
         if let Some(disruptor) = disruptor {
             disruptor.join().expect("the disruptor must not panic");
         }
         server = start_with_fsync_policy(dir.path(), policy);
-        check(&mut server.connect(), &mut all, policy, killed, round);
+        check(&mut server.connect(), &mut all, policy, round);
         if has_fillers {
             let found = server.connect().line(&format!("EXISTS {}", fillers().collect::<Vec<_>>().join(" ")));
             assert_eq!(found, Reply::Int(FILLER_KEYS as i64), "kill {round}");

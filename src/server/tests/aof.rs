@@ -10,12 +10,14 @@ use aikv_persistence::aof::check::{AofChecker, CheckMode, CheckResult};
 use aikv_persistence::manager::{AofFailure, AofState, Persistence};
 use aikv_sys::background::Background;
 use aikv_sys::clock::Clock;
-use aikv_sys::file::{DiskFault, FileOperation, exclusive};
+use aikv_sys::file::{DiskFault, FileOperation, SyncProbe, exclusive};
 use std::path::Path;
 use std::sync::MutexGuard;
 
 /// A server with the AOF enabled, running in its own temporary directory.
 pub(super) struct TestEnv {
+    /// Dropped before the server, which waits for its blocked fsyncs.
+    pub(super) disk: SyncProbe,
     pub(super) server: TestServer,
     _dir: tempfile::TempDir,
     _guard: MutexGuard<'static, ()>,
@@ -68,8 +70,9 @@ impl TestEnv {
         let (dir, guard) = enter_temp_dir();
         let mut all = vec![("appendonly", "yes"), ("save", "")];
         all.extend_from_slice(options);
+        let disk = SyncProbe::start(dir.path());
         let server = start(&all, Background::start().unwrap());
-        TestEnv { server, _dir: dir, _guard: guard }
+        TestEnv { disk, server, _dir: dir, _guard: guard }
     }
 
     pub(super) fn client(&mut self) -> ClientIndex {
@@ -205,7 +208,7 @@ fn always_holds_writes_and_only_reads_of_unsynced_keys() {
     assert_eq!(text(env.take_output(writer)), "+OK\r\n$-1\r\n");
     assert_eq!(text(env.take_output(reader)), "$1\r\n2\r\n+PONG\r\n");
     assert_eq!(text(env.take_output(other)), ":1\r\n");
-    assert_eq!(reloaded(&["k"]), [Some(b"2".to_vec())]);
+    assert_eq!(env.after_power_cut(|| reloaded(&["k"])), [Some(b"2".to_vec())]);
 }
 
 #[test]
@@ -273,26 +276,6 @@ fn slow_disk_is_recorded_as_latency_event() {
 }
 
 #[test]
-fn everysec_reports_a_slow_fsync_and_holds_no_reply() {
-    let mut env = TestEnv::new(&[("appendfsync", "everysec")]);
-    let (client, (release, gate)) = (env.client(), std::sync::mpsc::channel::<()>());
-    env.drain_background();
-    env.server.background.submit_io(Box::new(move || gate.recv().map_err(std::io::Error::other)), 0);
-    for count in 1..=12 {
-        env.send(client, &["INCR n"]);
-        assert_eq!(text(env.take_output(client)), format!(":{count}\r\n"));
-        env.server.time.clock.advance(510_000_000);
-        env.server.begin_iteration();
-        env.server.run_cron();
-        env.server.before_sleep();
-    }
-    assert_eq!(env.server.persistence.aof.stats.delayed_fsyncs, 3, "one for every two seconds");
-    release.send(()).unwrap();
-    env.drain_background();
-    assert_eq!(reloaded(&["n"]), [Some(b"12".to_vec())]);
-}
-
-#[test]
 fn relaxing_appendfsync_does_not_release_held_replies() {
     for policy in ["no", "everysec"] {
         let mut env = TestEnv::new(&[("appendfsync", "always")]);
@@ -317,7 +300,8 @@ fn relaxing_appendfsync_does_not_release_held_replies() {
         assert_eq!(text(env.take_output(client)), "+OK\r\n+OK\r\n", "{policy}");
         assert_eq!(text(env.take_output(other)), "+OK\r\n$1\r\n3\r\n", "{policy}");
         assert!(!env.server.repl_stream.is_holding_replies());
-        assert_eq!(reloaded(&["a", "b"]), [Some(b"3".to_vec()), Some(b"1".to_vec())]);
+        assert_eq!(env.after_power_cut(|| reloaded(&["a"])), [Some(b"3".to_vec())]);
+        assert_eq!(reloaded(&["b"]), [Some(b"1".to_vec())]);
     }
 }
 
@@ -452,7 +436,7 @@ fn full_disk_rejects_writes_until_retry_succeeds() {
         env.send(reader, &["SET k 4"]);
         env.drain_background();
         assert_eq!(text(env.take_output(reader)), "+OK\r\n");
-        assert_eq!(reloaded(&["k"]), [Some(b"4".to_vec())]);
+        assert_eq!(env.after_crash(|| reloaded(&["k"])), [Some(b"4".to_vec())]);
     }
 }
 
@@ -508,7 +492,7 @@ fn failed_fsync_rejects_writes_until_rewrite() {
         env.drain_background();
         assert_eq!(text(env.take_output(reader)), "+OK\r\n");
         env.advance_time(1100);
-        assert_eq!(reloaded(&["k", "j"]), [Some(b"2".to_vec()), Some(b"4".to_vec())]);
+        assert_eq!(env.after_power_cut(|| reloaded(&["k", "j"])), [Some(b"2".to_vec()), Some(b"4".to_vec())]);
     }
 }
 
@@ -540,7 +524,11 @@ fn bgrewriteaof_on_full_disk_does_not_delay_recovery() {
         env.send(operator, &["SET j 3"]);
         env.drain_background();
         assert_eq!(text(env.take_output(operator)), "+OK\r\n", "{policy}");
-        assert_eq!(reloaded(&["k", "j"]), [Some(long.into_bytes()), Some(b"3".to_vec())], "{policy}");
+        assert_eq!(
+            env.after_crash(|| reloaded(&["k", "j"])),
+            [Some(long.into_bytes()), Some(b"3".to_vec())],
+            "{policy}"
+        );
     }
 }
 
@@ -568,7 +556,8 @@ fn broken_aof_is_rewritten_soon_after_disk_recovers() {
 #[test]
 fn rewrite_keeps_concurrent_writes() {
     for preamble in ["yes", "no"] {
-        let mut env = TestEnv::new(&[("aof-use-rdb-preamble", preamble), ("rdb-key-save-delay", "20000")]);
+        let slow = ("rdb-key-save-delay", "20000");
+        let mut env = TestEnv::new(&[("appendfsync", "always"), ("aof-use-rdb-preamble", preamble), slow]);
         let client = env.client();
         env.send(client, &["SET a 1", "SET b 1 PX 100000", "BGREWRITEAOF"]);
         env.drain_background();
@@ -584,7 +573,7 @@ fn rewrite_keeps_concurrent_writes() {
         assert_eq!(manifest, expected);
         assert!(!Path::new("appendonlydir/appendonly.aof.1.incr.aof").exists());
         assert_eq!(
-            reloaded(&["a", "b", "c"]),
+            env.after_crash(|| reloaded(&["a", "b", "c"])),
             [Some(b"2".to_vec()), Some(b"1".to_vec()), Some(b"3".to_vec())]
         );
     }
@@ -622,7 +611,10 @@ fn enabling_aof_saves_dataset_and_disabling_keeps_files() {
     env.send(client, &["SET c 3", "CONFIG SET appendonly no", "SET d 4"]);
     assert_eq!(env.server.persistence.aof.state(), AofState::Off);
     let some = |text: &str| Some(text.as_bytes().to_vec());
-    assert_eq!(reloaded(&["a", "b", "c", "d"]), [some("1"), some("2"), some("3"), None]);
+    assert_eq!(
+        env.after_power_cut(|| reloaded(&["a", "b", "c", "d"])),
+        [some("1"), some("2"), some("3"), None]
+    );
 }
 
 #[test]
@@ -658,7 +650,7 @@ fn failed_aof_restart_after_resync_rejects_writes_until_retry() {
         env.send(client, &["SET a 2"]);
         env.drain_background();
         assert_eq!(text(env.take_output(client)), "+OK\r\n");
-        assert_eq!(reloaded(&["a"]), [Some(b"2".to_vec())]);
+        assert_eq!(env.after_power_cut(|| reloaded(&["a"])), [Some(b"2".to_vec())]);
     }
 }
 

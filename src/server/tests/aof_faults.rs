@@ -413,7 +413,8 @@ fn deleted_aof_dir_rejects_writes_until_rewrite() {
         env.take_output(other);
         env.send(other, &["SET d 4"]);
         assert!(env.server.with_persistence(Persistence::flush_aof_blocking), "{policy}");
-        assert_eq!(query(&mut restarted(), "MGET a c d"), "*3\r\n$1\r\n1\r\n$-1\r\n$1\r\n4\r\n", "{policy}");
+        let values = env.after_power_cut(|| query(&mut restarted(), "MGET a c d"));
+        assert_eq!(values, "*3\r\n$1\r\n1\r\n$-1\r\n$1\r\n4\r\n", "{policy}");
     }
 }
 
@@ -462,35 +463,6 @@ fn full_disk_does_not_prevent_shutdown_or_startup() {
     }
 }
 
-#[test]
-fn shutdown_fails_until_postponed_write_is_persisted() {
-    let mut env = TestEnv::new(&[("appendfsync", "everysec")]);
-    let client = env.client();
-    env.server.persistence.aof.request_fsync();
-    env.send(client, &["SET a 1"]);
-    assert_eq!(env.server.persistence.aof.pending_fsyncs(), 1);
-    // The fsync is still running, so this write is postponed.
-    env.send(client, &["SET a 2"]);
-    assert_eq!(env.take_output(client), b"+OK\r\n+OK\r\n");
-    DiskFault::inject(Some(DiskFault {
-        operation: FileOperation::Write,
-        errno: libc::ENOSPC,
-        after_bytes: 0,
-    }));
-    env.drain_background();
-    assert!(matches!(env.server.persistence.aof.failure(), Some(AofFailure::Write(_))));
-    query(&mut env.server, "SHUTDOWN");
-    assert_eq!(
-        env.server.env.take_net_requests(),
-        [],
-        "shutdown must fail while an acknowledged write is unwritten"
-    );
-    DiskFault::inject(None);
-    query(&mut env.server, "SHUTDOWN");
-    assert_eq!(env.server.env.take_net_requests(), [NetOp::Exit(0)]);
-    assert_eq!(query(&mut restarted(), "GET a"), "$1\r\n2\r\n");
-}
-
 /// Deletes the AOF, and requests a shutdown before the server has noticed.
 fn stop_after_deleting_aof() -> TestEnv {
     let mut env = TestEnv::new(&[("shutdown-timeout", "0")]);
@@ -533,25 +505,6 @@ fn forced_shutdown_ends_the_wait_for_the_repair_of_the_aof() {
     let mut env = stop_after_deleting_aof();
     query(&mut env.server, "SHUTDOWN FORCE");
     assert!(env.server.lifecycle.is_exiting());
-}
-
-#[test]
-fn full_disk_under_everysec_loses_no_acknowledged_write() {
-    let mut env = TestEnv::new(&[("appendfsync", "everysec")]);
-    let client = env.client();
-    env.server.persistence.aof.request_fsync();
-    env.send(client, &["SET a 1"]);
-    assert_eq!(env.server.persistence.aof.pending_fsyncs(), 1);
-    // The disk is full, except for space that is already reserved.
-    let full = DiskFault { operation: FileOperation::Write, errno: libc::ENOSPC, after_bytes: 100_000 };
-    DiskFault::inject(Some(full));
-    env.send(client, &["SET a 2"]);
-    assert_eq!(env.take_output(client), b"+OK\r\n+OK\r\n");
-    let request = format!("SET b {}", "v".repeat(50_000));
-    env.send(client, &[request.as_str(); 6]);
-    assert_eq!(env.take_output(client), b"", "writes beyond the reserved space must not be acknowledged");
-    DiskFault::inject(None);
-    assert_eq!(query(&mut restarted(), "MGET a b"), "*2\r\n$1\r\n2\r\n$-1\r\n");
 }
 
 #[test]
@@ -608,7 +561,7 @@ fn acknowledged_writes_survive_any_failed_file_operation() {
                 operations = nth;
                 let no_fault_hit = DiskFault::until_nth() >= 0;
                 DiskFault::fail_nth(i64::MAX, 0);
-                let found = query(&mut restarted(), "GET k");
+                let found = env.after_crash(|| query(&mut restarted(), "GET k"));
                 let found: u64 = found.lines().nth(1).and_then(|line| line.parse().ok()).unwrap_or(0);
                 assert!(found >= acknowledged, "{policy}: {nth} {scenario}: {found} of {acknowledged}");
                 if no_fault_hit {
@@ -625,7 +578,7 @@ fn acknowledged_writes_survive_any_failed_file_operation() {
                     env.drain_background();
                     assert_eq!(env.take_output(client), b"+OK\r\n", "{policy}: {nth} {scenario}");
                     assert_eq!(
-                        query(&mut restarted(), "GET k"),
+                        env.after_crash(|| query(&mut restarted(), "GET k")),
                         "$4\r\nlast\r\n",
                         "{policy}: {nth} {scenario}"
                     );
@@ -664,21 +617,6 @@ fn failed_switch_to_cluster_mode_keeps_standalone_server_working() {
         assert_eq!(query(&mut server, "DBSIZE"), ":0\r\n", "{number}");
         assert_eq!(server.keyspace.db(2).len(), 1, "{number}");
     }
-}
-
-#[test]
-fn write_is_not_postponed_while_the_container_is_short_of_memory() {
-    aikv_sys::alloc::ledger::isolate_thread();
-    let mut env = TestEnv::new(&[("appendfsync", "everysec")]);
-    let client = env.client();
-    env.server.persistence.aof.request_fsync();
-    env.send(client, &["SET a 1"]);
-    env.send(client, &["SET a 2"]);
-    assert!(env.server.persistence.aof.buffered_bytes() > 0);
-    aikv_sys::alloc::limit::simulate(256 << 20, 20 << 20, 0);
-    env.server.with_guard(|guard| guard.update());
-    env.send(client, &["SET a 3"]);
-    assert_eq!(env.server.persistence.aof.buffered_bytes(), 0);
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! Tests that drive a complete `Server` without sockets.
 //!
 //! - `aof`: normal AOF operation and disk errors. Also defines the shared `TestEnv`.
+//! - `aof_durability`: blocked fsyncs, and restarts from the fsynced bytes alone.
 //! - `aof_expiry`: loading an AOF after the TTLs in it have passed.
 //! - `aof_faults`: crashes, leftover files and deleted directories.
 //! - `cutover`: expiry, eviction and blocked commands in paused slots.
@@ -14,6 +15,7 @@
 //! - `versions`: commands that wait for the cluster version.
 
 mod aof;
+mod aof_durability;
 mod aof_expiry;
 mod aof_faults;
 mod cutover;

@@ -20,9 +20,7 @@ const MIGRATION: &str = include_str!("../../../docs/guides/migrating-from-redis.
 #[test]
 #[ignore = "needs redis-cli"]
 fn readme_undoes_a_flush_with_the_shipped_configuration() {
-    let mut reader = Reader::new(README);
-    // A slow fsync can postpone the write of the flush, and a reader types more slowly than that.
-    reader.replace("FLUSHALL", "<<< $'FLUSHALL\\nWAITAOF 1 0 0'");
+    let reader = Reader::new(README);
     let _server = reader.start();
     let output = reader.run("aikv undo");
     let plan = output.lines().skip_while(|line| !line.starts_with("Reading the logs"));

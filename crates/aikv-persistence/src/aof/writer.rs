@@ -21,10 +21,6 @@ use std::time::Duration;
 /// Number of bytes after which the next checksum annotation is due.
 pub(crate) const CHECKSUM_INTERVAL_BYTES: u64 = 4096;
 
-/// Bounds for the disk space that is reserved ahead of the end of the file.
-const MIN_RESERVED_BYTES: u64 = 256 << 10;
-const MAX_RESERVED_BYTES: u64 = 64 << 20;
-
 /// An AOF file open for appending. The main thread and the fsync thread share it, but only one of them writes
 /// at a time.
 #[derive(Debug)]
@@ -36,10 +32,6 @@ pub(crate) struct AofWriter {
     size: AtomicU64,
     /// Incremented before and after each write, so the number is odd while `size` may be out of date.
     write_sequence: AtomicU64,
-    /// The file offset up to which disk space is allocated.
-    reserved_until: AtomicU64,
-    /// `size` at the last call of [`AofWriter::reserve_ahead`].
-    size_at_reservation: AtomicU64,
     broken: AtomicBool,
     /// Set by a failed write. Later writes are refused until `resume` is called. Otherwise their bytes would
     /// reach the file before those of the failed write.
@@ -56,34 +48,14 @@ impl AofWriter {
     /// Opens a file for appending. `size` must be its current length.
     pub(crate) fn open(path: &Path, size: u64) -> io::Result<AofWriter> {
         let file = file::open_append(path)?;
-        let writer = AofWriter {
+        Ok(AofWriter {
             file,
             path: Mutex::new(path.to_owned()),
             size: AtomicU64::new(size),
             write_sequence: AtomicU64::new(0),
-            reserved_until: AtomicU64::new(0),
-            size_at_reservation: AtomicU64::new(size),
             broken: AtomicBool::new(false),
             halted: AtomicBool::new(false),
-        };
-        writer.reserve_ahead();
-        Ok(writer)
-    }
-
-    /// Reserves disk space for twice as many bytes as were written since the last call. Reserves nothing if
-    /// the disk is full or if the file system cannot reserve space.
-    pub(crate) fn reserve_ahead(&self) {
-        let size = self.size();
-        let written = size - self.size_at_reservation.swap(size, Ordering::AcqRel);
-        let wanted = (2 * written).clamp(MIN_RESERVED_BYTES, MAX_RESERVED_BYTES);
-        if !self.has_space_for(wanted / 2) && file::reserve(&self.file, size, wanted).is_ok() {
-            self.reserved_until.store(size + wanted, Ordering::Release);
-        }
-    }
-
-    /// Returns true if appending `bytes` cannot fail for lack of disk space.
-    pub(crate) fn has_space_for(&self, bytes: u64) -> bool {
-        self.size() + bytes <= self.reserved_until.load(Ordering::Acquire)
+        })
     }
 
     /// Returns true if another process has put a different file at this file's path, or has changed the
@@ -146,13 +118,9 @@ impl AofWriter {
         self.halted.store(result.is_err(), Ordering::Release);
         if result.is_ok() {
             self.size.store(size + written as u64, Ordering::Release);
-        } else if written > 0 {
-            // Truncation also frees the reserved space.
-            self.reserved_until.store(0, Ordering::Release);
-            if file::truncate(&self.file, size).is_err() {
-                self.size.store(size + written as u64, Ordering::Release);
-                self.broken.store(true, Ordering::Release);
-            }
+        } else if written > 0 && file::truncate(&self.file, size).is_err() {
+            self.size.store(size + written as u64, Ordering::Release);
+            self.broken.store(true, Ordering::Release);
         }
         self.write_sequence.fetch_add(1, Ordering::SeqCst);
         result
@@ -237,22 +205,6 @@ impl AofBuffer {
         self.count_memory();
     }
 
-    /// Returns the number of chunks in the buffer. Each push adds at most one chunk. The number can later be
-    /// passed to [`AofBuffer::split_front`].
-    pub(crate) fn chunk_count(&self) -> usize {
-        self.chunks.len()
-    }
-
-    /// Removes and returns the first `count` chunks.
-    pub(crate) fn split_front(&mut self, count: usize) -> AofBuffer {
-        let mut front = AofBuffer::default();
-        for chunk in self.chunks.drain(..count) {
-            front.push(chunk);
-        }
-        self.bytes -= front.bytes;
-        front
-    }
-
     pub(crate) fn clear(&mut self) {
         self.chunks.clear();
         self.bytes = 0;
@@ -299,9 +251,11 @@ impl WriteBatch {
         if !self.delay.is_zero() {
             std::thread::sleep(self.delay);
         }
+        let start = self.file.size();
         if let Err(error) = self.file.write(&self.buffer) {
             return (WriteResult::WriteFailed, Err(error));
         }
+        file::reserve_ahead(&self.file.file, start..self.file.size());
         match self.file.fsync() {
             Ok(()) => (WriteResult::Fsynced, Ok(())),
             Err(error) => (WriteResult::FsyncFailed, Err(error)),

@@ -120,11 +120,7 @@ impl Persistence {
         let Some(sink) = self.aof.sink else { return };
         let end_offset = ctx.repl_stream.written_offset(sink);
         self.aof.queue.take_writers();
-        let work = |file: &AofWriter| {
-            file.reserve_ahead();
-            file.fsync()
-        };
-        self.aof.submit_job(ctx, JobKind::Fsync, end_offset, None, work);
+        self.aof.submit_job(ctx, JobKind::Fsync, end_offset, None, AofWriter::fsync);
     }
 
     /// Handles a job completed by the fsync thread.

@@ -11,11 +11,9 @@
 //!   AOF therefore counts the clients that wrote recently, and briefly delays the next batch until the batch
 //!   has writes from that many clients. Without that delay, the clients would split into two groups that take
 //!   turns, and each group would need its own fsync.
-//! - `everysec` and `no`: the main thread writes before it sends the iteration's replies. Under `everysec`
-//!   the fsync thread fsyncs once per second. A write to the file could block behind that fsync, so the write
-//!   is postponed for up to two seconds, as in Redis. Replies are still sent during that time, so the
-//!   postponed write must not fail on a full disk. A write is therefore postponed only if disk space is
-//!   reserved for it.
+//! - `everysec` and `no`: the main thread writes before it sends the iteration's replies, so a kill loses no
+//!   acknowledged write. Under `everysec` the fsync thread fsyncs once per second. Unlike in Redis, a running
+//!   fsync postpones no write.
 //!
 //! After an error, the server rejects writes with `MISCONF`, but still serves reads. There are two kinds of
 //! error:
@@ -39,17 +37,14 @@ pub(crate) mod toggle;
 mod write_queue;
 
 use super::{AofFailure, PersistCtx, PersistEvent, Persistence};
-use crate::aof::writer::AofWriter;
 use aikv_config::{Appendfsync, Config};
 use aikv_db::propagation::{Durability, ReplOffset, ReplStream, SinkAck, SinkId};
 use aikv_db::stats::histogram::Durations;
-use aikv_sys::alloc::headroom::{self, Pressure};
 pub use files::AofFiles;
 use foreign::Conflict;
 use fsync_state::FsyncState;
 use record::{AofRecord, PendingRecord};
 use rewrite::AofRewrite;
-use std::sync::Arc;
 use write_queue::WriteQueue;
 
 /// Under `appendfsync no`, the idle time after which a checksum is appended to cover the latest commands.
@@ -152,11 +147,6 @@ impl Aof {
     /// iteration may not be included yet.
     fn buffered_offset(&self, repl_stream: &ReplStream) -> ReplOffset {
         self.sink.map_or(repl_stream.end_offset(), |sink| repl_stream.read_offset(sink))
-    }
-
-    /// Returns true if a write was acknowledged to a client but has not reached the file.
-    pub fn has_unwritten_acked_writes(&self, repl_stream: &ReplStream) -> bool {
-        self.sink.is_some_and(|sink| repl_stream.written_offset(sink) < self.queue.replied_offset())
     }
 
     /// Returns the number of buffered bytes, excluding the batches submitted to the fsync thread.
@@ -306,14 +296,12 @@ impl Persistence {
         match ctx.config.appendfsync {
             Appendfsync::Always if !suspended => self.maybe_submit_batch(ctx),
             _ if self.aof.fsync.has_write_in_flight() => {}
-            policy => {
+            _ => {
                 let is_fsync_due = self.is_fsync_due(ctx);
                 if is_fsync_due {
                     self.aof.append_checksum(ctx.config);
                 }
-                if self.should_write_now(ctx, policy) {
-                    self.write_aof(ctx);
-                }
+                self.write_aof(ctx);
                 if is_fsync_due && self.aof.failure.is_none() {
                     self.aof.fsync.on_fsync_scheduled(ctx.now.mono());
                     self.submit_fsync(ctx);
@@ -321,24 +309,6 @@ impl Persistence {
             }
         }
         self.aof.stats.flush_us += (ctx.clock.mono_ns() - started_ns) / 1000;
-    }
-
-    /// Returns false if the write should be postponed. Under `everysec`, a write waits for a running fsync
-    /// for up to two seconds. Replies are sent during that wait. A write therefore waits only if disk space
-    /// is reserved for it. Otherwise a full disk could make the write fail after it was acknowledged.
-    /// Nor does a write wait while the container has no memory for two seconds of writes.
-    fn should_write_now(&mut self, ctx: &mut PersistCtx<'_>, policy: Appendfsync) -> bool {
-        let aof = &mut self.aof;
-        let can_postpone = policy == Appendfsync::Everysec && !ctx.repl_stream.is_holding_replies();
-        let has_space = |file: &Arc<AofWriter>| file.has_space_for(aof.buffered_bytes() as u64);
-        let is_blocked = can_postpone && !aof.queue.is_empty() && aof.pending_fsyncs() > 0;
-        let is_short = headroom::pressure() >= Pressure::Short;
-        if !is_blocked || is_short || !aof.files.writer().is_some_and(has_space) {
-            aof.queue.stop_postponing();
-            return true;
-        }
-        let end_offset = aof.buffered_offset(ctx.repl_stream);
-        !aof.queue.try_postpone(ctx.now.mono(), end_offset)
     }
 
     /// Writes the buffer on the main thread and handles any error.
@@ -358,18 +328,6 @@ impl Persistence {
     pub(super) fn try_write_aof(&mut self, ctx: &mut PersistCtx<'_>) -> Result<(), AofFailure> {
         let aof = &mut self.aof;
         let Some(file) = aof.files.writer() else { return Ok(()) };
-        // First write the postponed commands, whose replies were already sent. Use a separate call, because
-        // these commands fit in the reserved disk space, whereas a write of the whole buffer could fail on a
-        // full disk.
-        if let Some(postponed) = aof.queue.take_postponed() {
-            if let Err(error) = file.write(&postponed) {
-                aof.queue.put_back(postponed);
-                return Err(AofFailure::from_write_error(Some(file), error));
-            }
-            if let Some(sink) = aof.sink {
-                ctx.repl_stream.ack(sink, SinkAck::Written(aof.queue.replied_offset()));
-            }
-        }
         if !aof.queue.is_empty() {
             file.write(aof.queue.buffer())
                 .map_err(|error| AofFailure::from_write_error(Some(file), error))?;

@@ -1,15 +1,10 @@
-//! The bytes that wait to be written to the AOF, and the two reasons for holding them back: group commit
-//! under `appendfsync always`, and a running fsync under `everysec`.
+//! The bytes that wait to be written to the AOF, and their delay for group commit under `appendfsync always`.
 
 use crate::aof::writer::AofBuffer;
 use aikv_collections::append_block::BlockSlice;
-use aikv_db::propagation::ReplOffset;
-use aikv_sys::clock::MonoMs;
 
 /// Approximate event-loop time needed to serve one client's next write.
 const WRITER_COST_NS: u64 = 10_000;
-/// Maximum time for which a write is postponed while an fsync is running.
-const MAX_POSTPONE_MS: u64 = 2000;
 
 /// The condition on which the next batch is submitted under `appendfsync always`.
 #[derive(Clone, Copy, Default)]
@@ -41,14 +36,6 @@ pub(super) struct WriteQueue {
     group_commit: GroupCommitDelay,
     /// True while `buffer` is held back for group commit.
     delaying_batch: bool,
-    /// The time since which the write has been postponed behind a running fsync.
-    postponed_since: Option<MonoMs>,
-    /// The replication offset at the end of the most recently postponed commands. The replies to those
-    /// commands were sent without waiting for the write to the file.
-    replied_offset: ReplOffset,
-    /// Number of chunks at the start of `buffer` that hold postponed commands, whose replies were already
-    /// sent.
-    postponed_chunks: usize,
 }
 
 impl WriteQueue {
@@ -72,16 +59,13 @@ impl WriteQueue {
 
     /// Empties the buffer. Called when its bytes have been written or are to be discarded.
     pub(super) fn clear(&mut self) {
-        self.postponed_chunks = 0;
         self.buffer.clear();
     }
 
-    /// Discards the buffer and all offsets. The offsets would be wrong once the AOF is attached to the
-    /// replication stream again.
+    /// Discards the buffer, and ends its delay.
     pub(super) fn on_sink_detached(&mut self) {
         self.clear();
         self.delaying_batch = false;
-        self.replied_offset = ReplOffset::default();
     }
 
     // ---- group commit ----
@@ -120,7 +104,6 @@ impl WriteQueue {
     /// Removes and returns the buffered bytes, so that the fsync thread can write them as one batch.
     pub(super) fn take_batch(&mut self) -> AofBuffer {
         self.delaying_batch = false;
-        self.postponed_chunks = 0;
         std::mem::take(&mut self.buffer)
     }
 
@@ -132,42 +115,7 @@ impl WriteQueue {
 
     /// Returns an unwritten batch to the queue, ahead of any bytes that were buffered after it.
     pub(super) fn put_back(&mut self, mut batch: AofBuffer) {
-        self.postponed_chunks = 0;
         batch.append(&mut self.buffer);
         self.buffer = batch;
-    }
-
-    // ---- postponed writes ----
-
-    /// Postpones writing the buffer, which ends at `end_offset`. The replies to the buffered commands are
-    /// still sent. Returns false if the buffer has already been postponed for [`MAX_POSTPONE_MS`] and must be
-    /// written now.
-    pub(super) fn try_postpone(&mut self, now: MonoMs, end_offset: ReplOffset) -> bool {
-        let since = *self.postponed_since.get_or_insert(now);
-        if now.ms_since(since) < MAX_POSTPONE_MS {
-            self.replied_offset = end_offset;
-            self.postponed_chunks = self.buffer.chunk_count();
-            return true;
-        }
-        self.stop_postponing();
-        false
-    }
-
-    /// Removes and returns the postponed commands, whose replies were already sent. Returns `None` if there
-    /// are none.
-    #[inline]
-    pub(super) fn take_postponed(&mut self) -> Option<AofBuffer> {
-        let count = std::mem::take(&mut self.postponed_chunks);
-        (count > 0).then(|| self.buffer.split_front(count))
-    }
-
-    pub(super) fn stop_postponing(&mut self) {
-        self.postponed_since = None;
-    }
-
-    /// Returns the replication offset at the end of the most recently postponed commands, whose replies were
-    /// already sent.
-    pub(super) fn replied_offset(&self) -> ReplOffset {
-        self.replied_offset
     }
 }
