@@ -422,12 +422,19 @@ impl Vm {
         unsafe { (*self.context).resp }
     }
 
-    /// Returns true if the current `redis.set_repl` flags propagate writes to the replicas (if `to_replicas`
-    /// is true) or to the AOF (if `to_replicas` is false).
-    pub fn propagates(&self, to_replicas: bool) -> bool {
-        let wanted = if to_replicas { lib_redis::REPL_REPLICA } else { lib_redis::REPL_AOF };
+    /// Returns true if the current `redis.set_repl` flags propagate writes to the AOF.
+    pub fn propagates_to_aof(&self) -> bool {
+        self.repl_flags() & lib_redis::REPL_AOF != 0
+    }
+
+    /// Returns true if the current `redis.set_repl` flags propagate writes to the replicas.
+    pub fn propagates_to_replicas(&self) -> bool {
+        self.repl_flags() & lib_redis::REPL_REPLICA != 0
+    }
+
+    fn repl_flags(&self) -> u8 {
         // SAFETY: The context lives as long as `self`.
-        unsafe { (*self.context).repl & wanted != 0 }
+        unsafe { (*self.context).repl }
     }
 
     // ---- Finishing ----

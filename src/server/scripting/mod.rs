@@ -28,6 +28,7 @@ use aikv_db::command::table::{Command, Handler, ScriptSource};
 use aikv_db::command::{KeyHashHint, Outcome};
 use aikv_db::resp::{Args, OwnedArgs, Proto, Reply, ReplyMark};
 use aikv_db::stats::Stats;
+use aikv_persistence::manager::AofState;
 use aikv_sys::alloc::headroom::MemoryGuard;
 use aikv_sys::crash::with_activity;
 use aikv_sys::log;
@@ -336,14 +337,16 @@ impl Server {
 
     /// Runs a command for the script. Afterward, the output buffer of `client` contains only that reply.
     fn run_for_script(&mut self, client: &mut Client, args: Args<'_>) {
-        // The AOF and replicas share one stream. `redis.set_repl` therefore cannot control them separately,
-        // and a single flag decides whether a command is propagated to both. That flag is `REPL_REPLICA` if
-        // there is a backlog, and `REPL_AOF` otherwise. A cluster ignores the flags, because it would lose an
-        // acknowledged write that is not in the Raft log.
+        // The AOF and replicas share one stream, so a write that `redis.set_repl` sends to either reaches
+        // both. The flag of an absent consumer does not count. A cluster ignores the flags, because it would
+        // lose an acknowledged write that is not in the Raft log.
         let has_backlog = self.repl_stream.backlog_size() > 0;
+        let may_have_aof = !has_backlog || self.persistence.aof.state() != AofState::Off;
         let vm = self.scripting.scripts.vm();
         client.reply.proto = if vm.resp() == 3 { Proto::Resp3 } else { Proto::Resp2 };
-        let skips_propagation = !vm.propagates(has_backlog) && !self.cluster.is_enabled();
+        let is_wanted =
+            (has_backlog && vm.propagates_to_replicas()) || (may_have_aof && vm.propagates_to_aof());
+        let skips_propagation = !is_wanted && !self.cluster.is_enabled();
         let mark = client.reply.mark();
         if let Some((debugger, vm)) = self.scripting.logging_debugger() {
             debugger.log_call(vm, &args.iter().collect::<Vec<_>>());
