@@ -75,6 +75,11 @@ fn nodes_converge_after_power_loss_everywhere() {
 }
 
 #[test]
+fn history_is_linearizable_with_the_default_fsync_policy() {
+    run_seeds(4, failures::run_with_fsync_always);
+}
+
+#[test]
 fn ha_mode_history_is_linearizable_in_several_databases() {
     run_seeds(4, failures::run_ha_mode);
 }

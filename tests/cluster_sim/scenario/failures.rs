@@ -20,6 +20,11 @@ pub fn run(seed: u64) -> Result<SimStats, String> {
     run_in_world(seed, &ScenarioConfig::from_seed(seed), &main_scenario)
 }
 
+/// Runs the main scenario with `appendfsync always`, which [`run`] uses only for some later seeds.
+pub fn run_with_fsync_always(seed: u64) -> Result<SimStats, String> {
+    run_in_world(seed, &ScenarioConfig { everysec: false, ..ScenarioConfig::from_seed(seed) }, &main_scenario)
+}
+
 /// Runs clients in several databases and a replica against three nodes with `cluster-mode ha`, under faults
 /// and failovers.
 pub fn run_ha_mode(seed: u64) -> Result<SimStats, String> {

@@ -106,7 +106,9 @@ impl World {
         };
         let clock = node.clock.clone();
         let mode = if self.is_ha_mode { ClusterMode::Ha } else { ClusterMode::Sharded };
-        let mut server = Box::new(SimServer::start(idx, node, mode, &self.options, clock, bootstrap));
+        let policy = ("appendfsync", if self.everysec { "everysec" } else { "always" });
+        let options = [&[policy], &self.options[..]].concat();
+        let mut server = Box::new(SimServer::start(idx, node, mode, &options, clock, bootstrap));
         if let Some(network) = &self.service {
             server.open_service_port(seed);
             node.relay = Some(Box::new(SimRelay::new(network, &server.server)));
