@@ -27,8 +27,7 @@ VOLUME /data
 EXPOSE 6379
 # These are defaults: a configuration file, AIKV_* variables and arguments all override them.
 # Protected mode is off, as in the official images, so that other containers can connect.
-ENV AIKV_DEFAULT_ENGINE=aidb \
-    AIKV_DEFAULT_AOF_TIMESTAMP_ENABLED=yes \
+ENV AIKV_DEFAULT_AOF_TIMESTAMP_ENABLED=yes \
     AIKV_DEFAULT_HISTORY_MAX_SIZE=1gb \
     AIKV_DEFAULT_PROTECTED_MODE=no \
     AIKV_DEFAULT_METRICS_HOST=:: \
@@ -42,8 +41,8 @@ USER $RUN_AS
 # Loading a large dataset can take minutes.
 HEALTHCHECK --interval=10s --timeout=5s --start-period=10m CMD ["aikv-health"]
 ENTRYPOINT ["docker-entrypoint.sh"]
-# The defaults of Redis, as in the official images. The command `aikv` adds the AOF, its history and
-# the HTTP port.
+# The defaults of Redis, as in the official images. The command `aikv` has AiKv's safe defaults, a history
+# and the HTTP port.
 CMD ["redis-server"]
 
 # The manifests with empty targets, so that the dependencies stay cached when the source changes. One of them

@@ -1,4 +1,4 @@
-//! AOF benchmarks: the CPU time of GET and SET under `appendfsync everysec`, as in the shipped configuration.
+//! AOF benchmarks: the CPU time of GET and SET under `appendfsync everysec`, the default of Redis.
 //!
 //! Under `appendfsync always`, the benchmarks measure write throughput with group commit, and how much those
 //! writes slow down reads of other keys. Each connection sends its next request once it has the previous

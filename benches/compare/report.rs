@@ -16,7 +16,7 @@ pub struct Section {
 pub const SHIPPED: Section = Section {
     title: "Requests with the shipped configuration",
     configuration: "\
-All servers write an AOF with `appendfsync everysec`, like the shipped `config.toml`. Automatic rewrites and
+All servers write an AOF with `appendfsync everysec`, the default of Redis. Automatic rewrites and
 save points are off. 50 connections read or overwrite 1M keys with values of 64 bytes. The latency rows send
 requests at a fixed rate and measure from the time at which each was due, so a stall counts for every request
 that it delays. The rows `light load` have one client and one key.",

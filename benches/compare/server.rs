@@ -112,7 +112,8 @@ pub struct BenchServer {
 fn launch(kind: ServerKind, port: u16, extra: &[&str], cores: &str, dir: &Path) -> ServerProcess {
     let command_line = kind.command_line();
     let mut command = Command::new(&command_line[0]);
-    command.args(&command_line[1..]).args(["--port", &port.to_string(), "--save", ""]).args(extra);
+    command.args(&command_line[1..]).args(["--port", &port.to_string(), "--save", ""]);
+    command.args(["--appendfsync", "everysec"]).args(extra);
     // A child inherits its parent's CPU affinity, so move this process to the server core while spawning.
     pin(cores);
     let mut process = ServerProcess::spawn(&mut command, dir, port);

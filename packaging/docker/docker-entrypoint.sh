@@ -87,7 +87,7 @@ fi
 # mounted read-only, and the server reports the files that it cannot use.
 if [ "$PWD" != / ] && [ -z "${SKIP_FIX_PERMS:-}" ]; then
     find . -xdev -regextype egrep ! -user 999 \
-        -regex '\.(/(appendonlydir|cluster|history/[0-9]{13}|kept-[^/]*)(/.*)?|/history|/\.?aikv[^/]*|/[^/]*\.(rdb|aof|acl|log)[^/]*)?' \
+        -regex '\.(/(appendonlydir(-[^/]*)?|cluster|history/[0-9]{13}|kept-[^/]*)(/.*)?|/history|/\.?aikv[^/]*|/[^/]*\.(rdb|aof|acl|log)[^/]*)?' \
         -exec chown -h 999:999 {} + || true
 fi
 exec "${as_server[@]}" "$@"

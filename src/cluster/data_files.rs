@@ -7,6 +7,7 @@ use aikv_config::Config;
 use aikv_db::search::saved::SavedCatalog;
 use aikv_db::value::{EncodingLimits, Entry};
 use aikv_persistence::aof::manifest::Manifest;
+use aikv_persistence::manager::aof::lost_manifest;
 use aikv_persistence::manager::aof_dir_in;
 use aikv_persistence::rdb::read::{ChecksumMode, RejectReason};
 use aikv_persistence::rdb::{AccessInfo, RdbLoadStatus, RdbLoader, RdbVisitor};
@@ -112,7 +113,9 @@ fn standalone_data_files_in(dir: &Path, config: &Config) -> Vec<PathBuf> {
     let mut found = vec![dir.join(&config.dbfilename), aof_dir.legacy_file()];
     found.retain(|path| has_data(path));
     let has_aof = match Manifest::load(&aof_dir.manifest_path()) {
-        Ok(manifest) => manifest.iter().flat_map(Manifest::files).any(|f| has_data(&aof_dir.file(&f.name))),
+        Ok(Some(manifest)) => manifest.files().any(|file| has_data(&aof_dir.file(&file.name))),
+        // Expired keys count here too, so the time is irrelevant.
+        Ok(None) => lost_manifest::check_no_data(&aof_dir, config, 0).is_err(),
         Err(_) => true,
     };
     found.extend(has_aof.then(|| aof_dir.path()));

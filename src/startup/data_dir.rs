@@ -1,11 +1,11 @@
 //! Makes the data directory the working directory and locks the data files. Used at server startup and by
 //! `aikv restore`.
 
-use super::{StartupError, detect_aof};
+use super::{StartupError, detect_aof, shared_dir};
 use crate::net::probe_listeners;
-use aikv_config::{Config, Engine, LOCK_FILE};
+use aikv_config::{Config, LOCK_FILE};
 use aikv_persistence::manager::aof_dir_in;
-use aikv_persistence::manager::data_dir::{DataLocks, LockHolder, check_writable};
+use aikv_persistence::manager::data_dir::{DataLocks, LockHolder, check_writable, is_dir_locked};
 use aikv_sys::util::text::error_with_hint;
 use aikv_sys::{file, log, process};
 use std::fmt::Display;
@@ -16,9 +16,9 @@ use std::time::Duration;
 /// Number of attempts to take a lock. Retries are needed because a killed server and its fork child hold
 /// their locks until the kernel has freed their memory.
 const LOCK_ATTEMPTS: u32 = 20;
-/// The lock on the RDB file gets fewer attempts. Servers may share a directory, so another running server may
-/// hold this lock, and the start must not be delayed for long.
-const SHARED_RDB_LOCK_ATTEMPTS: u32 = 4;
+/// A lock that the server can do without gets fewer attempts. Servers may share a directory, so another
+/// running server may hold this lock, and the start must not be delayed for long.
+const SHARED_LOCK_ATTEMPTS: u32 = 4;
 const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 const CHOOSE_ANOTHER_DIR: &str = "Stop that server, or give this one its own directory with --data-dir";
@@ -33,39 +33,71 @@ pub fn enter(config: &Config) -> Result<(), StartupError> {
     file::create_dirs_durably(dir).and_then(|()| process::chdir(dir)).map_err(|e| dir_error(config, &e))
 }
 
-fn dir_error(config: &Config, error: &io::Error) -> StartupError {
+pub(super) fn dir_error(config: &Config, error: &io::Error) -> StartupError {
     format!("data_dir {}: {}", config.dir.display(), error_with_hint(error))
 }
 
-/// Enables the AOF for engine `aidb`, checks that the server can save, and locks its files. May change
-/// `dbfilename`; see [`lock_rdb`].
+/// Locks the files of the server, chooses its dataset, and checks that it can save. May change `dbfilename`,
+/// `appenddirname` and `appendonly`.
 pub(super) fn lock_for_server(config: &mut Config) -> Result<DataLocks, StartupError> {
-    config.appendonly |= config.storage_engine == Engine::Aidb;
-    let must_choose = detect_aof::applies(config).map_err(|error| dir_error(config, &error))?;
     let mut locks = DataLocks::default();
-    let locked = lock_dir(&mut locks, config, config.storage_engine)
-        .and_then(|()| if config.appendonly || must_choose { lock_aof(&mut locks, config) } else { Ok(()) })
-        .and_then(
-            |()| if config.writes_aof() || must_choose { lock_aof_file(&mut locks, config) } else { Ok(()) },
-        )
-        .and_then(|()| lock_rdb(&mut locks, config));
     // If locking failed and the port is also in use, report the port error instead of the lock error. The
     // same server was probably started twice, and operators know the port error better than the lock error.
-    locked.map_err(|error| check_port(config).err().unwrap_or(error))?;
-    if must_choose {
+    lock_files(&mut locks, config).map_err(|error| check_port(config).err().unwrap_or(error))?;
+    if detect_aof::applies(config)? {
         detect_aof::choose_dataset(config)?;
     }
-    if (config.appendonly || !config.save.is_empty())
-        && let Err(error) = check_writable(Path::new("."))
-    {
-        // If `dir` is the directory from which the server was started, log a warning instead of failing.
-        // Redis starts even in a read-only directory, and tools that never save rely on that.
-        if config.dir != config.start_dir {
-            return Err(dir_error(config, &error));
-        }
-        log::warn!("Saving will fail: {}", dir_error(config, &error));
+    if !config.appendonly {
+        locks.unlock_aof();
     }
+    check_can_save(config)?;
     Ok(locks)
+}
+
+fn lock_files(locks: &mut DataLocks, config: &mut Config) -> Result<(), StartupError> {
+    lock_dir(locks, config)?;
+    shared_dir::use_own_files_if_present(config)?;
+    // A lock may also belong to a server that this machine runs on this port already.
+    if !config.has_explicit_aidb()
+        && holder_of(|| locks.lock_rdb(Path::new("."), config)) == LockHolder::OtherServer
+    {
+        check_port(config)?;
+        shared_dir::switch_to_own_rdb(config)?;
+    }
+    let needs_aof = |config: &Config| detect_aof::applies(config).map(|applies| applies || config.appendonly);
+    if config.is_aof_unset()
+        && needs_aof(config)?
+        && holder_of(|| locks.try_lock_aof(config)) == LockHolder::OtherServer
+    {
+        check_port(config)?;
+        shared_dir::switch_to_own_aof(config);
+    }
+    if needs_aof(config)? {
+        lock_aof(locks, config)?;
+        if !config.cluster_enabled {
+            lock_aof_file(locks, config)?;
+        }
+    }
+    lock_rdb(locks, config)
+}
+
+fn check_can_save(config: &Config) -> Result<(), StartupError> {
+    if !config.appendonly && config.save.is_empty() {
+        return Ok(());
+    }
+    let Err(error) = check_writable(Path::new(".")) else { return Ok(()) };
+    let error = dir_error(config, &error);
+    if config.writes_aof() && config.is_aof_unset() {
+        return Err(format!(
+            "{error}. Choose a writable --data-dir, or keep no data on disk with --engine memory --save ''"
+        ));
+    }
+    // Redis starts even in a read-only directory, and tools that never save rely on that.
+    if config.dir != config.start_dir {
+        return Err(error);
+    }
+    log::warn!("Saving will fail: {error}");
+    Ok(())
 }
 
 /// Locks all data files without creating any.
@@ -73,9 +105,9 @@ pub(super) fn lock_for_server(config: &mut Config) -> Result<DataLocks, StartupE
 /// # Errors
 /// Fails if a running server uses one of them.
 pub fn lock_for_restore(config: &mut Config) -> Result<DataLocks, StartupError> {
-    use_port_rdb_if_present(config)?;
+    shared_dir::use_own_files_if_present(config)?;
     let mut locks = DataLocks::default();
-    let is_free = lock_dir(&mut locks, config, Engine::Memory).is_ok()
+    let is_free = retry(LOCK_ATTEMPTS, || if is_dir_locked() { Err(()) } else { Ok(()) }).is_ok()
         && lock_aof(&mut locks, config).is_ok()
         && locks.lock_rdb(Path::new("."), config) == LockHolder::ThisServer;
     if !is_free {
@@ -91,9 +123,9 @@ fn check_port(config: &Config) -> Result<(), StartupError> {
     probe_listeners(config, &[]).map_err(|error| error_with_hint(&error))
 }
 
-fn lock_dir(locks: &mut DataLocks, config: &Config, engine: Engine) -> Result<(), StartupError> {
+fn lock_dir(locks: &mut DataLocks, config: &Config) -> Result<(), StartupError> {
     let dir = config.dir.display();
-    retry(LOCK_ATTEMPTS, || match locks.lock_dir(engine) {
+    retry(LOCK_ATTEMPTS, || match locks.lock_dir(config) {
         Ok(true) => Ok(()),
         Ok(false) => Err(format!(
             "data_dir {dir} is in use by another server (its file {LOCK_FILE} is locked). \
@@ -125,35 +157,18 @@ fn aof_in_use(error: impl Display) -> StartupError {
     format!("{error}, or choose another --data-dir. {AVOID_OVERLAP}")
 }
 
-/// Locks the RDB file. With engine `memory`, a server that finds the file in use still starts, as in Redis.
-/// The server shares the file with a predecessor, which has the same port. Otherwise it switches to a file of
-/// its own, because some tools start several Redis servers in one directory.
-fn lock_rdb(locks: &mut DataLocks, config: &mut Config) -> Result<(), StartupError> {
-    use_port_rdb_if_present(config)?;
-    let dir = Path::new(".");
-    if locks.lock_rdb(dir, config) == LockHolder::ThisServer {
-        return Ok(());
-    }
-    // The lock may belong to a server that this machine runs on this port already.
-    check_port(config)?;
-    let in_use = format!("{} is in use by another server", config.dir.join(&config.dbfilename).display());
-    let lock = || match locks.lock_rdb(dir, config) {
+/// Locks the RDB file, or shares it with a predecessor, which has the same port.
+fn lock_rdb(locks: &mut DataLocks, config: &Config) -> Result<(), StartupError> {
+    match holder_of(|| locks.lock_rdb(Path::new("."), config)) {
         LockHolder::ThisServer => Ok(()),
-        other => Err(other),
-    };
-    let Err(mut holder) = retry(SHARED_RDB_LOCK_ATTEMPTS, lock) else { return Ok(()) };
-    if config.storage_engine == Engine::Aidb {
-        return Err(format!("{in_use}. {CHOOSE_ANOTHER_DIR}. {AVOID_OVERLAP}"));
-    }
-    if holder == LockHolder::OtherServer {
-        config.dbfilename = port_rdb_name(config);
-        holder = locks.lock_rdb(dir, config);
-        log::warn!("{in_use}, so this server uses {}. Consider a separate --data-dir.", config.dbfilename);
-    }
-    match holder {
-        LockHolder::ThisServer => Ok(()),
-        LockHolder::Predecessor => follow_predecessor(locks, config),
-        LockHolder::OtherServer => Err(format!("{in_use}. {CHOOSE_ANOTHER_DIR}")),
+        LockHolder::Predecessor if !config.has_explicit_aidb() => {
+            check_port(config)?;
+            follow_predecessor(locks, config)
+        }
+        LockHolder::Predecessor | LockHolder::OtherServer => Err(format!(
+            "{} is in use by another server. {CHOOSE_ANOTHER_DIR}. {AVOID_OVERLAP}",
+            config.dir.join(&config.dbfilename).display()
+        )),
     }
 }
 
@@ -169,27 +184,13 @@ fn follow_predecessor(locks: &mut DataLocks, config: &Config) -> Result<(), Star
     Ok(())
 }
 
-/// If [`lock_rdb`] switched this server to a file of its own in an earlier run, uses that file again. The
-/// order in which servers start then does not matter.
-fn use_port_rdb_if_present(config: &mut Config) -> Result<(), StartupError> {
-    let name = port_rdb_name(config);
-    if config.storage_engine != Engine::Aidb
-        && file::is_file(Path::new(&name)).map_err(|error| dir_error(config, &error))?
-    {
-        log::warn!(
-            "Using {name} instead of {}, because this server once shared {} with another server.",
-            config.dbfilename,
-            config.dir.display()
-        );
-        config.dbfilename = name;
-    }
-    Ok(())
-}
-
-/// Returns a name such as `dump-port6380.rdb`.
-fn port_rdb_name(config: &Config) -> String {
-    let stem = config.dbfilename.strip_suffix(".rdb").unwrap_or(&config.dbfilename);
-    format!("{stem}-port{}.rdb", config.identifying_port())
+/// Tries for a short time to take a lock, and returns its holder.
+fn holder_of(mut lock: impl FnMut() -> LockHolder) -> LockHolder {
+    let attempt = || match lock() {
+        LockHolder::ThisServer => Ok(()),
+        other => Err(other),
+    };
+    retry(SHARED_LOCK_ATTEMPTS, attempt).err().unwrap_or(LockHolder::ThisServer)
 }
 
 fn retry<E>(attempts: u32, mut lock: impl FnMut() -> Result<(), E>) -> Result<(), E> {

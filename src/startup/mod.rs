@@ -2,6 +2,7 @@
 
 pub mod data_dir;
 mod detect_aof;
+mod shared_dir;
 
 use crate::net::Reactor;
 use crate::server::Server;

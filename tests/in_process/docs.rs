@@ -63,25 +63,17 @@ fn shipped_configs_change_only_the_listed_defaults() {
         let config = load(text).unwrap();
         assert_eq!(config.bind, ["127.0.0.1", "-::1"]);
         assert_eq!((config.storage_engine, config.metrics_port), (Engine::Aidb, 8379));
+        assert_eq!(config.appendfsync, aikv_config::Appendfsync::Always);
         let options = config.get(b"*").into_iter().filter(|option| !defaults.contains(option));
-        // Leave out `appendonly`, which the `storage-engine` setting implies.
-        options.map(|(name, _)| name).filter(|name| *name != "appendonly").collect::<Vec<_>>()
+        options.map(|(name, _)| name).collect::<Vec<_>>()
     };
     assert_eq!(
         changed(SHIPPED),
-        ["bind", "storage-engine", "dir", "aof-timestamp-enabled", "history-max-size", "metrics-port"]
+        ["bind", "dir", "aof-timestamp-enabled", "history-max-size", "metrics-port"]
     );
     assert_eq!(
         changed(PACKAGED),
-        [
-            "bind",
-            "storage-engine",
-            "dir",
-            "aof-timestamp-enabled",
-            "history-max-size",
-            "logfile",
-            "metrics-port"
-        ]
+        ["bind", "dir", "aof-timestamp-enabled", "history-max-size", "logfile", "metrics-port"]
     );
 }
 

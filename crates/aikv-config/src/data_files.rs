@@ -1,13 +1,13 @@
 //! Rules for the options that locate the data files. The rules expand the `{port}` placeholder in `dir`,
 //! validate file names, and reject combinations of options that would make a save or the next start fail.
 
-use super::{Config, Engine};
+use super::Config;
 use std::path::{Path, PathBuf};
 
 /// Stands for the server's port in `dir`, so that several servers can share one configuration file.
 const PORT_PLACEHOLDER: &str = "{port}";
 
-/// The file that a server with the `aidb` engine locks to claim its data directory.
+/// The file that a server whose engine is set to `aidb` locks to claim its data directory.
 pub const LOCK_FILE: &str = "aikv.lock";
 
 /// The name prefix of the directories where the server sets aside data files that it must not overwrite.
@@ -111,7 +111,7 @@ impl Config {
         }
         // A running cluster node has `appendonly` turned off. Save `appendonly yes` anyway, because
         // `appendonly no` would conflict with the `aidb` engine at startup.
-        config.appendonly |= self.storage_engine == Engine::Aidb;
+        config.appendonly |= self.has_explicit_aidb();
         config
     }
 

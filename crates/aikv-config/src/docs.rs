@@ -3,7 +3,7 @@
 use super::environment::variable_name;
 use super::rewrite::value;
 use super::spec::{HIDDEN, IMMUTABLE, OptionSpec, PROTECTED, SENSITIVE, Section};
-use super::{Config, OPTIONS};
+use super::{Config, Defaults, OPTIONS};
 
 const MARKDOWN_HEADER: &str = "\
 # Configuration
@@ -31,6 +31,12 @@ Relative paths of the log file, the ACL file and the TLS files are resolved agai
 Redis. If `data_dir` contains `{port}`, they are resolved against the startup directory instead.
 
 This page is generated from `crates/aikv-config/src/options.rs` and `crates/aikv-config/src/ignored.rs`.
+
+## Defaults
+
+AiKv's own defaults are safe. A server that replaces Redis keeps Redis' defaults, with their speed and their
+risks. That is a server started as `redis-server` or `valkey-server`, or with a file or standard input in
+redis.conf syntax. An option that you set wins in both cases. This page names Redis' default where it differs.
 
 ## Environment variables
 
@@ -87,7 +93,7 @@ pub fn choices(option: &OptionSpec) -> Vec<String> {
 
 /// Returns the contents of `docs/reference/config.md`.
 pub fn config_markdown() -> String {
-    let default = Config::default();
+    let [default, redis] = [Defaults::Aikv, Defaults::Redis].map(Config::with_defaults);
     let mut out = MARKDOWN_HEADER.to_owned();
     for (section, name, about) in Section::ALL {
         out.push_str(&format!("\n## `[{name}]`: {about}\n"));
@@ -96,8 +102,11 @@ pub fn config_markdown() -> String {
             for line in option.doc {
                 out.push_str(&format!("{}\n", line.trim_start()));
             }
-            let value = value(option.value(&default).literal());
-            out.push_str(&format!("\n- TOML: `{} = {value}` (the default)\n", option.toml_key()));
+            let [own, of_redis] = [&default, &redis].map(|config| value(option.value(config).literal()));
+            out.push_str(&format!("\n- TOML: `{} = {own}` (the default)\n", option.toml_key()));
+            if !(option.is_equal)(&default, &redis) {
+                out.push_str(&format!("- With [Redis' defaults](#defaults): `{of_redis}`\n"));
+            }
             out.push_str(&format!("- Values: {}\n", option.value(&default).describe()));
             let variable = variable_name(option);
             let from_file =

@@ -42,6 +42,7 @@ pub use error::{ConfigError, ConfigWarning};
 pub use load::{ConfigSyntax, OptionSources};
 pub use options::Config;
 pub use options::OPTIONS;
+pub use options::defaults::Defaults;
 pub use process::OomClass;
 pub use rewrite::RewriteScope;
 pub use setting::{Choice, Maxmemory, MemoryOrPercent, Secret, TomlValue};
@@ -381,6 +382,7 @@ impl Config {
             }
         }
         next.expand_dir();
+        next.derive_engine();
         next.check_combination().map_err(|conflict| SetError::Failed {
             option: pairs.first().map_or_else(|| conflict.option.to_owned(), |(name, _)| lossy(name)),
             reason: conflict.reason,

@@ -8,7 +8,7 @@ use super::environment::{Precedence, Variables};
 use super::error::{ConfigError, ConfigWarning, Location, redact_value};
 use super::setting::{Occurrence, ValueError};
 use super::spec::OptionSpec;
-use super::{Config, Engine, OPTIONS, Secret, ShutdownFlags, redis_conf, toml_file};
+use super::{Config, Defaults, Engine, OPTIONS, Secret, ShutdownFlags, redis_conf, toml_file};
 use aikv_sys::alloc::limit::MemoryLimit;
 use aikv_sys::util::digest::sha256_hex;
 use aikv_sys::util::memsize::human_bytes;
@@ -79,6 +79,8 @@ pub struct OptionSources {
     pub is_history_size_explicit: bool,
     /// True if `appendonly` was given, at startup or by CONFIG SET.
     pub is_appendonly_explicit: bool,
+    /// True if the engine was not given at startup.
+    pub(super) is_engine_derived: bool,
 }
 
 impl OptionSources {
@@ -182,8 +184,13 @@ impl Loader {
                 Ok(text) => toml_file::read(self, &text, path),
                 Err(_) => Err(ConfigError::at(&location, "the file is not valid UTF-8")),
             },
-            ConfigSyntax::RedisConf => redis_conf::read(self, &text, &location),
+            ConfigSyntax::RedisConf => self.read_redis_file(&text, &location),
         }
+    }
+
+    fn read_redis_file(&mut self, text: &[u8], location: &Location) -> Result<(), ConfigError> {
+        self.config.defaults = Defaults::Redis;
+        redis_conf::read(self, text, location)
     }
 
     /// Checks constraints between options and adds warnings for ignored options.
@@ -191,11 +198,13 @@ impl Loader {
         self.check_reachable()?;
         self.config.expand_dir();
         self.apply_cluster_mode();
-        // An explicit `appendonly no` overrides an engine that is only a default, as in the container image.
+        // An explicit `appendonly no` overrides an engine from `AIKV_DEFAULT_ENGINE`.
         if self.is_set("appendonly") && !self.config.appendonly && !self.is_set("storage-engine") {
             self.config.storage_engine = Engine::Memory;
         }
-        self.config.aof_autodetect &= !self.is_given("appendonly");
+        let given = OPTIONS.iter().map(|option| option.name).filter(|name| self.is_given(name));
+        let given: Vec<&str> = given.collect();
+        self.config.apply_defaults(|name| given.contains(&name));
         self.config.cluster_enabled |= !self.config.cluster_seeds.is_empty();
         let checked = self.check_consistent().and_then(|()| self.check_seeds());
         checked.and_then(|()| self.read_cluster_secret()).map_err(|Conflict { option, reason }| {
@@ -251,7 +260,7 @@ impl Loader {
         if config.cluster_enabled && config.replicaof.is_some() {
             return reject("replicaof", "replicaof directive not allowed in cluster mode");
         }
-        if config.storage_engine == Engine::Aidb && self.is_set("appendonly") && !config.appendonly {
+        if config.has_explicit_aidb() && self.is_set("appendonly") && !config.appendonly {
             return reject(
                 "appendonly",
                 "the AOF cannot be disabled with engine aidb. Remove this option or set engine to memory. To \
@@ -380,6 +389,7 @@ impl Config {
         stdin: &mut dyn Read,
     ) -> Result<(Config, Vec<ConfigWarning>), ConfigError> {
         let mut loader = Loader::new(cwd);
+        loader.config.defaults = if line.has_redis_name { Defaults::Redis } else { Defaults::Aikv };
         variables.read(&mut loader, Precedence::BelowFile)?;
         match &line.config {
             Some(path) => loader.read_file(path, cwd)?,
@@ -390,7 +400,7 @@ impl Config {
             let location = Location::named("standard input");
             let mut text = Vec::new();
             stdin.read_to_end(&mut text).map_err(|error| read_error(&location, &error))?;
-            redis_conf::read(&mut loader, &text, &location)?;
+            loader.read_redis_file(&text, &location)?;
         }
         variables.read(&mut loader, Precedence::AboveFile)?;
         redis_conf::read(&mut loader, line.options.as_bytes(), &Location::default())?;
@@ -420,8 +430,9 @@ impl Config {
     }
 
     /// Returns the default configuration for a server started in the same directory.
-    pub(super) fn defaults(&self) -> Config {
-        Loader::new(&self.start_dir).config
+    pub(super) fn without_settings(&self) -> Config {
+        let (dir, start_dir) = (self.start_dir.clone(), self.start_dir.clone());
+        Config { dir, start_dir, ..Config::with_defaults(self.defaults) }
     }
 }
 
@@ -489,6 +500,65 @@ mod tests {
         let real = directory.path().canonicalize().unwrap();
         assert_eq!(config.config_file, Some(real.join("config.toml")));
         assert_eq!(config.dir, directory.path());
+    }
+
+    fn load_as(directory: &Path, line: &str) -> Config {
+        let words = line.split(' ').map(|word| OsString::from(word.trim_matches('\'')));
+        let line = CommandLine::parse(words).unwrap();
+        Config::load_with(&line, directory, &Variables::default(), &mut &b""[..]).unwrap().0
+    }
+
+    #[test]
+    fn defaults_follow_the_name_and_the_syntax_and_yield_to_settings() {
+        let (directory, _) = start(&[("a.toml", ""), ("a.conf", "")], &[]);
+        let cases = [
+            ("aikv", "aidb yes always"),
+            ("aikv a.toml", "aidb yes always"),
+            ("aikv --cluster-enabled yes", "aidb yes always"),
+            ("aikv --appendfsync no", "aidb yes no"),
+            ("aikv --engine memory", "memory no always"),
+            ("aikv --appendonly no", "memory no always"),
+            ("aikv --save ''", "memory no always"),
+            ("aikv --save '' --engine aidb", "aidb yes always"),
+            ("aikv a.conf", "memory no everysec"),
+            ("aikv -", "memory no everysec"),
+            ("aikv --include a.conf", "memory no everysec"),
+            ("redis-server", "memory no everysec"),
+            ("valkey-server a.toml", "memory no everysec"),
+            ("redis-server --appendonly yes", "memory yes everysec"),
+            ("redis-server --engine aidb --appendfsync always", "aidb yes always"),
+        ];
+        for (line, expected) in cases {
+            let config = load_as(directory.path(), line);
+            let values = ["storage-engine", "appendonly", "appendfsync"].map(|name| show(&config, name));
+            assert_eq!(values.join(" "), expected, "{line}");
+        }
+    }
+
+    #[test]
+    fn rewrite_and_restart_change_no_setting_under_either_defaults() {
+        let starts = ["aikv a.toml", "aikv a.conf", "redis-server a.toml"];
+        let options = ["", " --save ''", " --engine memory", " --engine aidb", " --appendonly no"];
+        let changes = ["hz=20", "save=", "save=1 1", "appendonly=no", "appendonly=yes"];
+        let changes = changes.into_iter().chain(["appendfsync=everysec", "appendfsync=always"]);
+        for change in changes {
+            for (line, options) in starts.iter().flat_map(|line| options.map(|options| (line, options))) {
+                if (options, change) == (" --engine aidb", "appendonly=no") {
+                    continue;
+                }
+                let (directory, _) = start(&[("a.toml", ""), ("a.conf", "")], &[]);
+                let mut config = load_as(directory.path(), &format!("{line}{options}"));
+                let (name, value) = change.split_once('=').unwrap();
+                config.set(&[(name.as_bytes(), value.as_bytes())]).unwrap();
+                let path = config.config_file.clone().unwrap();
+                let syntax = ConfigSyntax::detect(&path, b"");
+                let text = config.rewrite(b"", syntax, crate::RewriteScope::Changed, &[]).unwrap();
+                fs::write(path, text).unwrap();
+                let restarted = load_as(directory.path(), line);
+                let state = |config: &Config| (config.get(b"*"), config.has_explicit_aidb());
+                assert!(state(&restarted) == state(&config), "{line}{options}, {change}");
+            }
+        }
     }
 
     #[test]
@@ -578,6 +648,7 @@ mod tests {
         one.start_dir = Default::default();
         other.start_dir = Default::default();
         other.sources = one.sources.clone();
+        (other.defaults, other.appendfsync) = (one.defaults, one.appendfsync);
         assert_eq!(one, other);
     }
 

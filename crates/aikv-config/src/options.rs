@@ -13,6 +13,7 @@
 //! `tests/fixtures/config-defaults.tsv`.
 
 mod checks;
+pub(crate) mod defaults;
 
 use super::compound::*;
 use super::data_files::{aof_dir_name, aof_file_name, backup_dir_name, db_file_name};
@@ -152,9 +153,9 @@ options_with_ignored! {
     }
     Storage(Scope::Node) {
         /// Storage engine. Both engines serve all data from memory.
-        /// `memory` writes to disk only as configured by `save` and `appendonly`. `aidb` always keeps an
-        /// append-only file (AOF), plus RDB snapshots as configured by `save`, and locks `data_dir` against
-        /// use by another server.
+        /// `aidb` keeps an append-only file (AOF), and `memory` only with `appendonly yes`. The default is
+        /// `memory` if `appendonly no` or `save ""` is set. If you set `aidb`, the AOF cannot be turned off,
+        /// and `data_dir` is locked against use by another server.
         "storage-engine" storage_engine: Engine = Engine::Memory, OneOf, IMMUTABLE | ALLOW_SAME_VALUE,
             toml: Some("engine"), flag: Some("engine");
         /// Directory for data files. The server uses it as its working directory.
@@ -202,9 +203,9 @@ options_with_ignored! {
         /// Log every write to the append-only file (AOF).
         /// A cluster node always has a log. There, only an explicit `no` hides it from INFO and WAITAOF.
         "appendonly" appendonly: bool = false, YesNo, MODIFIABLE | DENY_LOADING, apply: ApplyHook::Appendonly;
-        /// If `appendonly` is not set, continue an AOF that AiKv has written. If the RDB file is from another
-        /// server or a backup, load that instead, and move the AOF aside. The container image sets this.
-        "aof-autodetect" aof_autodetect: bool = false, YesNo, IMMUTABLE | ALLOW_SAME_VALUE;
+        /// If `appendonly` is not set, continue an AOF that AiKv has written.
+        /// If the RDB file is from another server or a backup, load that instead, and move the AOF aside.
+        "aof-autodetect" aof_autodetect: bool = true, YesNo, IMMUTABLE | ALLOW_SAME_VALUE;
         /// Base name of the AOF files.
         "appendfilename" appendfilename: String = "appendonly.aof".to_owned(),
             checked("a file name", aof_file_name), IMMUTABLE;

@@ -6,7 +6,7 @@ use super::error::{ConfigError, Location, option_names, redact_value, unknown_na
 use super::load::{Loader, read_error};
 use super::setting::ValueError;
 use super::spec::{MULTI_ARG, OptionSpec};
-use super::{lookup, lossy};
+use super::{Defaults, lookup, lossy};
 use aikv_sys::util::glob::{Case, matches};
 use aikv_sys::util::quote::{join_args, split_args};
 use std::path::{Path, PathBuf};
@@ -114,7 +114,10 @@ fn run_directive(
 ) -> Result<(), ConfigError> {
     let reject = |reason: &str| Err(ConfigError::about(name, None, &ValueError::new(reason), location));
     match (name, args) {
-        ("include", [pattern]) => include(loader, &lossy(pattern), location, depth + 1),
+        ("include", [pattern]) => {
+            loader.config.defaults = Defaults::Redis;
+            include(loader, &lossy(pattern), location, depth + 1)
+        }
         ("rename-command", [old, new]) => {
             loader.config.renamed_commands.push((lossy(old), lossy(new)));
             Ok(())

@@ -42,7 +42,12 @@ impl Config {
     ) -> Result<Vec<u8>, ConfigError> {
         let config = self.for_next_start();
         let is_saved = |option: &&OptionSpec| {
-            !option.has(NEVER_REWRITTEN) && !skipped.contains(&option.name) && !config.is_external(option)
+            // A line for the engine would make it explicit.
+            let is_derived = option.name == "storage-engine" && config.sources.is_engine_derived;
+            !option.has(NEVER_REWRITTEN)
+                && !skipped.contains(&option.name)
+                && !config.is_external(option)
+                && !is_derived
         };
         let options = Vec::from_iter(OPTIONS.iter().filter(is_saved));
         match syntax {
@@ -53,7 +58,7 @@ impl Config {
 
     /// Returns true if `option` must be added to a file that does not mention it.
     fn should_add(&self, option: &OptionSpec, scope: RewriteScope) -> bool {
-        scope == RewriteScope::All || self.was_external(option) || !(option.is_equal)(self, &self.defaults())
+        scope == RewriteScope::All || self.was_external(option) || !self.is_implied(option)
     }
 
     /// Returns the ACL users that belong in the configuration file: none if `aclfile` is set.

@@ -311,6 +311,8 @@ macro_rules! options {
             pub start_dir: PathBuf,
             /// The value of `dir` before `{port}` was expanded. `None` if it had no placeholder.
             pub dir_template: Option<PathBuf>,
+            /// Whose defaults the options have that were not set.
+            pub defaults: super::Defaults,
             /// Where some options were set at startup.
             pub sources: super::OptionSources,
             /// A digest of the contents of `cluster-secret-file`. Empty if that option is not set.
@@ -330,6 +332,7 @@ macro_rules! options {
                     config_file: None,
                     start_dir: PathBuf::from("."),
                     dir_template: None,
+                    defaults: super::Defaults::Redis,
                     sources: super::OptionSources::default(),
                     cluster_secret: super::Secret::from(""),
                     debug: super::DebugSettings::default(),

@@ -68,12 +68,15 @@ impl ServerProcess {
     }
 
     /// Starts a server in `dir` and waits until it is ready. Uses a free port, unless `args` has `--port`.
+    /// AiKv has no AOF and uses `everysec`, unless the test asks for more, because waiting for the disk would
+    /// slow down every test. [`ServerProcess::spawn`] leaves the defaults alone.
     pub fn start(program: &str, dir: &Path, args: &[&str], readiness: Readiness) -> ServerProcess {
         let fixed_port =
             args.iter().position(|arg| *arg == "--port").and_then(|pos| args.get(pos + 1)?.parse().ok());
         let port = fixed_port.unwrap_or_else(free_port);
         let log_start = read_log(dir).len();
         let mut command = Command::new(program);
+        command.envs([("AIKV_DEFAULT_ENGINE", "memory"), ("AIKV_DEFAULT_APPENDFSYNC", "everysec")]);
         let mut server =
             ServerProcess::spawn(command.args(["--port", &port.to_string()]).args(args), dir, port);
         let started = Instant::now();

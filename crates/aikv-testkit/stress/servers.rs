@@ -266,13 +266,19 @@ impl<'a> Deployment<'a> {
         if has_aof {
             fs::write(dir.join("config.toml"), include_str!("../../../config.toml")).expect("copy the file");
         }
-        match self.program.flavor {
-            Flavor::Redis => format!(" --appendonly {}", if has_aof { "yes" } else { "no" }),
-            Flavor::AiKv => format!(" --metrics-port 0{}", self.options.cold_value_args()),
-            Flavor::PlainAiKv => {
-                format!(" --metrics-port 0 --snapshot-method fork --debug-large-read-elements {}", i32::MAX)
+        // With a log, all flavors wait for the disk, as AiKv does by default.
+        let durability = format!(" --appendfsync always --appendonly {}", if has_aof { "yes" } else { "no" });
+        durability
+            + &match self.program.flavor {
+                Flavor::Redis => String::new(),
+                Flavor::AiKv => format!(" --metrics-port 0{}", self.options.cold_value_args()),
+                Flavor::PlainAiKv => {
+                    format!(
+                        " --metrics-port 0 --snapshot-method fork --debug-large-read-elements {}",
+                        i32::MAX
+                    )
+                }
             }
-        }
     }
 
     fn assert_ready(&mut self) {

@@ -44,7 +44,7 @@ Without a command, the server runs. It takes any option of docs/reference/config
 {options}";
 const EXAMPLES: &str = "\
 Examples:
-  aikv --port 6380 --appendonly yes
+  aikv --port 6380 --data-dir /var/tmp/aikv
   aikv /etc/aikv/config.toml --loglevel debug";
 
 /// Describes the server's most common options. [`CommandLine`] parses them, by the rules of Redis.
@@ -54,7 +54,7 @@ fn server_command() -> Command {
         option("config", "FILE").help("Same as FILE: TOML or redis.conf [default: ./config.toml]"),
         option("host", "ADDRESS").help("Address to listen on [default: all; config.toml sets loopback]"),
         option("port", "PORT").help("TCP port, 1-65535; 0 disables TCP [default: 6379]"),
-        option("engine", "ENGINE").help("Storage engine: memory, or aidb, which always keeps an AOF"),
+        option("engine", "ENGINE").help("aidb, which keeps an AOF, or memory [default: aidb]"),
         option("data-dir", "DIR").help("Directory for RDB and AOF files"),
         option("loglevel", "LEVEL").help("error, warn, info, debug or trace"),
         option("requirepass", "SECRET").help("Password for the default user"),

@@ -53,7 +53,7 @@ config:
   # Disk space for undoing mistakes, within persistence.size. 0 deletes the history.
   history-max-size: 1gb
 #  maxmemory: 1gb
-#  appendfsync: always
+#  appendfsync: everysec
 #  maxmemory-exempt-databases: "0 2"
 # Commands that no client can run, such as FLUSHALL.
 disableCommands: []

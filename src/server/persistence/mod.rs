@@ -3,6 +3,7 @@
 //! effects: releasing held replies, unblocking or disconnecting clients, and rejecting writes after a disk
 //! error.
 
+pub(super) mod durability;
 pub(super) mod load;
 pub(super) mod progress;
 pub(super) mod snapshot;

@@ -2,17 +2,18 @@
 //! load. If there are two datasets and the server cannot determine which one the operator wants, it refuses
 //! to start.
 
+use super::durability::describe_durability;
 use super::load::LoadFailure;
 use crate::server::Server;
-use aikv_config::{Appendfsync, Choice as _, Config, Engine};
+use aikv_config::Config;
 use aikv_db::keyspace::Keyspace;
 use aikv_db::value::EncodingLimits;
 use aikv_persistence::aof::manifest::Manifest;
 use aikv_persistence::history::HISTORY_DIR;
-use aikv_persistence::manager::choice::{Candidates, Choice, LoadedAof, Purpose, RdbKind};
+use aikv_persistence::manager::choice::{Candidates, Choice, InDoubt, LoadedAof, Purpose, RdbKind};
 use aikv_persistence::manager::data_dir::has_data_files;
 use aikv_persistence::manager::kept::{KeptDir, restore_command, shell_word};
-use aikv_persistence::manager::{AofState, PersistCtx, Persistence, aof_dir_in};
+use aikv_persistence::manager::{PersistCtx, Persistence, aof_dir_in};
 use aikv_persistence::rdb::check::has_live_key;
 use aikv_sys::log;
 use aikv_sys::util::text::io_error_text;
@@ -77,19 +78,19 @@ impl<'a> StartupChecks<'a> {
 
     /// Decides between the AOF that was just loaded and the other data files in the directory.
     pub(super) fn choose_dataset_source(&mut self) -> Result<DatasetSource, LoadFailure> {
-        let (name, engine) = (self.config.dbfilename.clone(), self.config.storage_engine);
+        let (name, in_doubt) = (self.config.dbfilename.clone(), InDoubt::of(self.config));
         let candidates = Candidates {
             aof: &self.persistence.aof.files().dir().manifest_path(),
             rdb: Path::new(&name),
             limits: EncodingLimits::from_config(self.config),
             now_ms: self.now_ms,
         };
-        let choice = candidates.choose(Purpose::Start(engine, self.loaded_aof()));
+        let choice = candidates.choose(Purpose::Start(in_doubt, self.loaded_aof()));
         // This check precedes all changes, because a start that is refused must change nothing.
         let legacy_aof = &self.config.appendfilename;
         if matches!(choice, Choice::Aof(_)) && aikv_sys::file::is_file(Path::new(legacy_aof)).unwrap_or(true)
         {
-            if engine == Engine::Aidb {
+            if in_doubt == InDoubt::Refuse {
                 return Err(self.two_datasets_error(legacy_aof, RdbKind::Foreign));
             }
             self.log_foreign_file(legacy_aof, RdbKind::Foreign, &self.config.dir.join(legacy_aof));
@@ -221,27 +222,10 @@ impl<'a> StartupChecks<'a> {
         }
     }
 
-    /// Logs, in one line, which writes a crash can lose.
+    /// Logs, in one line, which writes a kill and a power cut can lose.
     pub(super) fn log_durability(&self) {
-        let config = self.config;
-        let policy = config.appendfsync.name();
-        let summary = if self.is_node {
-            format!("every write goes to the Raft log (appendfsync {policy})")
-        } else if self.persistence.aof.state() != AofState::Off {
-            let loss = match config.appendfsync {
-                Appendfsync::Always => "a crash or power failure loses no acknowledged write",
-                Appendfsync::Everysec => {
-                    "a crash or power failure loses about 2 seconds of writes, more on a slow disk"
-                }
-                Appendfsync::No => "a power failure loses the writes that the kernel has not flushed",
-            };
-            format!("every write goes to the AOF (appendfsync {policy}); {loss}")
-        } else if config.save.is_empty() {
-            "none (no AOF and no save points); a restart loses all writes since the last SAVE".to_owned()
-        } else {
-            "RDB snapshots only (no AOF); a crash loses all writes since the last snapshot".to_owned()
-        };
-        log::info!("Durability: {summary}. Data directory: {}", config.dir.display());
+        let (losses, dir) = (describe_durability(self.config), self.config.dir.display());
+        log::info!("Durability: {losses}. Data directory: {dir}");
     }
 }
 

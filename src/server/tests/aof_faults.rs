@@ -226,8 +226,7 @@ fn new_incr_file_does_not_replay_stale_file() {
 }
 
 #[test]
-fn aof_files_without_manifest_are_archived() {
-    // The operator removes the manifest to load the RDB file, but may need the AOF later.
+fn aof_without_manifest_fails_startup_and_stays_in_place() {
     for kept in [None, Some("old"), Some("bak")] {
         let mut env = TestEnv::new(&[]);
         let client = env.client();
@@ -238,12 +237,10 @@ fn aof_files_without_manifest_are_archived() {
             None => std::fs::remove_file(MANIFEST).unwrap(),
             Some(suffix) => std::fs::rename(MANIFEST, format!("{MANIFEST}.{suffix}")).unwrap(),
         }
-        for _ in 0..2 {
-            assert_eq!(query(&mut restarted(), "GET a"), "$1\r\n1\r\n");
-        }
-        let names = std::fs::read_dir("appendonlydir").unwrap().map(|entry| entry.unwrap().path());
-        let lost: Vec<_> = names.filter(|path| path.to_string_lossy().contains("lost-")).collect();
-        assert!(lost.iter().any(|path| std::fs::read(path).unwrap() == original), "{kept:?}: {lost:?}");
+        let mut server = start_at(&[("appendonly", "yes")], Background::inline(), START_MS);
+        let [NetOp::Fail(failure)] = &server.env.take_net_requests()[..] else { panic!("startup must fail") };
+        assert!(failure.contains("manifest appendonly.aof.manifest is missing"), "{kept:?}: {failure}");
+        assert_eq!(std::fs::read(INCR).unwrap(), original);
     }
 }
 

@@ -169,7 +169,7 @@ fn persistence_guide_shows_what_a_crash_loses() {
     reader.follow("aikv check aof");
     server.kill();
     reader.write("config.toml", block(PERSISTENCE, "appendfsync"));
-    assert!(reader.start().log().contains("loses no acknowledged write"));
+    assert!(reader.start().log().contains("a power cut loses about 2 seconds"));
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use super::*;
 
-const AUTODETECT: &[&str] = &["--aof-autodetect", "yes"];
+const AUTODETECT: &[&str] = &["--engine", "memory"];
 
 /// Starts a server without save points, and runs `commands`.
 fn server_after(dir: &TempDir, args: &[&str], commands: &[&str]) -> ServerProcess {

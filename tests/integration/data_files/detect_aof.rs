@@ -1,4 +1,4 @@
-//! `aof-autodetect`, with which the container image chooses between an AOF of AiKv and the RDB file.
+//! `aof-autodetect`, which chooses between an AOF of AiKv and the RDB file.
 
 use crate::AIKV;
 use aikv_testkit::{Reply, ServerProcess};
@@ -9,10 +9,7 @@ use std::time::{Duration, SystemTime};
 
 /// Runs the commands, kills the server, and returns the last reply.
 fn session(dir: &Path, options: &[&str], commands: &[&str]) -> Reply {
-    let mut server = ServerProcess::aikv(
-        dir,
-        &[&["--aof-autodetect", "yes", "--appendfsync", "always"], options].concat(),
-    );
+    let mut server = ServerProcess::aikv(dir, &[&["--appendfsync", "always"], options].concat());
     let mut client = server.connect();
     let reply = commands.iter().map(|command| client.line(command)).collect::<Vec<_>>().pop().unwrap();
     server.kill();
@@ -24,7 +21,7 @@ fn aof_is_continued_unless_a_valid_rdb_file_from_elsewhere_has_keys() {
     let (dir, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (dir, rdb, foreign) = (dir.path(), dir.path().join("dump.rdb"), other.path().join("dump.rdb"));
     let assert_refused = |reason: &str| {
-        let arguments = ["60", AIKV, "--aof-autodetect", "yes", "--port", "0", "--unixsocket", "socket"];
+        let arguments = ["60", AIKV, "--engine", "memory", "--port", "0", "--unixsocket", "socket"];
         let output = Command::new("timeout").args(arguments).current_dir(dir).output().unwrap();
         assert!(String::from_utf8_lossy(&output.stderr).contains(reason), "{output:?}");
     };

@@ -82,12 +82,12 @@ fn config_set_dir_needs_aof_off_and_saves_to_the_new_directory() {
 fn startup_log_names_loaded_files_and_states_durability() {
     let dir = data_dir_with(AIDB, "key", 1);
     let cases: [(&[&str], &[&str]); 3] = [
+        (AIDB, &["1.base.rdb (", "1.incr.aof (", "and a power cut loses about 2 seconds"]),
         (
-            AIDB,
-            &["1.base.rdb (", "1.incr.aof (", "Durability: every write goes to the AOF (appendfsync every"],
+            MEMORY,
+            &["Loading RDB file", "Durability: a kill or a power cut loses all writes since the last snap"],
         ),
-        (MEMORY, &["Loading RDB file", "Durability: RDB snapshots only"]),
-        (&["--save", ""], &["Durability: none"]),
+        (&["--save", "", "--appendonly", "no"], &["loses all writes since the last SAVE"]),
     ];
     for (args, lines) in cases {
         fs::remove_file(dir.path().join(aikv_testkit::LOG_FILE)).unwrap();

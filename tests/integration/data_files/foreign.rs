@@ -214,21 +214,33 @@ fn take_over_directory_of(program: &str) {
         shell(dir, "rm -f appendonlydir/*.rdb-files");
     };
     let with_aof = ["--appendonly", "yes", "--appendfsync", "always"];
-    for (last_command, older, keys) in [("SAVE", "appendonlydir/*", 2), ("FLUSHDB", "dump.rdb", 0)] {
+    let run_other_with_aof = |last_command| {
         let dir = TempDir::new().unwrap();
         run_other(dir.path(), &with_aof, &["MSET a 1 b 2", "SAVE", last_command]);
-        shell(dir.path(), &format!("touch -t 202001010000 {older}"));
-        assert_eq!(keys_in_backup(dir.path()), 2);
-        assert_eq!([keys_at_start(dir.path(), AIDB), keys_at_start(dir.path(), AIDB)], [keys; 2]);
+        dir
+    };
+    let dir = run_other_with_aof("SAVE");
+    assert_eq!(keys_in_backup(dir.path()), 2);
+    assert_eq!([keys_at_start(dir.path(), AIDB), keys_at_start(dir.path(), AIDB)], [2; 2]);
+    assert_eq!(kept_keys(dir.path()), 2);
+    for (last_command, keys) in [("FLUSHDB", 0), ("SET c 3", 3)] {
+        let dir = run_other_with_aof(last_command);
+        assert_contains(&failure_of(dir.path(), &[]), "two datasets");
+        assert_eq!([MEMORY_WITH_AOF, AIDB].map(|args| keys_at_start(dir.path(), args)), [keys; 2]);
         assert_eq!(kept_keys(dir.path()), 2);
     }
     for change in ["INCR a", "DEL a"] {
         let dir = TempDir::new().unwrap();
         run_other(dir.path(), &with_aof, &["MSET a 1 b 2", "SAVE"]);
-        shell(dir.path(), "touch -t 202001010000 appendonlydir/*");
         run_other(dir.path(), &[], &[change, "SAVE"]);
+        // A copy of the directory can give the outdated AOF the later time.
+        shell(dir.path(), "touch -t 202001010000 dump.rdb");
         assert_contains(&failure_of(dir.path(), &["restore", "."]), "two datasets");
         assert_contains(&failure_of(dir.path(), AIDB), "two datasets");
+        assert_contains(
+            &run_aikv(dir.path(), &["restore", ".", "--appendonly", "yes"]).text,
+            "Restored 2 keys",
+        );
     }
 }
 

@@ -2,6 +2,7 @@
 //! `aikv restore`, and the commands of the troubleshooting guide.
 
 mod aof_in_use;
+mod defaults;
 mod detect_aof;
 mod directory;
 mod foreign;
@@ -22,7 +23,7 @@ use std::process::{Command, Stdio};
 use tempfile::TempDir;
 
 const AIDB: &[&str] = &["--engine", "aidb"];
-const MEMORY: &[&str] = &["--engine", "memory"];
+const MEMORY: &[&str] = &["--appendonly", "no"];
 const MEMORY_WITH_AOF: &[&str] = &["--appendonly", "yes"];
 
 /// Sets the keys `<prefix>:0` to `<prefix>:<count - 1>`.

@@ -15,7 +15,7 @@ fn successor_command(old: &ServerProcess, args: &[&str]) -> Command {
 
 fn start_successor(old: &ServerProcess) -> (ServerProcess, Client) {
     let log_start = read_log(old.dir()).len();
-    let new = ServerProcess::spawn(&mut successor_command(old, &[]), old.dir(), old.port);
+    let new = ServerProcess::spawn(&mut successor_command(old, MEMORY), old.dir(), old.port);
     wait_until("the successor", || new.log()[log_start..].contains("Ready to accept"));
     (new, Client::connect(format!("{SUCCESSOR_HOST}:{}", old.port).parse().unwrap()))
 }
@@ -87,10 +87,11 @@ fn successor_leaves_temporary_files_alone_until_it_has_the_lock() {
 
 #[test]
 fn successor_refuses_an_aof_in_use_and_names_the_strategy() {
-    let autodetect: &[&str] = &["--aof-autodetect", "yes"];
+    let autodetect: &[&str] = &["--engine", "memory"];
     for (old_args, new_args) in [
         (AIDB, AIDB),
         (MEMORY, AIDB),
+        (MEMORY_WITH_AOF, &[]),
         (MEMORY_WITH_AOF, MEMORY_WITH_AOF),
         (MEMORY_WITH_AOF, autodetect),
         (MEMORY_WITH_AOF, MEMORY),

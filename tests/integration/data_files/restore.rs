@@ -136,10 +136,9 @@ fn restore_is_rejected_in_the_directory_of_a_stopped_node() {
 fn aof_that_lost_its_manifest_is_restored_from_its_base_file() {
     let dir = data_dir_with(AIDB, "key", 3);
     shell(dir.path(), "rm dump.rdb appendonlydir/*.manifest");
-    assert_contains(&ServerProcess::aikv(dir.path(), AIDB).log(), "restore with the renamed base file");
-    let base = dir.path().join(shell(dir.path(), "ls appendonlydir/lost-*.base.rdb").trim());
+    let base = dir.path().join("appendonlydir/appendonly.aof.1.base.rdb");
     assert_eq!(keys_in_backup(&base), 3);
-    shell(dir.path(), "rm appendonlydir/lost-*.incr.aof");
+    shell(dir.path(), "rm appendonlydir/*.incr.aof");
     assert_contains(
         &failure_of(dir.path(), &["restore", base.to_str().unwrap(), "--dir", "."]),
         "only one part",
@@ -244,7 +243,7 @@ fn snapshot_without_keys_is_neither_restored_nor_suggested_instead_of_an_aof() {
     assert_eq!(keys_in_backup(dir.path()), 3);
     for text in [
         failure_of(dir.path(), AIDB),
-        failure_of(dir.path(), &["--aof-autodetect", "yes"]),
+        failure_of(dir.path(), &["--engine", "memory"]),
         ServerProcess::aikv(dir.path(), MEMORY_WITH_AOF).log(),
     ] {
         assert!(text.contains("dump.rdb, which has no keys") && !text.contains("aikv restore"), "{text}");

@@ -8,17 +8,17 @@ use crate::manager::rdb::ownership::may_have_content;
 use crate::rdb::check::{RdbCheckResult, check, has_live_key, is_from_aikv};
 use crate::rdb::read::{ChecksumMode, RejectReason};
 use crate::rdb::{AccessInfo, RdbLoadStatus, RdbLoader, RdbVisitor};
-use aikv_config::Engine;
+use aikv_config::{Config, Engine};
 use aikv_db::keyspace::{HashedKey, Keyspace};
 use aikv_db::value::digest::value_digest;
 use aikv_db::value::module_type::module_value;
 use aikv_db::value::{EncodingLimits, Entry};
 use std::fs::File;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
 
-/// Limits the comparison, which blocks the event loop. Keys are in hash order, so this is a random sample.
+/// Limits the comparison if the AOF wins anyway. Keys are in hash order, so this is a random sample.
 const MAX_COMPARED_BYTES: u64 = 64 << 20;
 
 /// Copying a small data directory gives its files times that differ by less than this.
@@ -33,15 +33,33 @@ pub struct LoadedAof<'a> {
     pub is_empty: bool,
 }
 
+/// What to do if either file may be the newer one.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum InDoubt {
+    /// Load the AOF, as Redis does with `appendonly yes`.
+    LoadAof,
+    /// Let the operator choose.
+    Refuse,
+}
+
+impl InDoubt {
+    /// Returns the rule for a server with `config`.
+    pub fn of(config: &Config) -> InDoubt {
+        let is_requested = config.sources.is_appendonly_explicit || config.storage_engine == Engine::Memory;
+        let is_like_redis = config.appendonly && is_requested && !config.has_explicit_aidb();
+        if is_like_redis { InDoubt::LoadAof } else { InDoubt::Refuse }
+    }
+}
+
 /// The reason for the choice.
 #[derive(Clone, Copy)]
 pub enum Purpose<'a> {
-    /// A server with this engine starts with the AOF enabled.
-    Start(Engine, LoadedAof<'a>),
+    /// A server starts with the AOF enabled.
+    Start(InDoubt, LoadedAof<'a>),
     /// A server starts with `aof-autodetect`. The AOF is not loaded yet, and is assumed to have keys.
     Autodetect,
     /// `aikv restore` has found both in a backup.
-    Restore(LoadedAof<'a>),
+    Restore(InDoubt, LoadedAof<'a>),
 }
 
 /// How the RDB file relates to the AOF.
@@ -53,7 +71,7 @@ pub enum RdbKind {
     Own,
     /// Like `Own`, but the file was written again later. That is a restore, or a copy of the whole directory.
     CopiedLater,
-    /// The AOF comes from Redis or Valkey, and the file is older or has the same keys.
+    /// The AOF comes from Redis or Valkey, and the file has the same keys.
     Superseded,
     /// The file has keys, and comes from a backup, from another server or from a run without the AOF.
     Foreign,
@@ -109,27 +127,28 @@ impl Candidates<'_> {
     /// Chooses one of the files, and changes neither.
     pub fn choose(&self, purpose: Purpose<'_>) -> Choice {
         use RdbKind::{CopiedLater, Damaged, Foreign, Missing, Own, Superseded, WithoutKeys};
-        let loaded = match purpose {
-            Purpose::Start(_, loaded) | Purpose::Restore(loaded) => Some(loaded),
-            Purpose::Autodetect => None,
+        let (in_doubt, loaded) = match purpose {
+            Purpose::Start(in_doubt, loaded) | Purpose::Restore(in_doubt, loaded) => (in_doubt, Some(loaded)),
+            Purpose::Autodetect => (InDoubt::Refuse, None),
         };
-        let kind = self.classify_rdb(loaded);
+        let kind = self.classify_rdb(loaded, in_doubt);
         // Definitions count only if neither file has keys: functions and dictionaries survive a flush, and
         // applications create their indexes again.
-        let has_aof_less = loaded.is_some_and(|aof| aof.is_empty || self.has_keys_only_in_rdb(aof.keyspace));
+        let has_aof_less = loaded.is_some_and(|aof| {
+            (aof.is_empty || self.has_keys_only_in_rdb(aof.keyspace)) && !self.may_have_later_flush(aof)
+        });
         match (kind, purpose) {
             (Missing, _) => Choice::Aof(kind),
             // A flush must survive a restart, but is not what an operator wants to restore.
             (Own | CopiedLater | Superseded, Purpose::Start(..)) => Choice::Aof(kind),
-            (_, Purpose::Restore(aof)) if self.has_keys_only_in_rdb(aof.keyspace) => Choice::Rdb,
+            (_, Purpose::Restore(_, aof)) if self.has_keys_only_in_rdb(aof.keyspace) => Choice::Rdb,
             (CopiedLater | Foreign | WithoutKeys | Damaged, _) if self.is_aof_recorded_as_newer(loaded) => {
                 Choice::Aof(kind)
             }
             _ if has_aof_less => Choice::Rdb,
             (Own | Superseded, _) => Choice::Aof(kind),
-            (CopiedLater | WithoutKeys | Damaged, Purpose::Restore(_)) => Choice::Aof(kind),
-            // A command line for Redis gets the file that Redis would load.
-            (_, Purpose::Start(Engine::Memory, _)) => Choice::Aof(kind),
+            (CopiedLater | WithoutKeys | Damaged, Purpose::Restore(..)) => Choice::Aof(kind),
+            _ if in_doubt == InDoubt::LoadAof => Choice::Aof(kind),
             (Foreign, Purpose::Autodetect) if self.is_rdb_valid() => Choice::Rdb,
             (Foreign, Purpose::Autodetect) => Choice::Neither(Damaged),
             _ => Choice::Neither(kind),
@@ -153,28 +172,40 @@ impl Candidates<'_> {
             && (record.is_rdb_at_close(self.rdb) || (record.usage() == AofUsage::InUse && is_from_aikv()))
     }
 
+    /// Returns true if the AOF is from Redis or Valkey, which record nothing that dates an RDB file.
+    fn is_aof_of_other_server(&self) -> bool {
+        matches!(aikv_sys::file::exists(&self.aof.with_extension(RDB_LIST_EXTENSION)), Ok(false))
+    }
+
+    /// Returns true if another server may have deleted the keys after it saved the RDB file. A rewrite leaves
+    /// no trace of deleted keys.
+    fn may_have_later_flush(&self, aof: LoadedAof<'_>) -> bool {
+        self.is_aof_of_other_server() && (aof.keyspace.has_held_keys() || self.manifest().base_seq() > 1)
+    }
+
     fn has_aof_commands(&self) -> bool {
-        let manifest = Manifest::load(self.aof).ok().flatten().unwrap_or_default();
+        let manifest = self.manifest();
         let mut incrs = manifest.incrs.iter().map(|file| self.aof.with_file_name(&file.name));
         incrs.any(|path| may_have_content(&path))
     }
 
-    fn classify_rdb(&self, loaded: Option<LoadedAof<'_>>) -> RdbKind {
+    fn classify_rdb(&self, loaded: Option<LoadedAof<'_>>, in_doubt: InDoubt) -> RdbKind {
         if !may_have_content(self.rdb) {
             return RdbKind::Missing;
         }
         let list = self.aof.with_extension(RDB_LIST_EXTENSION);
         // Each save updates the list, so the AOF's own snapshot is not the newest of these files.
-        let aof_time = self.aof_files().iter().chain([&list]).filter_map(|path| modified(path)).max();
+        let manifest = self.manifest();
+        let aof_files = manifest.files().map(|file| self.aof.with_file_name(&file.name));
+        let aof_time = aof_files.chain([list.clone()]).filter_map(|path| modified(&path)).max();
         let name = self.rdb.file_name().unwrap_or_default().to_string_lossy();
         if OwnRdbFiles::load(&list).is_own_at(self.rdb, &name) {
             let is_later = modified(self.rdb) > aof_time.map(|time| time + SAME_TIME);
             return if is_later { RdbKind::CopiedLater } else { RdbKind::Own };
         }
-        // Only AiKv writes the list. Redis saves an RDB file at shutdown, which is newer than its AOF.
-        if matches!(aikv_sys::file::exists(&list), Ok(false))
-            && (aof_time > modified(self.rdb)
-                || loaded.is_some_and(|aof| self.has_same_keys_as(aof.keyspace)))
+        // Redis saves an RDB file at shutdown. File times prove nothing, because a copy sets them.
+        if self.is_aof_of_other_server()
+            && loaded.is_some_and(|aof| self.has_same_keys_as(aof.keyspace, in_doubt))
         {
             return RdbKind::Superseded;
         }
@@ -187,12 +218,10 @@ impl Candidates<'_> {
         }
     }
 
-    fn aof_files(&self) -> Vec<PathBuf> {
-        if self.aof.extension() != Some("manifest".as_ref()) {
-            return vec![self.aof.to_owned()];
-        }
-        let manifest = Manifest::load(self.aof).ok().flatten().unwrap_or_default();
-        manifest.files().map(|file| self.aof.with_file_name(&file.name)).collect()
+    /// Returns an empty manifest for an AOF that is a single file.
+    fn manifest(&self) -> Manifest {
+        let is_manifest = self.aof.extension() == Some("manifest".as_ref());
+        is_manifest.then(|| Manifest::load(self.aof).ok()?).flatten().unwrap_or_default()
     }
 
     fn has_rdb_keys(&self) -> bool {
@@ -205,11 +234,11 @@ impl Candidates<'_> {
         matches!(verdict, Ok(RdbCheckResult::Valid))
     }
 
-    fn has_same_keys_as(&self, keyspace: &Keyspace) -> bool {
+    fn has_same_keys_as(&self, keyspace: &Keyspace, in_doubt: InDoubt) -> bool {
         let Ok(rdb) = File::open(self.rdb) else { return false };
         let mut comparison = Comparison { keyspace, now_ms: self.now_ms, db: 0, keys: 0 };
         let mut loader = RdbLoader::new(rdb, self.limits, ChecksumMode::Skip);
-        while loader.position() < MAX_COMPARED_BYTES {
+        while in_doubt == InDoubt::Refuse || loader.position() < MAX_COMPARED_BYTES {
             match loader.step(&mut comparison, 1) {
                 Ok(RdbLoadStatus::More) => {}
                 Ok(RdbLoadStatus::Done) => return comparison.keys >= keyspace.total_keys(),

@@ -1,7 +1,7 @@
 //! The data directory of a running server: the locks that keep other servers away from its files, changes of
 //! `dir` and `dbfilename`, and recovery after the directory was deleted or moved.
 //!
-//! Engine `aidb` locks the whole directory. With engine `memory`, servers may share a directory as they do in
+//! An explicit engine `aidb` locks the whole directory. Other servers may share one as they do in
 //! Redis, so each server locks only the names of its RDB file and its AOF.
 //!
 //! A rolling update starts a container while its *predecessor* still runs, on the same volume and with the
@@ -12,7 +12,7 @@ use crate::aof::manifest::{AofDir, in_use_error};
 use crate::manager::error::OptionError;
 use crate::manager::rdb::save::{remove_stale_temp_rdbs, temp_rdb_path};
 use crate::rdb::format::{MAGIC_MAX_LEN, has_rdb_signature};
-use aikv_config::{Config, Engine, LOCK_FILE};
+use aikv_config::{Config, LOCK_FILE};
 use aikv_sys::file::{self, Capability, LockAttempt, LockProbe, NameLock};
 use aikv_sys::fork::Pid;
 use aikv_sys::util::text::io_error_text;
@@ -48,15 +48,15 @@ pub struct DataLocks {
 }
 
 impl DataLocks {
-    /// Locks the directory for engine `aidb`. For engine `memory`, only checks that the directory is not
+    /// Locks the directory if the engine is set to `aidb`. Otherwise only checks that the directory is not
     /// locked. Returns false if another server holds the lock.
     ///
     /// # Errors
     /// Fails if the lock file cannot be opened or locked.
-    pub fn lock_dir(&mut self, engine: Engine) -> io::Result<bool> {
+    pub fn lock_dir(&mut self, config: &Config) -> io::Result<bool> {
         let path = Path::new(LOCK_FILE);
-        if engine != Engine::Aidb {
-            return Ok(!LockProbe::of(path).is_busy());
+        if !config.has_explicit_aidb() {
+            return Ok(!is_dir_locked());
         }
         if !self.dir.as_ref().is_some_and(|lock| file::is_at_path(lock, path)) {
             self.dir = None;
@@ -91,13 +91,16 @@ impl DataLocks {
     /// # Errors
     /// Fails if another server holds the lock.
     pub fn lock_aof(&mut self, config: &Config) -> Result<(), OptionError> {
-        let aof_dir = aof_dir_in(PathBuf::new(), config);
-        let manifest = aof_dir.manifest_path();
-        let (name, port) = (manifest.to_string_lossy(), config.identifying_port());
-        if lock_name(&mut self.aof, Path::new("."), &name, port) != LockHolder::ThisServer {
-            return Err(OptionError::AofInUse(config.dir.join(manifest)));
+        match self.try_lock_aof(config) {
+            LockHolder::ThisServer => Ok(()),
+            _ => Err(OptionError::AofInUse(aof_dir_in(config.dir.clone(), config).manifest_path())),
         }
-        Ok(())
+    }
+
+    /// Like [`DataLocks::lock_aof`], but returns the holder.
+    pub fn try_lock_aof(&mut self, config: &Config) -> LockHolder {
+        let manifest = aof_dir_in(PathBuf::new(), config).manifest_path();
+        lock_name(&mut self.aof, Path::new("."), &manifest.to_string_lossy(), config.identifying_port())
     }
 
     /// Creates the AOF directory if necessary, and takes its lock file if locks work.
@@ -124,7 +127,8 @@ impl DataLocks {
         Ok(())
     }
 
-    pub(super) fn unlock_aof(&mut self) {
+    /// Lets another server use the AOF.
+    pub fn unlock_aof(&mut self) {
         self.aof_lock_file = None;
         self.aof = None;
     }
@@ -132,13 +136,18 @@ impl DataLocks {
     /// Takes this server's locks again after the working directory has changed. The new locks apply to the
     /// new directory.
     fn relock(&mut self, config: &Config) -> Result<(), String> {
-        let has_dir = self.lock_dir(config.storage_engine).map_err(|error| io_error_text(&error))?;
+        let has_dir = self.lock_dir(config).map_err(|error| io_error_text(&error))?;
         if !has_dir || (self.rdb.is_some() && self.lock_rdb(Path::new("."), config) != LockHolder::ThisServer)
         {
             return Err("the directory is in use by another server".to_owned());
         }
         if self.aof.is_some() { self.lock_aof(config).map_err(|error| error.to_string()) } else { Ok(()) }
     }
+}
+
+/// Returns true if a server has locked the whole working directory.
+pub fn is_dir_locked() -> bool {
+    LockProbe::of(Path::new(LOCK_FILE)).is_busy()
 }
 
 /// Replaces the lock in `slot`. Keeps the old lock if another server holds the new one.
@@ -211,7 +220,7 @@ impl Persistence {
         let (dir, path) = (&config.dir, config.dir.join(&config.dbfilename));
         fs::metadata(dir)?;
         if !is_working_dir(dir) {
-            if config.storage_engine == Engine::Aidb {
+            if config.has_explicit_aidb() {
                 return Err(OptionError::FixedDir("engine aidb"));
             }
             if config.cluster_enabled {

@@ -20,6 +20,9 @@ pub enum LoadError {
     /// The manifest exists but cannot be read.
     #[error("Fatal error: can't open the AOF manifest file {0} for reading: {e}", e = describe(.1))]
     OpenManifest(PathBuf, io::Error),
+    /// The AOF has data but no manifest. The text has the next steps.
+    #[error("{0}")]
+    LostManifest(String),
     /// The RDB file cannot be opened.
     #[error("{0}: {text}", text = describe(.1))]
     OpenRdb(PathBuf, io::Error),

@@ -14,7 +14,7 @@ use aikv_db::value::EncodingLimits;
 use aikv_persistence::aof::manifest::{AofDir, Manifest};
 use aikv_persistence::aof::opened::OpenedAof;
 use aikv_persistence::manager::aof_dir_in;
-use aikv_persistence::manager::choice::{Candidates, Choice, Purpose};
+use aikv_persistence::manager::choice::{Candidates, Choice, InDoubt, Purpose};
 use aikv_persistence::progress_bar::ProgressBar;
 use aikv_sys::alloc::headroom;
 use aikv_sys::background::Background;
@@ -120,7 +120,7 @@ pub(crate) fn verify(config: &Config, backup: &Path, scratch: &Path, loss: Loss)
     let [aof, rdb] = &datasets[..] else { return save(server) };
     let (limits, now_ms) = (EncodingLimits::from_config(config), server.time.now.wall_ms);
     let candidates = Candidates { aof: aof.path(), rdb: rdb.path(), limits, now_ms };
-    match candidates.choose(Purpose::Restore(server.startup_checks().loaded_aof())) {
+    match candidates.choose(Purpose::Restore(InDoubt::of(config), server.startup_checks().loaded_aof())) {
         Choice::Aof(kind) => {
             crate::report(&format!("Not using {}, {}", name(rdb), kind.describe()));
             save(server)

@@ -174,8 +174,8 @@ spec:
             # The last quarter of the limit is for snapshots, logs and client buffers.
             - {name: AIKV_DEFAULT_MAXMEMORY, value: {{ div (mul (include "aikv.bytes" .) 3) 4 | quote }}}
             {{- end }}
+            - {name: AIKV_DEFAULT_ENGINE, value: {{ ternary "aidb" "memory" .Values.persistence.enabled }}}
             {{- if not .Values.persistence.enabled }}
-            - {name: AIKV_DEFAULT_ENGINE, value: memory}
             - {name: AIKV_DEFAULT_SAVE, value: ""}
             {{- end }}
             - {name: AIKV_METRICS_PASSWORD_FILE, value: /etc/aikv/secrets/metrics-password}

@@ -30,6 +30,7 @@ mod fsync;
 mod fsync_state;
 mod history;
 pub mod load;
+pub mod lost_manifest;
 pub mod open;
 pub mod record;
 pub mod rewrite;

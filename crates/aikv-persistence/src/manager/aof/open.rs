@@ -4,6 +4,7 @@
 use super::AofFiles;
 use super::foreign::keep_aof;
 use super::load::{AofSource, sources};
+use super::lost_manifest;
 use super::record::AofRecord;
 use crate::aof::manifest::{AofDir, BaseFormat, Manifest, ManifestLoadError, archived_path};
 use crate::aof::reader::ReplAnnotation;
@@ -40,10 +41,14 @@ impl Persistence {
     /// Reads the manifest and returns the files to load. Called once at startup if `appendonly` is set.
     ///
     /// # Errors
-    /// Fails if the manifest is unusable, a listed file is missing, or an old AOF cannot be upgraded.
+    /// Fails if the manifest is unusable or lost, a listed file is missing, or an old AOF cannot be upgraded.
     pub fn find_aof_at_startup(&mut self, ctx: &mut PersistCtx<'_>) -> Result<StartupAof, LoadError> {
         self.aof.files.set_dir(self.configured_aof_dir(ctx)?);
         self.aof.state = AofState::On;
+        remove_stale_temp_aof(self.aof.files.dir(), ctx).map_err(LoadError::StaleBackup)?;
+        if self.read_manifest()?.is_none() {
+            lost_manifest::check_no_data(self.aof.files.dir(), ctx.config, ctx.now.wall_ms)?;
+        }
         self.aof.files.set_manifest(self.load_or_init_manifest(ctx)?);
         if self.aof.files.manifest().is_empty() {
             self.upgrade_legacy_aof()?;
@@ -121,7 +126,6 @@ impl Persistence {
     /// Reads the manifest. If there is none, renames any existing AOF files so that new files cannot
     /// overwrite them, and returns an empty manifest.
     pub(crate) fn load_or_init_manifest(&self, ctx: &PersistCtx<'_>) -> Result<Manifest, LoadError> {
-        remove_stale_temp_aof(self.aof.files.dir(), ctx).map_err(LoadError::StaleBackup)?;
         if let Some(manifest) = self.read_manifest()? {
             return Ok(manifest);
         }
@@ -209,6 +213,7 @@ impl Persistence {
             // Store the list of the server's own RDB files before the manifest. Otherwise, after a crash
             // between the two steps, the next start would treat the RDB file as foreign.
             self.store_own_rdb_files(ctx);
+            self.record_new_aof();
             file::remove_if_exists(&self.aof.files.dir().broken_marker());
             self.create_first_base(ctx).map_err(failed)?;
         } else if let Err(error) = self.keep_orphans(ctx) {

@@ -75,6 +75,11 @@ impl AofRecord {
         self.usage
     }
 
+    /// Returns false if no server has got as far as appending to the AOF.
+    pub(super) fn was_opened(self) -> bool {
+        self.run_id.is_some()
+    }
+
     pub(crate) fn has_held_keys(self) -> bool {
         self.has_held_keys
     }
@@ -125,6 +130,16 @@ impl Persistence {
             self.aof.record.has_held_keys |= ctx.keyspace.has_held_keys();
             self.store_aof_record(self.aof.record, self.aof.files.dir().rdb_list_path());
         }
+    }
+
+    /// Returns true from `CONFIG SET appendonly no` until the AOF is complete again.
+    pub(crate) fn was_aof_turned_off(&self) -> bool {
+        self.aof.record.usage == AofUsage::TurnedOff
+    }
+
+    /// Drops the record of an AOF that was moved aside, before a start creates the next one.
+    pub(super) fn record_new_aof(&mut self) {
+        self.store_aof_record(AofRecord::default(), self.aof.files.dir().rdb_list_path());
     }
 
     /// Ends the use of the AOF, which must be flushed, and records the RDB file that is present.

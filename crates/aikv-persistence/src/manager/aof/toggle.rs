@@ -3,7 +3,6 @@
 use crate::manager::AofState;
 use crate::manager::error::OptionError;
 use crate::manager::{PersistCtx, Persistence};
-use aikv_config::Engine;
 use aikv_sys::log;
 
 impl Persistence {
@@ -20,7 +19,7 @@ impl Persistence {
                 self.record_aof_in_use(ctx);
                 Ok(())
             }
-            (false, _) if ctx.config.storage_engine == Engine::Aidb => Err(OptionError::AofRequired),
+            (false, _) if ctx.config.has_explicit_aidb() => Err(OptionError::AofRequired),
             (false, AofState::On | AofState::WaitRewrite) => {
                 self.stop_aof(ctx);
                 self.record_aof_turned_off();

@@ -124,6 +124,15 @@ impl OwnRdbFiles {
         file::is_file(path).unwrap_or(false) && Fingerprint::of(path).is_ok_and(is_listed)
     }
 
+    /// Returns true if the list has files, and the existing file `name` is none of them by name or content.
+    /// The AOF then belongs to a server with another `dbfilename`.
+    pub fn is_unrelated_to(&self, name: &str) -> bool {
+        let Ok(fingerprint) = Fingerprint::of(Path::new(name)) else { return false };
+        let found = OwnFile::new(name, fingerprint);
+        let is_related = |file: &OwnFile| file.name == found.name || file.fingerprint == fingerprint;
+        !self.files.is_empty() && !self.files.iter().any(is_related)
+    }
+
     /// Returns true if the file `name` in the working directory has content that the server did not load or
     /// write.
     pub fn is_foreign(&self, name: &str) -> bool {
@@ -342,14 +351,15 @@ impl Persistence {
     /// `store_rdb_list_at`, and other servers use the AOF directory. A list in the AOF directory declares
     /// that the AOF is at least as new as the listed RDB files. This function therefore returns `None` while
     /// the AOF on disk may be older than a new RDB file. A full resync is an exception, because a replica can
-    /// safely restart from either file. Under the engine `aidb`, the AOF is older at no other time.
+    /// safely restart from either file. Under `aidb`, an AOF is otherwise older only if it was turned off.
     fn rdb_list_path(&self, ctx: &PersistCtx<'_>) -> Option<PathBuf> {
         // An empty AOF must not supersede the received file.
         let is_resync = self.rdb.is_reloading()
             && ctx.keyspace.total_keys() > 0
             && file::exists(&self.aof.files().dir().manifest_path()).unwrap_or(false);
-        let is_current =
-            self.aof.state() == AofState::On || is_resync || ctx.config.storage_engine == Engine::Aidb;
+        let is_current = self.aof.state() == AofState::On
+            || is_resync
+            || (ctx.config.storage_engine == Engine::Aidb && !self.was_aof_turned_off());
         let in_aof_dir =
             (ctx.config.appendonly && is_current).then(|| self.aof.files().dir().rdb_list_path());
         self.rdb.node_list_path.clone().or(in_aof_dir)

@@ -1,0 +1,88 @@
+//! Decides whose defaults apply. AiKv's own defaults are safe. The names `redis-server` and `valkey-server`,
+//! and a file in Redis' syntax, give Redis' defaults. An explicit setting wins over both.
+//!
+//! The option table, and so `Config::default`, has Redis' defaults. [`AIKV_DEFAULTS`] lists the differences.
+//! Behavior that has no option depends on [`Config::defaults`].
+
+use crate::setting::Occurrence;
+use crate::spec::OptionSpec;
+use crate::{Config, Engine, lookup};
+
+/// The options whose default under [`Defaults::Aikv`] differs from the one in the option table.
+const AIKV_DEFAULTS: &[(&str, &str)] = &[("appendfsync", "always")];
+
+/// The source of the values of the options that are not set.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Defaults {
+    /// The safe values.
+    Aikv,
+    /// The values of Redis, for a server that replaces it.
+    Redis,
+}
+
+impl Config {
+    /// Gives each option that is not `is_given` its value under [`Config::defaults`].
+    pub(crate) fn apply_defaults(&mut self, is_given: impl Fn(&str) -> bool) {
+        if self.defaults == Defaults::Aikv {
+            for (name, value) in AIKV_DEFAULTS.iter().filter(|(name, _)| !is_given(name)) {
+                let option = lookup(name.as_bytes()).expect("a default belongs to an option");
+                (option.set)(self, &[value.as_bytes()], Occurrence::First).expect("a default is valid");
+            }
+        }
+        self.sources.is_engine_derived = !is_given("storage-engine");
+        if !is_given("appendonly") {
+            self.appendonly = self.has_aof_by_default();
+        }
+        self.derive_engine();
+    }
+
+    /// Returns true if these settings turn the AOF on, unless `appendonly` is set.
+    fn has_aof_by_default(&self) -> bool {
+        let is_aidb_by_default =
+            self.defaults == Defaults::Aikv && self.sources.is_engine_derived && !self.save.is_empty();
+        is_aidb_by_default || self.has_explicit_aidb()
+    }
+
+    /// An engine that is not set follows `appendonly`, and so is the same after CONFIG REWRITE and a restart.
+    pub(crate) fn derive_engine(&mut self) {
+        if self.sources.is_engine_derived {
+            let is_aidb = self.defaults == Defaults::Aikv && self.appendonly;
+            self.storage_engine = if is_aidb { Engine::Aidb } else { Engine::Memory };
+        }
+    }
+
+    /// Turns the AOF on, because `aof-autodetect` has found one.
+    pub fn continue_aof(&mut self) {
+        self.appendonly = true;
+        self.derive_engine();
+    }
+
+    /// Returns true if the engine is set to `aidb`. Only then does the server lock its whole directory, and
+    /// refuse to turn the AOF off.
+    pub fn has_explicit_aidb(&self) -> bool {
+        self.storage_engine == Engine::Aidb && !self.sources.is_engine_derived
+    }
+
+    /// Returns true if no setting turns the AOF on or off.
+    pub fn is_aof_unset(&self) -> bool {
+        !self.sources.is_appendonly_explicit && !self.has_explicit_aidb()
+    }
+
+    /// Returns true if a start without a line for `option` would behave as this configuration does.
+    pub(crate) fn is_implied(&self, option: &OptionSpec) -> bool {
+        match option.name {
+            "appendonly" => {
+                !self.sources.is_appendonly_explicit && self.appendonly == self.has_aof_by_default()
+            }
+            "storage-engine" if self.defaults == Defaults::Aikv => self.sources.is_engine_derived,
+            _ => (option.is_equal)(self, &self.without_settings()),
+        }
+    }
+
+    /// Returns the configuration of a server with these `defaults` and no settings.
+    pub fn with_defaults(defaults: Defaults) -> Config {
+        let mut config = Config { defaults, ..Config::default() };
+        config.apply_defaults(|_| false);
+        config
+    }
+}
