@@ -122,6 +122,19 @@ fn standalone_data_files_in(dir: &Path, config: &Config) -> Vec<PathBuf> {
     found
 }
 
+/// Returns the data files that belong to `port`: by their directory, or else by the names that a server gets
+/// when it shares its directory with another one.
+fn standalone_data_files_of_port(config: &Config, port: u16) -> Vec<PathBuf> {
+    if let Some(dir) = config.dir_for_port(port) {
+        return standalone_data_files_in(&dir, config);
+    }
+    let stem = format!("{}-port{port}", config.dbfilename.strip_suffix(".rdb").unwrap_or(&config.dbfilename));
+    let mut renamed = config.clone();
+    renamed.dbfilename = format!("{stem}.rdb");
+    renamed.appenddirname = format!("{}-{stem}", config.appenddirname);
+    standalone_data_files_in(&config.dir, &renamed)
+}
+
 /// Checks the data of a standalone server whose port has become this node's service port. The clients of that
 /// port expect that data.
 ///
@@ -130,8 +143,7 @@ fn standalone_data_files_in(dir: &Path, config: &Config) -> Vec<PathBuf> {
 pub(crate) fn check_files_of_service_ports(config: &Config) -> Result<(), String> {
     let dir = config.dir.display();
     for port in [config.service_port, config.service_tls_port].into_iter().filter(|port| *port != 0) {
-        let Some(old_dir) = config.dir_for_port(port) else { continue };
-        let files = standalone_data_files_in(&old_dir, config);
+        let files = standalone_data_files_of_port(config, port);
         if !files.is_empty()
             && standalone_data_files(config).is_empty()
             && node_file::find_node_dirs().map_err(|error| format!("{dir}: {error}"))?.is_empty()

@@ -560,3 +560,14 @@ fn new_node_does_not_serve_the_port_of_a_standalone_server_without_its_data() {
         let _moved_aside = fs::remove_file(&own_rdb);
     }
 }
+
+#[test]
+fn new_node_finds_the_rdb_file_of_its_service_port_in_a_shared_directory() {
+    let (fleet, old_port) = (Fleet::new(1, &[]), free_port().to_string());
+    fleet.write_rdb_file(0, "key");
+    let name = format!("dump-port{old_port}.rdb");
+    fs::rename(fleet.dir(0).join("dump.rdb"), fleet.dir(0).join(&name)).unwrap();
+    let options = ["--cluster-enabled", "yes", "--cluster-mode", "ha", "--service-port", &old_port];
+    let error = fleet.startup_error(&options);
+    assert!(error.contains("would serve port") && error.contains(&name), "{error}");
+}
