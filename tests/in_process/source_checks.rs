@@ -23,7 +23,14 @@ const MAX_DIRECTORY_FILES: usize = 20;
 const SOURCE_ROOTS: &[&str] = &["src", "crates"];
 
 /// The directories whose contents are not under version control.
-const SKIPPED: &[&str] = &[".git", "data", "packaging/compose/secrets", "target", "tests/fuzz/guided/target"];
+const SKIPPED: &[&str] = &[
+    ".git",
+    "data",
+    "packaging/compose/secrets",
+    "target",
+    "tests/fixtures/stored",
+    "tests/fuzz/guided/target",
+];
 
 pub(crate) struct File {
     /// The path relative to the repository root.

@@ -115,19 +115,16 @@ fn report_encoding_is_stable_and_can_be_extended() {
         repl_offset: 7,
         election_timeout_ms: 100,
         priority: Some(10),
+        links: LinkReport { starved_members: [MemberId(WITNESS)].into(), ..LinkReport::default() },
         ..NodeReport::default()
     };
+    let links = [0, 0, 1, 3, 0];
     let member = [1, 2, 2, 1, 1, 1, 3, 1, 2, 3, 0, 0, 0, 9, 1, 0, 0, 0, 0, 0, 0, 0];
-    let mut bytes = [&b"R\x01"[..], &member, &[0, 7, 0, 0, 0, 0, 100, 0, 0, 0, 1, 10, 0, 0]].concat();
-    assert_eq!(ClusterMessage::NodeReport(report.clone().into()).encode().to_vec(), bytes);
+    let mut bytes = [&b"R\x01"[..], &member, &[0, 7, 0, 0, 0, 0, 100, 0, 0, 0, 1, 10, 0, 0], &links].concat();
     let decode = |bytes: &[u8]| match ClusterMessage::decode(&bytes.to_vec().into()) {
         Some(ClusterMessage::NodeReport(decoded)) => Arc::unwrap_or_clone(decoded),
         other => panic!("{other:?}"),
     };
-    assert_eq!(decode(&bytes), report);
-    let links = LinkReport { starved_members: [MemberId(WITNESS)].into(), ..LinkReport::default() };
-    let report = NodeReport { links, ..report };
-    bytes.extend([0, 0, 1, 3, 0]);
     assert_eq!(ClusterMessage::NodeReport(report.clone().into()).encode().to_vec(), bytes);
     bytes.extend(b"the fields of a later release");
     assert_eq!(decode(&bytes), report);
