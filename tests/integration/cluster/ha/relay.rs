@@ -229,7 +229,7 @@ fn relay(service: &ServiceCluster, index: usize, secret: &str, client_addr: &str
     let words: Vec<&str> = line.split(' ').collect();
     let tag =
         hmac_sha256_hex(secret.as_bytes(), format!("dial nonce {} relay {}", words[2], words[1]).as_bytes());
-    let rest = r#""laddr":"","is_tls":false,"common_names":[],"uris":[],"marker":"m""#;
+    let rest = r#""laddr":"","is_tls":false,"common_names":[],"uris":[],"marker":"m","drops":0"#;
     let frame = format!(r#"R{{"addr":"{client_addr}",{rest}}}"#);
     let mut client = Client::new(stream);
     client.send_raw(&[tag.as_bytes(), b"\n", &(frame.len() as u32).to_le_bytes(), frame.as_bytes()].concat());
