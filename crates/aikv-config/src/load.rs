@@ -643,8 +643,7 @@ mod tests {
         let mut one = loaded(&[("a.toml", toml)], &["--config", "a.toml"]);
         let mut other = loaded(&[("a.conf", conf)], &["a.conf"]);
         assert_eq!(one.renamed_commands, [("FLUSHALL".to_owned(), String::new())]);
-        one.config_file = None;
-        other.config_file = None;
+        (one.config_file, other.config_file) = (None, None);
         one.start_dir = Default::default();
         other.start_dir = Default::default();
         other.sources = one.sources.clone();
