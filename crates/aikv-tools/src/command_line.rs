@@ -79,7 +79,11 @@ impl ServerName {
             let is_bare_ipv6 = is_ipv6(text) && Address::parse(text).is_none_or(|it| !is_ipv6(&it.host));
             let has_no_port = is_bare_ipv6 || text.ends_with(']') || !text.contains(':');
             let text = if has_no_port { format!("{text}:{DEFAULT_PORT}") } else { text.to_owned() };
-            let address = Address::parse(&text).filter(|address| !address.host.is_empty())?;
+            let address = Address::parse(&text)?;
+            // Without a scheme, `PASSWORD@HOST` would be looked up, and shown, as a host name.
+            if address.host.is_empty() || address.host.contains('@') {
+                return None;
+            }
             return Some(ServerName { address, user: None, password: None, uses_tls: false });
         }
         // The tools work on all databases, and must not seem to honor a choice.
@@ -118,6 +122,8 @@ pub(super) struct AccessOptions {
     pub user: &'static str,
     pub password: &'static str,
     pub password_variable: &'static str,
+    /// True if `REDISCLI_AUTH` and its file are meant for this server.
+    pub uses_default_password: bool,
     pub cacert: &'static str,
     pub cert: &'static str,
     pub key: &'static str,
@@ -130,6 +136,7 @@ const COMMON: AccessOptions = AccessOptions {
     user: "user",
     password: "pass",
     password_variable: "REDISCLI_AUTH",
+    uses_default_password: true,
     cacert: "cacert",
     cert: "cert",
     key: "key",
@@ -161,14 +168,11 @@ impl AccessOptions {
             ))
         })?;
         let value = |name: &str| matches.get_one::<String>(name).cloned();
-        let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
-        let password = value(self.password).or(name.password).or_else(|| value(COMMON.password));
-        let password = password
-            .or_else(|| variable(self.password_variable))
-            .or_else(|| variable(COMMON.password_variable));
-        let password = match (password, variable("REDISCLI_AUTH_FILE")) {
-            (None, Some(path)) => Some(read_password(&path)?),
-            (password, _) => password,
+        let own_password =
+            value(self.password).or(name.password).or_else(|| variable(self.password_variable));
+        let password = match own_password.or_else(|| value(COMMON.password)) {
+            None if self.uses_default_password => default_password()?,
+            password => password,
         };
         let user = value(self.user).or(name.user).or_else(|| value(COMMON.user));
         let login = match (user, password.filter(|password| !password.is_empty())) {
@@ -192,9 +196,26 @@ impl AccessOptions {
             } else {
                 AddressKind::Internal
             };
-        let access =
-            Access { login, tls, address_kind, password_option: self.password, tls_option: self.cacert };
+        let access = Access {
+            login,
+            tls,
+            address_kind,
+            password_option: self.password,
+            password_variable: self.password_variable,
+            tls_option: self.cacert,
+        };
         Ok(Endpoint { address: name.address, access })
+    }
+}
+
+fn variable(name: &str) -> Option<String> {
+    std::env::var(name).ok().filter(|value| !value.is_empty())
+}
+
+fn default_password() -> ToolResult<Option<String>> {
+    match (variable(COMMON.password_variable), variable("REDISCLI_AUTH_FILE")) {
+        (None, Some(path)) => read_password(&path).map(Some),
+        (password, _) => Ok(password),
     }
 }
 
@@ -228,8 +249,8 @@ mod tests {
             assert_eq!(format!("{address} {user:?} {password:?} {uses_tls}"), expected);
         }
         assert_eq!(
-            ["", "db:x", "redis://db/3", "redis://", "s3://db"].map(ServerName::parse),
-            [const { None }; 5]
+            ["", "db:x", "redis://db/3", "redis://", "s3://db", "secret@db"].map(ServerName::parse),
+            [const { None }; 6]
         );
     }
 }

@@ -5,11 +5,11 @@ use aikv::MigrateTransport;
 use aikv::dial;
 use aikv_db::resp::push_request;
 use aikv_sys::util::num;
-use aikv_sys::util::text::host_and_port;
+use aikv_sys::util::text::{host_and_port, without_echoed_args};
 use aikv_tls::{TlsContext, describe_error};
 use std::fmt;
 use std::io::{self, BufRead, BufReader, ErrorKind, Read};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::time::Duration;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -32,6 +32,18 @@ impl Address {
     pub(super) fn is_local(&self) -> bool {
         self.host == "localhost"
             || self.host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback() || ip.is_unspecified())
+    }
+
+    /// Returns true if one of `others` is this address, under any name.
+    fn is_among(&self, others: &[Address]) -> bool {
+        let resolve = |address: &Address| -> Vec<SocketAddr> {
+            (address.host.as_str(), address.port).to_socket_addrs().into_iter().flatten().collect()
+        };
+        let mut candidates = others.iter().filter(|other| other.port == self.port);
+        others.contains(self) || {
+            let own = resolve(self);
+            candidates.any(|other| resolve(other).iter().any(|found| own.contains(found)))
+        }
     }
 
     /// Parses `HOST:PORT`. An IPv6 address may be in brackets.
@@ -63,9 +75,11 @@ pub(super) struct Access {
     /// The arguments of AUTH: none, a password, or a user name and a password.
     pub login: Vec<String>,
     pub tls: Option<TlsContext>,
+    /// The kind that the options select. [`Connection::address_kind`] has the last word.
     pub address_kind: AddressKind,
-    /// The names of the command line options for the password and for TLS, for use in error messages.
+    /// The names of the options and the variable for the password and for TLS, for use in error messages.
     pub password_option: &'static str,
+    pub password_variable: &'static str,
     pub tls_option: &'static str,
 }
 
@@ -135,7 +149,7 @@ impl Value {
         let number = || num::parse_i64(&line).ok_or_else(invalid_data);
         Ok(match kind {
             b'+' => Value::Bytes(line),
-            b'-' => Value::Error(String::from_utf8_lossy(&line).into_owned()),
+            b'-' => Value::Error(without_echoed_args(&String::from_utf8_lossy(&line)).to_owned()),
             b':' => Value::Int(number()?),
             b'$' | b'*' if number()? < 0 => Value::Nil,
             b'$' => {
@@ -252,13 +266,13 @@ impl Connection {
         let address = self.address.clone();
         let mut greeting: Vec<&[u8]> = vec![if access.login.is_empty() { b"PING" } else { b"AUTH" }];
         greeting.extend(access.login.iter().map(String::as_bytes));
-        let Access { password_option, tls_option, .. } = access;
+        let Access { password_option, password_variable, tls_option, .. } = access;
         match self.try_call(&greeting) {
             // As in redis-cli: REDISCLI_AUTH or `-a` may be meant for another server.
             Ok(Value::Error(error)) if error.contains("without any password configured") => Ok(()),
             Ok(Value::Error(error)) if DENIALS.iter().any(|code| error.starts_with(code)) => {
                 Err(GreetingError::Denied(format!(
-                    "{address}: {error} Check --{password_option} or REDISCLI_AUTH"
+                    "{address}: {error} Check --{password_option} or {password_variable}"
                 )))
             }
             Ok(Value::Error(error)) => {
@@ -278,8 +292,13 @@ impl Connection {
         &self.address
     }
 
-    pub(super) fn address_kind(&self) -> AddressKind {
-        self.address_kind
+    /// Returns the kind of address at which to reach the other nodes: the kind by which this server was
+    /// reached. `listed` returns the addresses of one kind, as this server lists them.
+    pub(super) fn address_kind(&self, listed: impl Fn(AddressKind) -> Vec<Address>) -> AddressKind {
+        let (internal, client) = (listed(AddressKind::Internal), listed(AddressKind::Client));
+        let is_client_address =
+            internal != client && !self.address.is_among(&internal) && self.address.is_among(&client);
+        if is_client_address { AddressKind::Client } else { self.address_kind }
     }
 
     fn describe(&self, error: &io::Error) -> String {

@@ -173,6 +173,8 @@ fn check_not_command(line: &CommandLine, first: &str) -> Result<(), String> {
         _ => nearest(first, command_names(), MAX_TYPO_EDITS),
     };
     let advice = intended.map(|command| format!(" Did you mean aikv {command}?")).unwrap_or_default();
+    // A word such as `requirepass=SECRET` lacks its dashes.
+    let first = first.split_inclusive('=').next().unwrap_or_default();
     Err(format!("'{first}' is neither a command nor a configuration file.{advice}"))
 }
 

@@ -18,6 +18,7 @@ const SOURCE: AccessOptions = AccessOptions {
     user: "from-user",
     password: "from-password",
     password_variable: "IMPORT_FROM_PASSWORD",
+    uses_default_password: false,
     cacert: "from-cacert",
     cert: "from-cert",
     key: "from-key",
@@ -29,6 +30,7 @@ const TARGET: AccessOptions = AccessOptions {
     user: "to-user",
     password: "to-password",
     password_variable: "IMPORT_TO_PASSWORD",
+    uses_default_password: true,
     cacert: "to-cacert",
     cert: "to-cert",
     key: "to-key",
@@ -37,6 +39,7 @@ const TARGET: AccessOptions = AccessOptions {
 
 const AFTER_HELP: &str = "\
 The connection options apply to both sides, unless a side has its own.
+REDISCLI_AUTH and REDISCLI_AUTH_FILE apply only to the target.
 
 Examples:
   aikv import dump.rdb --to localhost

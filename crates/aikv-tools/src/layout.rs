@@ -208,10 +208,10 @@ impl Layout {
                 open_slot,
             });
         }
-        let nodes = fetch_nodes(connection, &info)?;
+        let (nodes, kind) = fetch_nodes(connection, &info)?;
         let open = nodes.split_whitespace().find_map(|word| word.strip_prefix('['));
         let open_slot = open.and_then(|open| open.split('-').next()).map(str::to_owned);
-        let (kind, lines) = (connection.address_kind(), nodes.lines());
+        let lines = nodes.lines();
         let nodes: Vec<_> = lines.clone().filter_map(|line| Node::parse(line, kind)).collect();
         // The dialed address is known to work, whereas a Redis node may not know its own. In front of several
         // shards, however, it can be a load balancer, whose next connection would reach another shard.
@@ -266,14 +266,19 @@ pub(super) fn is_ha_mode(connection: &mut Connection, info: &Info) -> ToolResult
     Ok(!Info(connection.call(&[b"INFO", b"raft"])?.into_text()).field("raft_node_id").is_empty())
 }
 
-/// Returns the reply of CLUSTER NODES. Only AiKv knows the argument INTERNAL.
-fn fetch_nodes(connection: &mut Connection, info: &Info) -> ToolResult<String> {
-    let reply = if connection.address_kind() == AddressKind::Internal && info.is_aikv() {
-        connection.call(&[b"CLUSTER", b"NODES", b"INTERNAL"])?
+/// Returns the reply of CLUSTER NODES, and the kind of its addresses. Only AiKv knows the argument INTERNAL.
+fn fetch_nodes(connection: &mut Connection, info: &Info) -> ToolResult<(String, AddressKind)> {
+    let for_clients = connection.call(&[b"CLUSTER", b"NODES"])?.into_text();
+    let internal = if info.is_aikv() {
+        connection.call(&[b"CLUSTER", b"NODES", b"INTERNAL"])?.into_text()
     } else {
-        connection.call(&[b"CLUSTER", b"NODES"])?
+        for_clients.clone()
     };
-    Ok(reply.into_text())
+    let reply_for = |kind| if kind == AddressKind::Client { &for_clients } else { &internal };
+    let kind = connection.address_kind(|kind| {
+        reply_for(kind).lines().filter_map(|line| Some(Node::parse(line, kind)?.address)).collect()
+    });
+    Ok((reply_for(kind).clone(), kind))
 }
 
 /// Parses `IP:PORT@CLUSTER_PORT[,HOSTNAME[,...]]`.

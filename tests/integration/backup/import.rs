@@ -28,6 +28,25 @@ fn password_of_the_target_changes_only_on_request() {
 }
 
 #[test]
+fn source_does_not_get_the_password_of_the_target() {
+    let (shell, source, target) = (Shell::new(), start(""), start(""));
+    send(&source, "SET key value");
+    for server in [&source, &target] {
+        send(server, "CONFIG SET requirepass shared");
+    }
+    let import = format!("aikv import 127.0.0.1:{} --to 127.0.0.1:{}", source.port, target.port);
+    shell.run("echo shared > password");
+    for variable in ["REDISCLI_AUTH=shared", "REDISCLI_AUTH_FILE=password"] {
+        shell.fails(
+            &format!("{variable} {import}"),
+            "NOAUTH Authentication required. Check --from-password or IMPORT_FROM_PASSWORD",
+        );
+    }
+    shell.fails(&format!("IMPORT_FROM_PASSWORD=wrong {import} -a shared"), "WRONGPASS");
+    shell.run(&format!("REDISCLI_AUTH=shared IMPORT_FROM_PASSWORD=shared {import}"));
+}
+
+#[test]
 fn import_into_its_own_source_is_refused_under_any_name() {
     let (shell, server) = (Shell::new(), start(""));
     let import = format!("aikv import localhost:{0} --to 127.0.0.1:{0} --replace", server.port);

@@ -6,6 +6,7 @@ use crate::{AIKV, start};
 use aikv_testkit::port::free_port;
 use aikv_testkit::wait_until;
 use std::io::{BufRead, BufReader};
+use std::net::TcpListener;
 use std::process::{Command, Stdio};
 
 fn command(port: u16, args: &str) -> Command {
@@ -102,4 +103,32 @@ fn shards_are_summed_and_a_node_out_of_reach_is_labeled() {
     cluster.run_ok(1, &format!("CONFIG SET cluster-announce-client-port {}", free_port()));
     wait_until("the problem", || status(port, "--client-addresses").contains("DEGRADED"));
     assert_status(port, "--client-addresses", 1, "this primary does not reply");
+}
+
+#[test]
+fn tools_that_are_given_a_client_address_use_no_internal_one() {
+    let cluster = Cluster::with_replicas(2);
+    // Stands for the network in which the internal addresses belong to strangers.
+    let strangers = cluster.nodes.iter().map(|_| TcpListener::bind("127.0.0.1:0").unwrap());
+    let strangers = Vec::from_iter(strangers);
+    for (index, (node, stranger)) in cluster.nodes.iter().zip(&strangers).enumerate() {
+        stranger.set_nonblocking(true).unwrap();
+        let (internal, client) = (stranger.local_addr().unwrap().port(), node.port);
+        cluster.run_ok(
+            index,
+            &format!("CONFIG SET cluster-announce-port {internal} cluster-announce-client-port {client}"),
+        );
+        wait_until("the addresses", || {
+            (0..cluster.nodes.len()).all(|other| {
+                let lists = |request, port| text(cluster.run(other, request)).contains(&format!(":{port}@"));
+                lists("CLUSTER NODES INTERNAL", internal) && lists("CLUSTER NODES", client)
+            })
+        });
+    }
+    let (dir, seed) = (tempfile::TempDir::new().unwrap(), format!("localhost:{}", cluster.nodes[0].port));
+    for args in [&["status", &seed, "--wait", "100"][..], &["backup", &seed, "--to", "."]] {
+        let output = Command::new(AIKV).args(args).current_dir(&dir).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+    }
+    assert!(strangers.iter().all(|stranger| stranger.accept().is_err()));
 }

@@ -41,6 +41,11 @@ pub fn edit_distance(one: &str, other: &str, transposition: Transposition) -> us
     rows[one.len()][other.len()]
 }
 
+/// Cuts the arguments from the error reply to an unknown command. They can be a password, a key or a value.
+pub fn without_echoed_args(error: &str) -> &str {
+    error.split_once(", with args beginning with:").map_or(error, |(start, _)| start)
+}
+
 /// Returns the known name closest to a mistyped one, for a "did you mean" hint. Returns `None` if no
 /// candidate is within `max_edits`. Ties go to the name that sorts first.
 pub fn nearest(name: &str, known: impl Iterator<Item = String>, max_edits: usize) -> Option<String> {

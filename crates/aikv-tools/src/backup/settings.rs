@@ -75,7 +75,7 @@ fn fetch_users_of_all_nodes(seed: &mut Connection, access: &Access) -> Vec<Vec<u
     let fetch = |member: &groups::Member| {
         fetch_users(&mut Connection::open(&Address::parse(&member.address)?, access).ok()?).ok()
     };
-    let groups = groups::parse(&view.into_text(), access.address_kind);
+    let groups = groups::parse_reply_of(seed, &view.into_text());
     groups.iter().flat_map(groups::Group::data_members).map(|it| fetch(it).unwrap_or_default()).collect()
 }
 

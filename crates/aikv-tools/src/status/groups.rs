@@ -1,6 +1,6 @@
 //! Parses the reply of CLUSTER RAFT, which is one node's view of all Raft groups.
 
-use crate::connection::AddressKind;
+use crate::connection::{Address, AddressKind, Connection};
 
 pub(crate) struct Group {
     /// The ID of the shard, or `metadata`.
@@ -52,8 +52,17 @@ impl Group {
     }
 }
 
+/// Parses the reply of `server`, with the kind of address by which that server was reached.
+pub(crate) fn parse_reply_of(server: &Connection, reply: &str) -> Vec<Group> {
+    let listed = |kind| {
+        let members = parse(reply, kind).into_iter().flat_map(|group| group.members);
+        members.filter_map(|member| Address::parse(&member.address)).collect()
+    };
+    parse(reply, server.address_kind(listed))
+}
+
 /// Skips the lines about versions and risks.
-pub(crate) fn parse(reply: &str, kind: AddressKind) -> Vec<Group> {
+pub(super) fn parse(reply: &str, kind: AddressKind) -> Vec<Group> {
     let mut groups: Vec<Group> = Vec::new();
     for line in reply.lines().take_while(|line| line.starts_with("group=") || line.starts_with(' ')) {
         match (groups.last_mut(), line.strip_prefix("  waiting for ")) {
@@ -72,8 +81,8 @@ pub(crate) fn parse(reply: &str, kind: AddressKind) -> Vec<Group> {
 }
 
 /// Returns the address and the role of each node, with the leaders of the shards last.
-pub(crate) fn list_leaders_last(reply: &str, kind: AddressKind) -> Vec<String> {
-    let groups = parse(reply, kind);
+pub(crate) fn list_leaders_last(server: &Connection, reply: &str) -> Vec<String> {
+    let groups = parse_reply_of(server, reply);
     let mut members: Vec<_> = groups.iter().flat_map(Group::data_members).collect();
     members.sort_by_key(|member| member.role.as_deref() == Some("leader"));
     let describe =

@@ -65,7 +65,8 @@ impl Survey {
         }
         let (own_id, mut groups) = (info.field("raft_node_id"), Vec::new());
         if !own_id.is_empty() {
-            groups = groups::parse(&call(&mut server, &[b"CLUSTER", b"RAFT"])?, access.address_kind);
+            let view = call(&mut server, &[b"CLUSTER", b"RAFT"])?;
+            groups = groups::parse_reply_of(&server, &view);
             if groups.is_empty() {
                 let reason = info.field("health_reason");
                 return Err(SurveyError::Temporary(format!("{address} is starting: {reason}")));

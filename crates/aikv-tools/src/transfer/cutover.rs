@@ -41,7 +41,7 @@ impl Paused {
         }
         // Redis lacks the command, and an ACL may deny it. The rule holds without the names.
         let view = self.connection.call(&[b"CLUSTER", b"RAFT"]).map(Value::into_text).unwrap_or_default();
-        let nodes = groups::list_leaders_last(&view, self.connection.address_kind());
+        let nodes = groups::list_leaders_last(&self.connection, &view);
         Some([vec![RULE.to_owned()], nodes].concat().join("\n       "))
     }
 }
