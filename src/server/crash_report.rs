@@ -34,7 +34,7 @@ pub(super) fn refresh_info(server: &mut Server) {
 pub(super) fn client_activity(client: &Client) -> impl Fn(&Report) + Sync + use<> {
     let (id, previous) = (client.id, client.last_command);
     let addr = Excerpt::new(client.conn.addr.as_bytes());
-    let name = Excerpt::new(&client.info.name);
+    let name = Excerpt::new(if crash::is_user_data_hidden() { &[] } else { &client.info.name });
     let user = Excerpt::new(client.user().map_or(&[], |user| &user.name));
     move |report| {
         let previous = previous.map_or("NULL", |command| command.spec.name);

@@ -31,7 +31,8 @@ impl Server {
     /// Creates a server with empty databases. `seed` makes its random choices reproducible.
     ///
     /// # Errors
-    /// Returns a message if a `rename-command` directive or an ACL user definition is invalid.
+    /// Returns a message if a `rename-command` directive or an ACL user definition is invalid, or if a
+    /// mistake in the environment has left the default user without a password.
     pub fn new(config: Config, clock: Clock, seed: u64, background: Background) -> Result<Server, String> {
         let (table, handlers) = registry::build_table(&config)?;
         let access = AccessClock::new(AccessPolicy::from_config(&config), clock.wall_ms());
@@ -94,6 +95,14 @@ impl Server {
         self.env.process.started_unix = self.time.now.unix();
         self.apply_all();
         self.with_users(|users| users.load_users())?;
+        if let Some(mistake) = &self.config.sources.ignored_password
+            && !self.acl.must_authenticate()
+        {
+            return Err(format!(
+                "Refusing to start without a password, because of the environment variable {mistake}\n\
+                 Set AIKV_REQUIREPASS to a password, or unset that variable to run without one"
+            ));
+        }
         self.cluster.options_mut().set_configured(&self.config);
         // The limits for unauthenticated clients depend on the default user.
         self.refresh_derived_state();

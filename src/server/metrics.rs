@@ -47,7 +47,7 @@ impl Server {
             self.config.port != 0 || self.env.process.port != 0 || self.config.service_port != 0;
         let access = HttpAccess {
             password: self.config.metrics_password.clone(),
-            protected: self.config.protected_mode,
+            protected: self.config.protected_mode || self.acl.must_authenticate(),
             show_keys: (has_plain_port && is_dataset_public(&self.acl, &self.table))
                 || !self.config.metrics_password.is_empty(),
         };

@@ -3,7 +3,7 @@
 
 use super::{StartupError, detect_aof, shared_dir};
 use crate::net::probe_listeners;
-use aikv_config::{Config, LOCK_FILE};
+use aikv_config::{Config, KEPT_DIR_PREFIX, LOCK_FILE};
 use aikv_persistence::manager::aof_dir_in;
 use aikv_persistence::manager::data_dir::{DataLocks, LockHolder, check_writable, is_dir_locked};
 use aikv_sys::util::text::error_with_hint;
@@ -52,6 +52,26 @@ pub(super) fn lock_for_server(config: &mut Config) -> Result<DataLocks, StartupE
     }
     check_can_save(config)?;
     Ok(locks)
+}
+
+/// Takes the existing data files from other users. The directories of a node and of the history are always
+/// private.
+pub(super) fn make_files_private(config: &Config) {
+    let list = |dir: &Path| file::list(dir).unwrap_or_default();
+    let is_kept = |path: &PathBuf| {
+        path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(KEPT_DIR_PREFIX))
+    };
+    let mut paths = vec![PathBuf::from(&config.dbfilename), PathBuf::from(&config.backupdirname)];
+    paths.extend(list(Path::new(".")).into_iter().filter(is_kept));
+    // An AOF that this server does not use may belong to another one.
+    if config.appendonly {
+        let aof_dir = aof_dir_in(PathBuf::new(), config);
+        paths.extend(list(&aof_dir.path()));
+        paths.extend([aof_dir.path(), aof_dir.legacy_file()]);
+    }
+    for path in paths {
+        file::make_private(&path);
+    }
 }
 
 fn lock_files(locks: &mut DataLocks, config: &mut Config) -> Result<(), StartupError> {

@@ -47,6 +47,8 @@ pub fn serve(line: &CommandLine, cwd: &Path) -> Result<u8, StartupError> {
     // The process title overwrites the memory of `argv`, so this must follow argument parsing.
     process::prepare_title();
     data_dir::enter(&config)?;
+    // The data directory itself follows the old umask, because it may hold a socket for other users.
+    let has_new_umask = config.has_private_files() && aikv_sys::file::make_umask_private();
     // Open the log file before daemonizing, so that an error still reaches the terminal.
     logger::init(config.log_options())
         .map_err(|e| format!("log file {}: {}", config.logfile, error_with_hint(&e)))?;
@@ -56,7 +58,7 @@ pub fn serve(line: &CommandLine, cwd: &Path) -> Result<u8, StartupError> {
     log_startup_banner(&config, line, &warnings);
     let on_console = config.log_options().console;
     let config_file = line.config.clone().map(|path| cwd.join(path)).or_else(|| config.config_file.clone());
-    let result = run_server(config, config_file, line);
+    let result = run_server(config, config_file, line, has_new_umask);
     if let Err(failure) = &result
         && !on_console
     {
@@ -71,12 +73,16 @@ fn run_server(
     mut config: Config,
     config_file: Option<PathBuf>,
     line: &CommandLine,
+    has_new_umask: bool,
 ) -> Result<u8, StartupError> {
     apply_crash_log(&config);
     let open_files = adjust_open_files_limit(&mut config);
     tune_process(&config);
     remove_interrupted_rewrites(&config);
     let locks = data_dir::lock_for_server(&mut config)?;
+    if has_new_umask {
+        data_dir::make_files_private(&config);
+    }
     check_tier_dir(&config)?;
     let signals = Signals::install().map_err(|e| format!("signals: {e}"))?;
     let background = Background::start().map_err(|e| format!("background threads: {e}"))?;

@@ -3,7 +3,7 @@
 use aikv_testkit::{Client, ServerProcess, wait_until};
 
 fn start_with_named_client() -> (ServerProcess, Client) {
-    let server = crate::start("--masterauth SECRET");
+    let server = crate::start("--masterauth SECRET --hide-user-data-from-log no");
     let mut client = server.connect();
     client.line("CLIENT SETNAME culprit");
     (server, client)

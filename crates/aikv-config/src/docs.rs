@@ -54,6 +54,9 @@ Values are written as in redis.conf, without quotes around the whole value.
 - `AIKV_REQUIREPASS` also replaces the passwords that any file declares for the default user. In HA mode,
   it replaces those that were set on the service port before the node started.
 - An empty variable for a secret or a size is ignored with a warning.
+- If the default user would have no password, the server refuses to start with an empty `AIKV_REQUIREPASS` or
+  `AIKV_REQUIREPASS_FILE`, or with an unknown `AIKV_` variable that has `PASS` in its name.
+- `AIKV_DEFAULT_METRICS_HOST` applies only if `bind` has a wildcard address, as it does by default.
 - An empty or unreadable secret file is an error.
 - Variables that name no option are ignored, and so are the `tcp://...` values that Kubernetes sets for each
   Service. The server warns if a name resembles an option.

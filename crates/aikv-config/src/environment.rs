@@ -7,7 +7,7 @@
 //!
 //! Other programs use the same prefix. Kubernetes sets `AIKV_SERVICE_PORT` and `AIKV_PORT=tcp://...` in every
 //! pod of a namespace that has a Service named `aikv`. An unknown name, or a value such as `tcp://...`, is
-//! therefore not an error.
+//! therefore not an error, unless it seems meant for the password and the server would have none.
 //!
 //! The container image also honors the password variables of other Redis images, such as `REDIS_PASSWORD`.
 //! Elsewhere these are never read, because they usually configure a client.
@@ -25,6 +25,7 @@ use std::path::Path;
 const PREFIX: &str = "AIKV_";
 const DEFAULT_PREFIX: &str = "AIKV_DEFAULT_";
 const FILE_SUFFIX: &str = "_FILE";
+const PASSWORD_KEY: &str = "REQUIREPASS";
 /// The container image sets this variable to `yes`.
 const IMAGE_MARKER: &str = "AIKV_IN_IMAGE";
 const IMAGE_PREFIXES: [&str; 2] = ["REDIS_", "VALKEY_"];
@@ -138,6 +139,18 @@ impl Variable {
         self.name.ends_with("_PORT") && ["tcp://", "udp://", "sctp://"].iter().any(has_scheme)
     }
 
+    /// Returns true for a variable of `requirepass`, and for an unknown one that resembles a password.
+    fn is_meant_as_password(&self) -> bool {
+        let key = self.key.to_ascii_uppercase();
+        let stem = key.strip_suffix(FILE_SUFFIX).unwrap_or(&key);
+        if let Some(option) = by_key(stem) {
+            return option.name == "requirepass";
+        }
+        // The variables of Kubernetes contain the names of a Service and its ports, such as `passthrough`.
+        let is_of_service = key.ends_with("SERVICE_HOST") || key.split('_').any(|word| word == "PORT");
+        (key.contains("PASS") && !is_of_service) || intended_key(stem).is_some_and(|it| it == PASSWORD_KEY)
+    }
+
     /// Returns the option that this variable sets and the option's new value, or `None` if the variable is
     /// ignored.
     fn resolve(
@@ -168,9 +181,15 @@ impl Variable {
             }
             (None, None) => match intended_key(&self.key) {
                 Some(key) => format!("unknown option, did you mean {PREFIX}{key}?"),
+                None if self.is_meant_as_password() => {
+                    format!("unknown option, did you mean {PREFIX}{PASSWORD_KEY}?")
+                }
                 None => return Ok(None),
             },
         };
+        if self.is_meant_as_password() {
+            loader.config.sources.ignored_password = Some(format!("{}: {reason}", self.name));
+        }
         loader.warn(location, "ignored", reason);
         Ok(None)
     }
@@ -202,7 +221,7 @@ fn intended_key(key: &str) -> Option<String> {
         return Some(intended + FILE_SUFFIX);
     }
     if key == "PASSWORD" {
-        return Some("REQUIREPASS".to_owned());
+        return Some(PASSWORD_KEY.to_owned());
     }
     // Allow fewer edits for a short name. A short variable of another program, such as `AIKV_PORTS`, can
     // resemble an option by chance.

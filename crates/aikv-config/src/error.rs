@@ -132,18 +132,35 @@ impl Display for ConfigWarning {
     }
 }
 
-/// Returns `value` for use in a message, or `(hidden)` if the option is `SENSITIVE`.
+/// Returns `value` for use in a message, with `(hidden)` in place of a secret.
 pub(super) fn redact_value(option: &OptionSpec, value: &str) -> String {
-    match () {
-        () if option.has(SENSITIVE) => "(hidden)".to_owned(),
-        () if value.is_empty() => "\"\"".to_owned(),
-        () => value.to_owned(),
+    match value.rsplit_once('@') {
+        _ if option.has(SENSITIVE) => "(hidden)".to_owned(),
+        _ if value.is_empty() => "\"\"".to_owned(),
+        // A URL with a password was given as an address.
+        Some((_, address)) => format!("(hidden)@{address}"),
+        None => value.to_owned(),
+    }
+}
+
+/// Returns an unknown name for use in a message. After a wrong or missing separator, as in
+/// `requirepass=SECRET`, the name includes the value, which is replaced by `...`.
+pub(super) fn redact_name(name: &str) -> String {
+    let is_start = |known: &&str| {
+        name.get(..known.len()).is_some_and(|start| start.replace('_', "-").eq_ignore_ascii_case(known))
+    };
+    let secrets = OPTIONS.iter().filter(|option| option.has(SENSITIVE)).flat_map(|option| option.names());
+    let separator = name.find(|c: char| !c.is_ascii_alphanumeric() && !"-_.".contains(c));
+    match secrets.filter(is_start).map(str::len).max().or(separator) {
+        Some(end) if end < name.len() => format!("{}...", &name[..end]),
+        _ => name.to_owned(),
     }
 }
 
 /// Formats `unknown <kind> '<name>'` and suggests the closest of `names` if it is similar enough.
 pub(super) fn unknown_name_message(kind: &str, name: &str, names: impl Iterator<Item = String>) -> String {
-    match nearest(name, names, 1.max(name.len() / 3)) {
+    let name = redact_name(name);
+    match nearest(&name, names, 1.max(name.len() / 3)) {
         Some(known) => format!("unknown {kind} '{name}', did you mean '{known}'?"),
         None => format!("unknown {kind} '{name}'"),
     }

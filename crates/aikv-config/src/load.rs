@@ -15,6 +15,7 @@ use aikv_sys::util::memsize::human_bytes;
 use aikv_sys::util::quote::split_args;
 use aikv_sys::util::text::io_error_text;
 use std::io::Read;
+use std::net::IpAddr;
 use std::path::Path;
 
 /// The file that is loaded if no configuration file is given. A missing default file is not an error.
@@ -73,6 +74,8 @@ pub(super) struct Loader {
 pub struct OptionSources {
     /// The file, the variable or the command line that has set `requirepass`.
     pub password: Option<String>,
+    /// A variable that was meant to set the password but was ignored, with the reason.
+    pub ignored_password: Option<String>,
     /// True if `dir` is an absolute path, or comes from the command line or the environment.
     pub is_dir_explicit: bool,
     /// True if `history-max-size` was given, at startup or by CONFIG SET. Only then does 0 delete a history.
@@ -198,6 +201,7 @@ impl Loader {
         self.check_reachable()?;
         self.config.expand_dir();
         self.apply_cluster_mode();
+        self.confine_metrics_host();
         // An explicit `appendonly no` overrides an engine from `AIKV_DEFAULT_ENGINE`.
         if self.is_set("appendonly") && !self.config.appendonly && !self.is_set("storage-engine") {
             self.config.storage_engine = Engine::Memory;
@@ -249,6 +253,17 @@ impl Loader {
         }
     }
 
+    /// The image's default opens the HTTP port on all addresses, which must not undo a narrower `bind`.
+    fn confine_metrics_host(&mut self) {
+        let is_wildcard = |address: &String| {
+            let address = address.trim_start_matches('-');
+            matches!(address, "*" | "::*") || address.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified())
+        };
+        if !self.is_set("metrics-host") && !self.config.bind.iter().any(is_wildcard) {
+            self.config.metrics_host = Config::default().metrics_host;
+        }
+    }
+
     /// Rejects options that contradict each other.
     fn check_consistent(&self) -> Result<(), Conflict> {
         let config = &self.config;
@@ -295,7 +310,7 @@ impl Loader {
         if let Some((_, option, reason)) = conflicts.into_iter().find(|(applies, ..)| *applies) {
             return Err(Conflict { option, reason: reason.to_owned() });
         }
-        if seeds.len() < nodes && seeds.iter().all(|seed| seed.host.parse::<std::net::IpAddr>().is_ok()) {
+        if seeds.len() < nodes && seeds.iter().all(|seed| seed.host.parse::<IpAddr>().is_ok()) {
             let text = format!("lists fewer than {nodes} addresses, so this node cannot found a cluster");
             self.warn(&self.location_of("cluster-seeds"), "cluster-seeds", text);
         }
@@ -648,6 +663,7 @@ mod tests {
         other.start_dir = Default::default();
         other.sources = one.sources.clone();
         (other.defaults, other.appendfsync) = (one.defaults, one.appendfsync);
+        other.hide_user_data_from_log = one.hide_user_data_from_log;
         assert_eq!(one, other);
     }
 

@@ -306,7 +306,7 @@ options_with_ignored! {
         "syslog-socket" syslog_socket: String = "/dev/log".to_owned(), TEXT, IMMUTABLE | ALLOW_SAME_VALUE;
         /// Log a stack trace, the running command and a recent INFO when the process crashes.
         "crash-log-enabled" crash_log_enabled: bool = true, YesNo, MODIFIABLE, apply: ApplyHook::CrashLog;
-        /// Omit key names, patterns and client names from the server log. Values are never logged.
+        /// Omit key names, patterns, client names and the texts of error replies from the server log.
         "hide-user-data-from-log" hide_user_data_from_log: bool = false, YesNo, MODIFIABLE,
             apply: ApplyHook::CrashLog, scope: Scope::Cluster;
         /// Check internal invariants after every event loop iteration. For tests.
@@ -365,7 +365,8 @@ options_with_ignored! {
         "metrics-host" metrics_host: String = "127.0.0.1".to_owned(), TEXT, IMMUTABLE | ALLOW_SAME_VALUE,
             toml: Some("host");
         /// Password for the dashboard and metrics (HTTP basic authentication, any user name).
-        /// If empty, only local requests are served, unless `protected-mode` is disabled.
+        /// If empty, only local requests are served, unless `protected-mode` is disabled and clients need no
+        /// password.
         "metrics-password" metrics_password: Secret = Secret::default(), TEXT, MODIFIABLE | SENSITIVE,
             toml: Some("password");
     }

@@ -2,7 +2,7 @@
 //! input and command line options use the same syntax. Directives that are not options (`include`, `user`,
 //! `rename-command`) are handled here; each option parses its own arguments.
 
-use super::error::{ConfigError, Location, option_names, redact_value, unknown_name_message};
+use super::error::{ConfigError, Location, option_names, redact_name, redact_value, unknown_name_message};
 use super::load::{Loader, read_error};
 use super::setting::ValueError;
 use super::spec::{MULTI_ARG, OptionSpec};
@@ -62,21 +62,16 @@ fn read_at_depth(
 fn redact_line(line: &[u8]) -> String {
     let name = line.split(|byte| byte.is_ascii_whitespace()).next().unwrap_or_default();
     let bare = name.trim_ascii_start().strip_prefix(b"\"").unwrap_or(name);
-    match lookup(bare.strip_suffix(b"\"").unwrap_or(bare)) {
-        Some(option) if name.len() < line.len() => {
-            let value = lossy(line[name.len()..].trim_ascii_start());
-            format!("{} {}", lossy(name), redact_value(option, &value))
-        }
-        None if may_be_secret(name) => format!("{} (hidden)", lossy(name)),
-        _ => lossy(line),
+    let bare = lossy(bare.strip_suffix(b"\"").unwrap_or(bare));
+    let value = lossy(line[name.len()..].trim_ascii_start());
+    match lookup(bare.as_bytes()) {
+        Some(_) if value.is_empty() => lossy(line),
+        Some(option) => format!("{} {}", lossy(name), redact_value(option, &value)),
+        None if ["include", "loadmodule"].contains(&bare.as_str()) => lossy(line),
+        None if value.is_empty() => redact_name(&bare),
+        // The line may declare a user, rename a command, or misspell the option for a password.
+        None => format!("{} (hidden)", redact_name(&bare)),
     }
-}
-
-/// Returns true if the line that starts with `name` may contain a password. Used for names that are not known
-/// options, such as `user` or a misspelled password option.
-fn may_be_secret(name: &[u8]) -> bool {
-    let name = lossy(name).to_ascii_lowercase();
-    ["user", "pas", "auth", "secret"].iter().any(|part| name.contains(part))
 }
 
 /// Sets `option` from the arguments of a line. A `MULTI_ARG` option also accepts all its arguments in one

@@ -2,7 +2,7 @@
 //! be arrays. Each value is converted to the arguments of the equivalent redis.conf line, so both syntaxes
 //! accept the same values.
 
-use super::error::{ConfigError, Location, unknown_name_message};
+use super::error::{ConfigError, Location, redact_name, unknown_name_message};
 use super::load::Loader;
 use super::setting::ValueError;
 use super::spec::{OptionSpec, Section};
@@ -38,7 +38,7 @@ impl SourceFile<'_> {
                 duplicate_message(self.text.get(span).unwrap_or_default(), line, earlier)
             }
             // The value is not shown, because it may be a password.
-            Some(key) => format!("not valid TOML in the value of '{key}': {message}"),
+            Some(key) => format!("not valid TOML in the value of '{}': {message}", redact_name(key)),
             None => format!("not valid TOML: {message}"),
         };
         ConfigError::at(&location, reason)

@@ -117,7 +117,8 @@ pub struct RaftDurations {
 pub struct HttpAccess {
     /// The value of `metrics-password`. Empty if no password is required.
     pub password: Secret,
-    /// The value of `protected-mode`: without a password, only loopback connections are served.
+    /// True in protected mode, and if clients need a password. Without `password`, only loopback connections
+    /// are then served.
     pub protected: bool,
     /// True if the snapshot includes key names and command arguments. It includes them if the HTTP port
     /// requires a password, or if Redis clients can read every key without any credential anyway.

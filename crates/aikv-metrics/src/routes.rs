@@ -234,8 +234,8 @@ fn check_access(request: &Request<'_>, access: &HttpAccess, is_local: bool) -> O
     let password = access.password.reveal();
     if password.is_empty() {
         if access.protected && !is_local {
-            let text = "Protected mode: remote connections require a password. Set metrics-password, or set \
-                        protected-mode no.\n";
+            let text = "Remote requests need a password, because this server has one for its clients or is \
+                        in protected mode. Set metrics-password.\n";
             return Some(Response::new("403 Forbidden", text));
         }
         return None;

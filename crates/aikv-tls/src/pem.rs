@@ -85,7 +85,11 @@ const ENCRYPTED: &str = "ENCRYPTED PRIVATE KEY";
 const CERTIFICATE_ADVICE: &str = "use a PEM file with a CERTIFICATE section";
 
 fn file_error(option: &'static str, path: &Path, reason: &str, advice: &str) -> TlsError {
-    let path = std::path::absolute(path).unwrap_or_else(|_| PathBuf::from(path));
+    let path = if path.to_string_lossy().contains("-----BEGIN") {
+        PathBuf::from("(PEM text instead of a path)")
+    } else {
+        std::path::absolute(path).unwrap_or_else(|_| PathBuf::from(path))
+    };
     TlsError::File { option, path, reason: reason.to_owned(), advice: advice.to_owned() }
 }
 
@@ -98,7 +102,8 @@ fn certificates(text: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
 fn sections(text: &[u8], wanted: SectionKind) -> Result<Vec<Vec<u8>>, String> {
     let mut found = Vec::new();
     for section in <(SectionKind, Vec<u8>)>::pem_slice_iter(text) {
-        let (kind, der) = section.map_err(|error| format!("invalid PEM data ({error:?})"))?;
+        // The parser's error quotes the damaged line, which can hold a whole private key.
+        let (kind, der) = section.map_err(|_| "invalid PEM data, such as missing line breaks".to_owned())?;
         if kind == wanted {
             found.push(der);
         }

@@ -8,6 +8,7 @@ use aikv_db::value::Entry;
 use aikv_persistence::rdb::{Compression, dump};
 use aikv_sys::alloc::ledger::Buffer;
 use aikv_sys::background;
+use aikv_sys::crash::loggable;
 use bytes::Bytes;
 use std::sync::mpsc::{Receiver, TryRecvError, channel};
 
@@ -20,7 +21,7 @@ pub(super) fn restore_command(entry: &Entry) -> Result<Bytes, String> {
     let mut payload = Buffer::default();
     dump::dump_into(&mut payload, entry, Compression::Off);
     if payload.len() + key.len() > MAX_ENTRY_BYTES - RESTORE_OVERHEAD_BYTES {
-        return Err(format!("key {} exceeds the Raft entry size limit", String::from_utf8_lossy(key)));
+        return Err(format!("key {} exceeds the Raft entry size limit", loggable(key)));
     }
     let args: [&[u8]; 6] = [b"RESTORE", key, expiry.as_bytes(), &payload, b"REPLACE", b"ABSTTL"];
     let mut command = Buffer::with_capacity(request_len(args.into_iter()));

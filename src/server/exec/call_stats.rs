@@ -93,9 +93,9 @@ impl CallStats<'_> {
         let entry = command_log_entry(self.config, self.now, client, command, args, us);
         if us >= SLOW_LOG_LINE_US {
             let mut text = command.spec.name.replace('|', " ").to_ascii_uppercase();
-            let argument =
-                loggable_argument(command.spec, &args).filter(|_| !self.config.hide_user_data_from_log);
-            if let Some(bytes) = argument {
+            // The pattern of `KEYS *` names no key.
+            let can_show = |arg: &&[u8]| !self.config.hide_user_data_from_log || *arg == b"*";
+            if let Some(bytes) = loggable_argument(command.spec, &args).filter(can_show) {
                 text += &format!(" {}", bytes[..bytes.len().min(LOGGED_KEY_BYTES)].escape_ascii());
             }
             log::warn!("Slow command: {text} took {ms}ms ({})", client.log_label());

@@ -125,6 +125,23 @@ fn protected_mode_refuses_remote_requests_for_metrics() {
 }
 
 #[test]
+fn password_of_clients_leaves_remote_requests_only_the_health_checks() {
+    let config = config_with(&[("protected-mode", "no"), ("requirepass", "secret")]);
+    let mut router = Router::default();
+    router.update(TestServer::new(config).metrics_snapshot(true));
+    for (path, is_local, status) in [
+        ("/metrics", false, "403"),
+        ("/data", false, "403"),
+        ("/livez", false, "200"),
+        ("/data", true, "200"),
+    ] {
+        let request = format!("GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n");
+        let response = router.respond(request.as_bytes(), is_local, 0).unwrap();
+        assert!(response.starts_with(format!("HTTP/1.1 {status}").as_bytes()), "{path} {is_local}");
+    }
+}
+
+#[test]
 fn remote_request_with_a_host_name_gets_metrics_but_no_dashboard_data() {
     let mut router = Router::default();
     router.update(TestServer::new(config_with(&[("protected-mode", "no")])).metrics_snapshot(true));

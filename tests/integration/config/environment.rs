@@ -52,6 +52,51 @@ fn foreign_variables_are_ignored_and_typos_are_reported() {
 }
 
 #[test]
+fn mistake_with_the_password_variable_is_refused_unless_there_is_a_password() {
+    let dir =
+        dir_with(&[("a.conf", "requirepass kept\n"), ("open.conf", ""), ("users.acl", "user default off\n")]);
+    for (name, value) in [
+        ("AIKV_REQUIREPASS", ""),
+        ("AIKV_REQUIREPASS_FILE", ""),
+        ("AIKV_PASSWORD", "hush"),
+        ("AIKV_ROOT_PASS_FILE", "hush"),
+        ("AIKV_REQUIREPAS", "hush"),
+    ] {
+        let variables = [(name, value)];
+        for args in [&["--port", "0", "--unixsocket", "socket"][..], &["check", "config", "open.conf"]] {
+            let errors = failure(dir.path(), aikv(args, &variables));
+            assert!(errors.contains(&format!("variable {name}: ")) && !errors.contains("hush"), "{errors}");
+        }
+        for args in [&["a.conf"][..], &["--aclfile", "users.acl"]] {
+            let server = start_command(dir.path(), aikv(args, &variables));
+            assert!(server.connect().inline("PING").starts_with("-NOAUTH"));
+        }
+    }
+    let harmless = [
+        ("AIKV_SERVICE_PORT_PASSTHROUGH", "6379"),
+        ("AIKV_BYPASS_SERVICE_HOST", "127.0.0.1"),
+        ("AIKV_BYPASS_PORT_6379_TCP_PROTO", "tcp"),
+        ("AIKV_METRICS_PASSWORD", ""),
+    ];
+    assert_eq!(start_command(dir.path(), aikv(&[], &harmless)).connect().inline("PING"), "+PONG");
+}
+
+#[test]
+fn default_metrics_host_applies_only_if_bind_has_a_wildcard() {
+    let default = "AIKV_DEFAULT_METRICS_HOST";
+    for (variable, bind, expected) in [
+        (default, "127.0.0.1 -::1", "127.0.0.1"),
+        (default, "* -::*", "::"),
+        (default, "0.0.0.0", "::"),
+        ("AIKV_METRICS_HOST", "127.0.0.1", "::"),
+    ] {
+        let dir = dir_with(&[]);
+        let server = start_command(dir.path(), aikv(&["--bind", bind], &[(variable, "::")]));
+        assert_eq!(get(&mut server.connect(), "metrics-host"), expected, "{variable} {bind}");
+    }
+}
+
+#[test]
 fn empty_variable_for_a_size_leaves_the_value_of_the_file() {
     let dir = dir_with(&[("a.conf", "history-max-size 1g\nmaxmemory 1g\nmaxmemory-clients 1g\n")]);
     let variables = [("AIKV_HISTORY_MAX_SIZE", ""), ("AIKV_MAXMEMORY", ""), ("AIKV_MAXMEMORY_CLIENTS", "")];

@@ -80,9 +80,52 @@ fn log_names_the_user_and_address_of_changes_but_no_secret() {
 }
 
 #[test]
+fn log_names_who_destroyed_or_copied_data() {
+    let dir = dir_with(&[]);
+    let server = start_command(dir.path(), aikv(&["--repl-diskless-sync-delay", "0"], &[]));
+    let mut client = server.connect();
+    run_ok(&mut client, "ACL SETUSER admin on >hush ~* &* +@all");
+    run_ok(&mut client, "AUTH admin hush");
+    for name in ["kept", "small", "large"] {
+        run_ok(&mut client, &format!("FT.CREATE {name} PREFIX 1 {name} SCHEMA n NUMERIC"));
+    }
+    client.line("HSET small n 1");
+    client.call(&[b"EVAL", b"for i = 1, 5000 do redis.call('HSET', 'large' .. i, 'n', i) end", b"0"]);
+    client.call(&[b"FUNCTION", b"LOAD", b"#!lua name=shop\nredis.register_function('f', function() end)"]);
+    for (request, event) in [
+        ("FT.DROPINDEX kept", "FT.DROPINDEX 'kept'"),
+        ("FT.DROP small", "FT.DROP 'small' with its documents"),
+        ("FT.DROPINDEX large DD", "FT.DROPINDEX 'large' with its documents"),
+        ("FUNCTION DELETE shop", "FUNCTION DELETE 'shop'"),
+        ("FUNCTION FLUSH", "FUNCTION FLUSH"),
+        ("SWAPDB 0 1", "SWAPDB 0 1"),
+        ("SLOWLOG RESET", "SLOWLOG RESET"),
+        ("ACL LOG RESET", "ACL LOG RESET"),
+    ] {
+        run_ok(&mut client, request);
+        assert_eq!(server.log().matches(&format!("{event} by user 'admin'")).count(), 1, "{}", server.log());
+    }
+    for failing in ["FT.DROPINDEX missing DD", "SWAPDB 0 missing"] {
+        client.line(failing);
+    }
+    let address = format!("redis://admin:hush@127.0.0.1:{}", server.port);
+    assert!(
+        aikv(&["backup", &address, "--to", "b"], &[]).current_dir(&dir).output().unwrap().status.success()
+    );
+    let log = server.log();
+    assert!(
+        log.contains("Full copy of the data requested by user 'admin'") && !log.contains("missing"),
+        "{log}"
+    );
+}
+
+#[test]
 fn log_names_the_client_behind_an_incident_unless_its_name_is_hidden() {
     let dir = dir_with(&[]);
-    let server = start_command(dir.path(), aikv(&["--busy-reply-threshold", "1"], &[]));
+    let server = start_command(
+        dir.path(),
+        aikv(&["--busy-reply-threshold", "1", "--hide-user-data-from-log", "no"], &[]),
+    );
     let (mut client, mut admin) = (server.connect(), server.connect());
     let unnamed = format!("user 'default' from {}", client.stream().local_addr().unwrap());
     client.call(&[b"CLIENT", b"SETNAME", b"it's-me"]);

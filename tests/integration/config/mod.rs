@@ -5,6 +5,7 @@ mod check;
 mod command_line;
 mod effects;
 mod environment;
+mod leaks;
 mod logging;
 mod peers;
 mod rewrite;

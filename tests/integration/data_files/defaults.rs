@@ -3,6 +3,7 @@
 
 use super::*;
 use aikv_testkit::read_log;
+use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
 
 const SAFE: &str = "aidb yes always";
@@ -210,4 +211,27 @@ fn write_for_the_aof_alone_stays_there_after_a_replica_has_connected() {
     let restarted = start(dir.path(), &[]);
     let mut client = restarted.connect();
     assert_eq!(["EXISTS AOF", "EXISTS NONE"].map(|request| client.inline(request)), [":1", ":0"]);
+}
+
+#[test]
+fn own_defaults_make_new_and_continued_files_private_under_the_usual_umask() {
+    let modes_after = |dir: &TempDir, umask: &str, args: &[&str]| {
+        let mut command = Command::new("sh");
+        command.args(["-c", &format!("umask {umask} && exec \"$@\""), "sh", AIKV]).args(args);
+        let server = launch(&mut command, dir.path(), free_port());
+        if key_count(&server) == 0 {
+            fill(&mut server.connect(), "key", 1);
+            server.connect().line("SAVE");
+        }
+        ["dump.rdb", "appendonlydir", "appendonlydir/appendonly.aof.1.incr.aof"]
+            .map(|name| fs::metadata(dir.path().join(name)).unwrap().permissions().mode() & 0o777)
+    };
+    let [new, for_group, old] = [(); 3].map(|()| TempDir::new().unwrap());
+    assert_eq!(modes_after(&new, "022", &[]), [0o600, 0o700, 0o600]);
+    for _ in 0..2 {
+        assert_eq!(modes_after(&for_group, "027", &[]), [0o640, 0o750, 0o640]);
+    }
+    fs::write(old.path().join("redis.conf"), "appendonly yes").unwrap();
+    assert_eq!(modes_after(&old, "022", &["redis.conf"]), [0o644, 0o755, 0o644]);
+    assert_eq!(modes_after(&old, "022", &[]), [0o600, 0o700, 0o600]);
 }

@@ -9,7 +9,7 @@ use crate::spec::OptionSpec;
 use crate::{Config, Engine, lookup};
 
 /// The options whose default under [`Defaults::Aikv`] differs from the one in the option table.
-const AIKV_DEFAULTS: &[(&str, &str)] = &[("appendfsync", "always")];
+const AIKV_DEFAULTS: &[(&str, &str)] = &[("appendfsync", "always"), ("hide-user-data-from-log", "yes")];
 
 /// The source of the values of the options that are not set.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -61,6 +61,11 @@ impl Config {
     /// refuse to turn the AOF off.
     pub fn has_explicit_aidb(&self) -> bool {
         self.storage_engine == Engine::Aidb && !self.sources.is_engine_derived
+    }
+
+    /// Returns true if the server keeps its files from other users, although the umask would not.
+    pub fn has_private_files(&self) -> bool {
+        self.defaults == Defaults::Aikv
     }
 
     /// Returns true if no setting turns the AOF on or off.

@@ -24,6 +24,7 @@ pub use slowlog::SlowLog;
 use crate::value::cold::ColdStats;
 use aikv_config::Config;
 use aikv_sys::clock::{Now, UnixMs};
+use aikv_sys::crash::loggable;
 use aikv_sys::log;
 
 /// Statistics of one I/O thread: its current number of clients, and its socket operations since startup or
@@ -172,12 +173,17 @@ impl Stats {
     pub fn count_error(&mut self, code: &[u8]) {
         self.counters.error_replies += 1;
         if let Some(codes) = self.errors.count(code) {
+            // So many codes come from a script that starts its errors with a key or a value.
             let names: Vec<_> = codes.keys().map(|code| String::from_utf8_lossy(code)).collect();
             log::warn!(
                 "Errorstats stopped adding new errors: there are too many codes. Run CONFIG RESETSTAT to \
                  enable it again."
             );
-            log::warn!("Current errors code list ({}): {}", names.len(), names.join(", "));
+            log::warn!(
+                "Current errors code list ({}): {}",
+                names.len(),
+                loggable(names.join(", ").as_bytes())
+            );
         }
     }
 

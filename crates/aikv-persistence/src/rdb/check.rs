@@ -112,7 +112,10 @@ impl RdbVisitor for Checker<'_> {
     }
 
     fn on_aux_field(&mut self, name: &[u8], value: &[u8]) {
-        self.is_from_aikv |= name == AIKV_AUX_FIELD.as_bytes();
+        let is_version = name == AIKV_AUX_FIELD.as_bytes();
+        self.is_from_aikv |= is_version;
+        // AiKv's other fields hold password hashes and key names.
+        let value = if name.starts_with(b"aikv-") && !is_version { b"(hidden)" } else { value };
         let text = String::from_utf8_lossy;
         self.report_at_offset(&format!("AUX FIELD {} = '{}'", text(name), text(value)));
     }

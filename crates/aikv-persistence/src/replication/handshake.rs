@@ -5,6 +5,7 @@ use super::primary_link::{LinkState, PrimaryLink};
 use aikv_db::propagation::{ReplId, ReplOffset};
 use aikv_db::resp::push_request;
 use aikv_sys::log;
+use aikv_sys::util::text::without_echoed_args;
 
 /// The Valkey version whose RDB format AiKv understands, sent as `REPLCONF version`. Without this option,
 /// Valkey sends the Redis 7.2 format and fails if any hash field has a TTL. Redis rejects the option, which
@@ -83,7 +84,7 @@ impl PrimaryLink {
             // An empty line is a keepalive.
             return HandshakeEvent::Pending;
         }
-        let text = String::from_utf8_lossy(line).into_owned();
+        let text = without_echoed_args(&String::from_utf8_lossy(line)).to_owned();
         let is_error = line.starts_with(b"-");
         let next = match step {
             HandshakeStep::Ping => return self.handle_ping_reply(&text, params),

@@ -8,7 +8,7 @@ mod report;
 mod stack;
 
 pub use activity::{with_activity, with_key};
-pub use report::{Excerpt, Report, hide_user_data, is_user_data_hidden, set_info};
+pub use report::{Excerpt, Report, hide_user_data, is_user_data_hidden, loggable, set_info};
 pub(crate) use stack::Frame;
 
 use std::cell::Cell;

@@ -13,6 +13,7 @@ use std::sync::{Mutex, OnceLock};
 const LINE_BYTES: usize = 1024;
 const EXCERPT_BYTES: usize = 96;
 const INFO_BYTES: usize = 32 << 10;
+const REDACTED: &str = "(redacted)";
 
 /// The Git commit of the binary.
 pub(super) static COMMIT: OnceLock<&str> = OnceLock::new();
@@ -38,6 +39,12 @@ pub fn hide_user_data(is_hidden: bool) {
 #[inline]
 pub fn is_user_data_hidden() -> bool {
     HIDES_USER_DATA.load(Ordering::Relaxed)
+}
+
+/// Returns a key name or other user data for a message that can reach the server log: escaped, or replaced
+/// under `hide-user-data-from-log`.
+pub fn loggable(bytes: &[u8]) -> String {
+    if is_user_data_hidden() { REDACTED.to_owned() } else { bytes.escape_ascii().to_string() }
 }
 
 /// A copy of the start of a name or value. An activity uses this for data that it cannot keep borrowed.
@@ -91,7 +98,7 @@ impl Report {
     /// Adds a line with the start of a key or value, unless `hide-user-data-from-log` is set.
     pub fn user_data(&self, label: impl Display, bytes: &[u8]) {
         if is_user_data_hidden() {
-            self.line(format_args!("{label}: (redacted)"));
+            self.line(format_args!("{label}: {REDACTED}"));
         } else {
             self.line(format_args!("{label}: {}", Excerpt::new(bytes)));
         }

@@ -4,6 +4,8 @@
 use super::error::{error_at, error_between, error_in, path_of};
 use super::{create_with_mode, directory_of, fsync, fsync_dir, open, remove_if_exists};
 use crate::{log, logging};
+use rustix::fs::Mode;
+use rustix::process::umask;
 use std::fmt::Display;
 use std::fs::{self, File, Permissions};
 use std::io::{self, Write};
@@ -64,6 +66,27 @@ pub fn set_mode(file: &File, mode: u32) {
             "other users can read the files in {}",
             directory_of(&path).display()
         ));
+    }
+}
+
+/// Makes the files that this process creates private, unless its umask differs from the usual 022 and so is
+/// the operator's choice. Returns false in that case. No other thread may be creating a file.
+pub fn make_umask_private() -> bool {
+    let old = umask(Mode::RWXG | Mode::RWXO);
+    let is_usual = old == Mode::WGRP | Mode::WOTH;
+    if !is_usual {
+        umask(old);
+    }
+    is_usual
+}
+
+/// Takes all access to a file or directory from everyone but its owner, or warns. Ignores a missing file.
+pub fn make_private(path: &Path) {
+    const NOT_OWNER: u32 = 0o077;
+    if let Some(mode) = fs::metadata(path).ok().map(|found| found.mode()).filter(|mode| mode & NOT_OWNER != 0)
+        && let Err(error) = fs::set_permissions(path, Permissions::from_mode(mode & !NOT_OWNER))
+    {
+        Capability::Modes.warn_missing(error_at("chmod", path)(error));
     }
 }
 

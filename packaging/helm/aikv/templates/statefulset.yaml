@@ -178,6 +178,8 @@ spec:
             {{- if not .Values.persistence.enabled }}
             - {name: AIKV_DEFAULT_SAVE, value: ""}
             {{- end }}
+            # The probes need this address, whatever config.bind says.
+            - {name: AIKV_METRICS_HOST, value: "::"}
             - {name: AIKV_METRICS_PASSWORD_FILE, value: /etc/aikv/secrets/metrics-password}
             {{- include "aikv.clientEnv" . | nindent 12 }}
           ports:

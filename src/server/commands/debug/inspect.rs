@@ -18,6 +18,7 @@ use aikv_db::value::{
     module_type, set, stream, string, zset,
 };
 use aikv_sys::alloc;
+use aikv_sys::crash::loggable;
 use aikv_sys::log;
 use aikv_sys::util::digest::hex;
 use aikv_sys::util::glob::{self, Case};
@@ -327,7 +328,7 @@ pub(crate) fn listpack(ctx: &mut ServerCtx<'_>) -> CmdResult {
     };
     log::info!("DEBUG LISTPACK: {} bytes", bytes.len());
     for value in aikv_collections::listpack::iter(bytes) {
-        log::info!("DEBUG LISTPACK: {}", value.bytes(&mut DigitBuffer::default()).escape_ascii());
+        log::info!("DEBUG LISTPACK: {}", loggable(value.bytes(&mut DigitBuffer::default())));
     }
     ctx.client.reply.simple("Listpack structure printed to the log");
     Ok(Outcome::Done)
@@ -348,8 +349,7 @@ pub(crate) fn quicklist(ctx: &mut ServerCtx<'_>) -> CmdResult {
         log::info!("DEBUG QUICKLIST: node {i} {form}: {len} elements, {bytes} bytes{packed}");
         if with_elements && !node.is_plain() {
             for value in aikv_collections::listpack::iter(node.contents(&mut scratch)) {
-                let shown = value.bytes(&mut DigitBuffer::default()).escape_ascii().to_string();
-                log::info!("DEBUG QUICKLIST: {shown}");
+                log::info!("DEBUG QUICKLIST: {}", loggable(value.bytes(&mut DigitBuffer::default())));
             }
         }
     }

@@ -18,6 +18,7 @@ use aikv_db::command::table::Command;
 use aikv_db::keyspace::Keyspace;
 use aikv_db::resp::request::RequestLimits;
 use aikv_db::resp::{Args, QueryBuffer};
+use aikv_sys::crash::{is_user_data_hidden, loggable};
 use aikv_sys::log;
 
 /// Describes a command that has failed `Budget::check_block`.
@@ -183,13 +184,18 @@ impl Server {
 
     /// Reports an unknown command from the primary or the AOF as a divergence.
     pub(crate) fn report_unknown_command(&mut self, role: ClientRole, name: &str) {
-        self.report_divergence(role, &format!("ERR unknown command '{name}'"), name);
+        self.record_divergence(role, &format!("ERR unknown command '{name}'"), name);
     }
 
     /// Reports that a command from the primary or the AOF failed, which means that the dataset may have
     /// diverged. Exits if `propagation-error-behavior` requires it.
     #[cold]
     pub(crate) fn report_divergence(&mut self, role: ClientRole, error: &str, command: &str) {
+        self.record_divergence(role, &loggable_error(error), command);
+    }
+
+    /// Does the work of [`Server::report_divergence`], for an `error` that has no user data.
+    fn record_divergence(&mut self, role: ClientRole, error: &str, command: &str) {
         let (this_role, other) = match role {
             ClientRole::Primary => ("replica", "master"),
             _ => ("server", "AOF-loading-client"),
@@ -228,6 +234,14 @@ pub(crate) fn first_error(reply: &[u8]) -> Option<String> {
     let line = reply.split(|byte| *byte == b'\n').find_map(|line| line.strip_prefix(b"-"))?;
     let logged = &line[..line.len().min(MAX_LOGGED_ERROR_BYTES)];
     Some(String::from_utf8_lossy(logged).trim_end().to_owned())
+}
+
+/// Returns an error reply for the server log. The text after the code can quote keys and values.
+pub(crate) fn loggable_error(error: &str) -> String {
+    match error.split_once(' ') {
+        Some((code, text)) if is_user_data_hidden() => format!("{code} {}", loggable(text.as_bytes())),
+        _ => error.to_owned(),
+    }
 }
 
 /// Returns true for a `SELECT` of a database that does not exist here. Continuing after such a `SELECT`

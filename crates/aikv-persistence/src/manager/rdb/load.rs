@@ -14,6 +14,7 @@ use aikv_db::keyspace::{DeleteReason, HashedKey, Keyspace};
 use aikv_db::search::saved::{SavedCatalog, redisearch};
 use aikv_db::value::{EncodingLimits, Entry};
 use aikv_sys::clock::UnixMs;
+use aikv_sys::crash::loggable;
 use aikv_sys::log;
 use std::fs::File;
 use std::io;
@@ -316,8 +317,7 @@ impl KeyspaceInserter<'_> {
         for (db, hash, entry) in self.batch.drain(..) {
             let Err(entry) = self.keyspace.insert_loaded(db, hash, entry) else { continue };
             if self.duplicates == DuplicateKeyPolicy::Reject {
-                let key = String::from_utf8_lossy(entry.key());
-                return Err(RejectReason::DuplicateKey(key.into(), db));
+                return Err(RejectReason::DuplicateKey(loggable(entry.key()), db));
             }
             self.keyspace.remove(db, HashedKey::new(entry.key()), DeleteReason::Server);
             assert!(self.keyspace.insert_loaded(db, hash, entry).is_ok(), "the old key was removed");
@@ -414,7 +414,7 @@ impl RdbVisitor for KeyspaceInserter<'_> {
     fn on_empty_key(&mut self, key: &[u8]) {
         self.stats.empty_keys += 1;
         if self.stats.empty_keys <= MAX_EMPTY_KEYS_LOGGED {
-            log::info!("Loading: skipping empty key: {}", String::from_utf8_lossy(key));
+            log::info!("Loading: skipping empty key: {}", loggable(key));
         }
     }
 
@@ -446,8 +446,7 @@ impl RdbVisitor for KeyspaceInserter<'_> {
     }
 
     fn on_unknown_module_value(&mut self, module: &str, key: &[u8]) -> Result<(), RejectReason> {
-        let key = String::from_utf8_lossy(key);
-        Err(RejectReason::UnknownModule(key.into(), module.into()))
+        Err(RejectReason::UnknownModule(loggable(key), module.into()))
     }
 }
 
