@@ -1,34 +1,57 @@
-//! Log lines that record who has changed the server. Clients control how often that happens, so each command
-//! has its own rate limit. The lines are warnings, so that the common `loglevel warning` does not hide them.
+//! Log lines that record who has changed the server, or destroyed or copied its data. Clients control how
+//! often that happens, so each command has its own rate limit. The lines are warnings, so that the common
+//! `loglevel warning` does not hide them.
 
 use super::cron::history;
 use super::{Server, ServerCtx};
+use aikv_clients::client::info::quoted_name;
 use aikv_clients::client::{Client, ClientRole};
-use aikv_db::command::spec::Flags;
+use aikv_db::command::spec::{DbAccess, Flags};
 use aikv_db::command::table::Command;
+use aikv_db::resp::Args;
 use aikv_sys::log;
 
-/// The only writes that are logged are flushes.
 const UNDO_ADVICE: &str = ". To undo it, see \"Keys were deleted by mistake\" in docs/TROUBLESHOOTING.md";
 
-/// Logs that `client` runs `command`. `subjects` are the options or users that the command changes. The
+/// Logs that `client` runs `command`. `subjects` are the options, users or data that the command changes. The
 /// commands of a primary or the AOF were logged when they first ran.
 #[cold]
-fn log_change(client: &Client, command: &Command, subjects: &[&str]) {
+fn log_change(client: &Client, command: &Command, subjects: &[&str], advice: &str) {
     if client.user().is_none() || client.role == ClientRole::Primary {
         return;
     }
     let title = command.spec.name.replace('|', " ").to_ascii_uppercase();
-    let advice = if command.has_flag(Flags::WRITE) { UNDO_ADVICE } else { "" };
     let action = || [&[title.as_str()], subjects].concat().join(" ");
     log::limited!(Warn, &title, "{} by {}{advice}", action(), client.log_label());
 }
 
+/// Logs that `client` gets all data, as a backup, an import or a replica does.
+pub(super) fn log_full_copy(client: &Client) {
+    log::limited!(Warn, "full copies", "Full copy of the data requested by {}", client.log_label());
+}
+
 impl Server {
-    /// Records a FLUSHALL or FLUSHDB in the server log, the history and the statistics.
+    /// Records a command with `Flags::LOGS_CALLER` that has taken effect, or has started to.
     #[cold]
-    pub(super) fn record_flush(&mut self, client: &Client, command: &Command) {
-        log_change(client, command, &[]);
+    pub(super) fn record_destruction(&mut self, client: &Client, command: &Command, args: Args<'_>) {
+        if command.has_flag(Flags::NAMES_INDEX) {
+            let index = quoted_name(args.get(1));
+            // The shards have work to do only if the documents are deleted too.
+            match command.spec.cluster_scope.shard_handler(&args) {
+                Some(_) => log_change(client, command, &[&index, "with its documents"], UNDO_ADVICE),
+                None => log_change(client, command, &[&index], ""),
+            }
+        } else if command.spec.databases == DbAccess::Pair {
+            let [first, second] = [1, 2].map(|at| String::from_utf8_lossy(args.get(at)));
+            log_change(client, command, &[&first, &second], "");
+        } else {
+            self.record_flush(client, command);
+        }
+    }
+
+    /// Records a FLUSHALL or FLUSHDB in the server log, the history and the statistics.
+    fn record_flush(&mut self, client: &Client, command: &Command) {
+        log_change(client, command, &[], UNDO_ADVICE);
         history(&self.cluster, &self.persistence, &self.config, self.time.now.unix()).record_flush();
         self.stats.keys_restored_since_flush = 0;
         // A flush that is replayed has happened at an earlier time.
@@ -42,6 +65,6 @@ impl ServerCtx<'_> {
     /// Calls [`log_change`] for the running command. Call this before the command can log its own
     /// client out.
     pub(crate) fn log_change(&mut self, subjects: &[&str]) {
-        log_change(self.client, self.command, subjects);
+        log_change(self.client, self.command, subjects, "");
     }
 }

@@ -659,9 +659,7 @@ mod tests {
         let mut other = loaded(&[("a.conf", conf)], &["a.conf"]);
         assert_eq!(one.renamed_commands, [("FLUSHALL".to_owned(), String::new())]);
         (one.config_file, other.config_file) = (None, None);
-        one.start_dir = Default::default();
-        other.start_dir = Default::default();
-        other.sources = one.sources.clone();
+        (other.start_dir, other.sources) = (one.start_dir.clone(), one.sources.clone());
         (other.defaults, other.appendfsync) = (one.defaults, one.appendfsync);
         other.hide_user_data_from_log = one.hide_user_data_from_log;
         assert_eq!(one, other);

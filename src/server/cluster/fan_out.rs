@@ -6,6 +6,7 @@ use crate::rejection::Rejection;
 use crate::server::Server;
 use aikv_clients::client::{BlockReason, Client};
 use aikv_db::command::Outcome;
+use aikv_db::command::spec::Flags;
 use aikv_db::command::table::Command;
 use aikv_db::resp::Args;
 
@@ -40,10 +41,13 @@ impl Server {
         command: &'static Command,
         args: Args<'_>,
     ) -> Outcome {
-        let args = command.with_original_name(&args);
-        let call = ClusterCall { client_id: client.id, command, args, proto: client.reply.proto };
+        let original = command.with_original_name(&args);
+        let call = ClusterCall { client_id: client.id, command, args: original, proto: client.reply.proto };
         if let Some(completion) = self.with_cluster(|cluster, ctx| cluster.start_call(ctx, call)) {
             return Outcome::Continue(Box::new(Box::new(completion)));
+        }
+        if command.has_flag(Flags::LOGS_CALLER) {
+            self.record_destruction(client, command, args);
         }
         self.blocked.block(client, BlockReason::Cluster);
         Outcome::Done

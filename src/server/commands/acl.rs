@@ -572,6 +572,7 @@ fn log(ctx: &mut ServerCtx<'_>) -> CmdResult {
         _ if ctx.args.len() > 3 => return Err(error::wrong_subcommand(&ctx.args)),
         None => DEFAULT_LOG_COUNT,
         Some(arg) if is_keyword(arg, "reset") => {
+            ctx.log_change(&["RESET"]);
             ctx.server.acl.log.reset();
             ctx.client.reply.ok();
             return Ok(Outcome::Done);

@@ -39,7 +39,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "swapdb",
             arity: 3,
-            flags: Flags::WRITE.with(Flags::FAST),
+            flags: Flags::WRITE.with(Flags::FAST).with(Flags::LOGS_CALLER),
             acl: Acl::KEYSPACE.with(Acl::DANGEROUS),
             group: "server",
             since: "4.0.0",

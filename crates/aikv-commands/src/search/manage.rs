@@ -44,7 +44,7 @@ const ALTER: Spec = Spec {
 const DROP_INDEX: Spec = Spec {
     name: "ft.dropindex",
     arity: -2,
-    flags: WRITES_INDEX.flags.with(Flags::DELETES_DOCUMENTS),
+    flags: WRITES_INDEX.flags.with(Flags::DELETES_DOCUMENTS).with(Flags::LOGS_CALLER),
     acl: WRITE_ACL.with(Acl::SLOW).with(Acl::DANGEROUS),
     since: "2.0.0",
     summary: "Drops an index and, with DD, deletes its documents.",

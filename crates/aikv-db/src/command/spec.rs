@@ -326,7 +326,7 @@ bits! { Flags, FLAG_NAMES, "The flags and their names in COMMAND INFO. Internal 
     TAKES_DATA = 54, "";
     /// Concerns only its own connection, so a node serves it wherever the slots of its channels are.
     NOT_ROUTED = 56, "";
-    /// A data command whose user and client address the server log records.
+    /// A data command that destroys data, so that the server log records its user and client address.
     LOGS_CALLER = 49, "";
     /// In Redis, a module provides this command. As for all module commands, the flags imply neither the ACL
     /// category `@fast` nor `@slow`.

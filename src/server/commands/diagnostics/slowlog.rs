@@ -232,6 +232,7 @@ fn len(ctx: &mut ServerCtx<'_>, log: LogSelector) -> CmdResult {
 }
 
 fn reset(ctx: &mut ServerCtx<'_>, log: LogSelector) -> CmdResult {
+    ctx.log_change(&[]);
     log(&mut ctx.server.stats).reset();
     ctx.client.reply.ok();
     Ok(Outcome::Done)

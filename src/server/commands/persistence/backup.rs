@@ -37,6 +37,9 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
         },
         ServerHandler::Server(|ctx| {
             let result = ctx.server.with_persistence(Persistence::start_backup);
+            if result.is_ok() {
+                ctx.log_change(&[]);
+            }
             reply_with(ctx, result)
         }),
     ),

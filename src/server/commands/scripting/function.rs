@@ -6,6 +6,7 @@ use crate::scripting::functions::{FunctionInfo, Functions, Library, RestorePolic
 use crate::server::scripting::should_interrupt_scripts;
 use crate::server::scripting::state::ScriptState;
 use crate::server::{ServerCtx, ServerHandler};
+use aikv_clients::client::info::quoted_name;
 use aikv_clients::client::{Client, ClientRole};
 use aikv_db::client_id::ClientIndex;
 use aikv_db::command::args::is_keyword;
@@ -229,6 +230,7 @@ fn delete(ctx: &mut ServerCtx<'_>) -> CmdResult {
     if !ctx.server.scripting.scripts.functions.delete(ctx.args.get(2)) {
         return Err(CmdError::new("ERR Library not found"));
     }
+    ctx.log_change(&[&quoted_name(ctx.args.get(2))]);
     libraries_changed(&mut ctx.server.keyspace);
     ctx.client.reply.ok();
     Ok(Outcome::Done)
@@ -241,6 +243,7 @@ fn flush(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let Some(is_async) = flush_is_async(ctx) else {
         return Err(CmdError::new("ERR FUNCTION FLUSH only supports SYNC|ASYNC option"));
     };
+    ctx.log_change(&[]);
     let (old, object_count) = ctx.server.scripting.scripts.functions.flush();
     if is_async {
         ctx.server.background.drop_later(old, object_count)
@@ -291,6 +294,7 @@ fn restore(ctx: &mut ServerCtx<'_>) -> CmdResult {
     ctx.server.scripting.load_libraries(&ctx.server.time.clock, ctx.client, |functions, start_timer| {
         functions.restore(payload, policy, start_timer)
     })?;
+    ctx.log_change(&[]);
     if let Some(portable) = dump::portable_libraries(payload) {
         let mut rewritten: Vec<&[u8]> = ctx.args.iter().collect();
         rewritten[2] = &portable;

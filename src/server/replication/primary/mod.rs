@@ -17,10 +17,11 @@ mod shard;
 use self::feed::ReplicaOutput;
 use self::full_resync::PipeOutcome;
 use self::psync::Resync;
-use super::replica::apply::first_error;
+use super::replica::apply::{first_error, loggable_error};
 use crate::environment::Environment;
 use crate::lifecycle::Lifecycle;
 use crate::server::Server;
+use crate::server::audit::log_full_copy;
 use crate::server::effects::Effects;
 use aikv_clients::client::{Client, Clients, CloseMode};
 use aikv_config::Config;
@@ -86,6 +87,7 @@ impl Server {
     pub(crate) fn attach_replica(&mut self, client: &mut Client, from: Option<(&[u8], i64)>) {
         self.end_observing(client);
         if self.with_primary(|primary| primary.attach(client, from)) == Resync::Full {
+            log_full_copy(client);
             // A snapshot is a read. It is held until its offset commits, which includes any probe from here.
             self.if_node(|node, ctx| _ = node.confirm_leadership(ctx));
         }
@@ -134,6 +136,7 @@ impl Primary<'_> {
         client.reply.rewind(mark);
         let command = client.last_command.map_or("<unknown>", |command| command.spec.name);
         if let Some(error) = first_error(&reply).filter(|_| reply.starts_with(b"-")) {
+            let error = loggable_error(&error);
             log::warn!(
                 "== CRITICAL == This master is sending an error to its replica: '{error}' after \
                  processing the command '{command}'"
