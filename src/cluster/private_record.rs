@@ -29,6 +29,7 @@ const BACKUP: &[u8] = b"aikv-backup";
 const TIME: &[u8] = b"aikv-time";
 const REPL_ID: &[u8] = b"aikv-repl-id";
 const BACKLOG: &[u8] = b"aikv-backlog";
+const UNDONE: &[u8] = b"aikv-undone";
 const KEEP: &[u8] = b"keep";
 const UNIX_MS: &[u8] = b"unix-ms";
 
@@ -54,6 +55,8 @@ pub(crate) enum PrivateRecord<'a> {
     ReplId { replid: &'a str, offset: ReplOffset },
     /// `aikv-backlog keep <0 | 1>`: whether the followers keep a backlog for the leader's replicas.
     Backlog { is_kept: bool },
+    /// `aikv-undone <digest> <time>`: a transaction or script that the next leader must refuse too.
+    Undone { digest: u64, at: UnixMs },
 }
 
 /// A private record that this release cannot apply. Holds only the kind, because the other arguments can be
@@ -116,6 +119,13 @@ impl<'a> PrivateRecord<'a> {
             PrivateRecord::Backlog { is_kept } => {
                 write(&[REPLCONF, option, BACKLOG, KEEP, if *is_kept { b"1" } else { b"0" }])
             }
+            PrivateRecord::Undone { digest, at } => write(&[
+                REPLCONF,
+                option,
+                UNDONE,
+                digest.to_string().as_bytes(),
+                at.as_ms().to_string().as_bytes(),
+            ]),
             PrivateRecord::Backup(time) => {
                 write(&[REPLCONF, option, BACKUP, UNIX_MS, time.as_ms().to_string().as_bytes()])
             }
@@ -172,6 +182,10 @@ impl<'a> PrivateRecord<'a> {
             BACKLOG if has_one_pair && args.get(3) == KEEP => {
                 PrivateRecord::Backlog { is_kept: number(4)? != 0 }
             }
+            UNDONE if has_one_pair => PrivateRecord::Undone {
+                digest: number(3)?,
+                at: UnixMs::from_ms(aikv_sys::util::num::parse_i64(args.get(4))?),
+            },
             _ => return None,
         })
     }
@@ -235,6 +249,7 @@ mod tests {
         assert_encoding(PrivateRecord::Time(UnixMs::from_ms(7000)), "aikv-time|unix-ms|7000");
         assert_encoding(PrivateRecord::ReplId { replid: "ab", offset: ReplOffset(7) }, "aikv-repl-id|ab|7");
         assert_encoding(PrivateRecord::Backlog { is_kept: true }, "aikv-backlog|keep|1");
+        assert_encoding(PrivateRecord::Undone { digest: 5, at: UnixMs::from_ms(7000) }, "aikv-undone|5|7000");
     }
 
     #[test]

@@ -263,11 +263,13 @@ impl Router<'_> {
     fn route_request(&mut self, request: RoutedRequest<'_>, slot: Option<u16>) -> Result<(), Rejection> {
         self.node.routing.set_script_slot(slot);
         // A request with keys is redirected instead.
-        if let Some(index) = self.node.shard.halted_index()
+        if self.node.shard.is_halted()
             && slot.is_none()
             && request.calls().any(|(command, _)| needs_dataset(command))
         {
-            return Err(reject(RouteError::Halted(index)));
+            return Err(reject(
+                self.node.shard.halted_index().map_or(RouteError::ClusterDown, RouteError::Halted),
+            ));
         }
         self.route_keyless_write(request)?;
         let is_unresolved = self.node.shard.has_unresolved_writes();

@@ -454,8 +454,14 @@ impl FunctionStore for Functions {
         loaded.map(|_| ()).map_err(|error| RejectReason::other(String::from_utf8_lossy(error.as_bytes())))
     }
 
+    /// Keeps the VM, because an undo for lack of memory may have no room for the stack of another one.
     fn clear(&mut self) {
-        drop(self.flush());
+        self.names.clear();
+        for library in std::mem::take(&mut self.libraries).into_values() {
+            for function in library.functions {
+                self.vm.release(function.callback);
+            }
+        }
     }
 }
 

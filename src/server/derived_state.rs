@@ -58,6 +58,7 @@ impl Server {
             (AdmissionFlags::BUSY, self.scripting.scripts.is_busy()),
             (AdmissionFlags::WRITES, self.lifecycle.is_replica() || self.config.requires_replicas()),
             (AdmissionFlags::READERS, self.keyspace.has_readers()),
+            (AdmissionFlags::UNDONE, self.undo.has_refusals()),
             (AdmissionFlags::IMPORT, self.config.import_mode),
             (
                 AdmissionFlags::STALE,

@@ -59,6 +59,7 @@ impl Server {
             blocked: BlockedClients::default(),
             tasks: Default::default(),
             cold: Default::default(),
+            undo: Default::default(),
             lifecycle: Lifecycle::default(),
             acl,
             pubsub: Pubsub::default(),

@@ -29,6 +29,7 @@ mod shutdown;
 #[cfg(test)]
 mod tests;
 mod tls;
+pub(crate) mod undo;
 mod users;
 
 use self::exec::state::{ExecutionUnit, ResolvedCommand};
@@ -116,6 +117,7 @@ pub struct Server {
     tasks: exec::tasks::TaskQueue,
     cold: exec::cold::ColdPacing,
     large_reads: exec::large_reads::LargeReads,
+    undo: undo::UndoState,
     /// Loading, pause, replica and shutdown state.
     pub lifecycle: Lifecycle,
     /// The ACL users.

@@ -161,6 +161,27 @@ def import_keys(cluster, node):
     source.kill()
 
 
+def undo_transaction(cluster, node):
+    """The record that tells the next primary to refuse the transaction would halt an old node."""
+    key = next(key for key in names if serves(node, key))
+    cluster.call("SET", key, "whole")
+    client = log_in(node.client_port)
+    for command in [["MULTI"], ["SET", key, "half"], ["TOPK.RESERVE", f"{{{key}}}top", 200_000_000]]:
+        client(*command)
+    with contextlib.suppress(ErrorReply, ConnectionError):
+        client("EXEC")
+    assert cluster.call("GET", key) == b"whole"
+    cluster.wait_until_well()
+    cluster.promote(node)
+
+
+def serves(node, key):
+    with contextlib.suppress(ErrorReply):
+        log_in(node.client_port)("EXISTS", key)
+        return True
+    return False
+
+
 def field_paths(value, path=""):
     if isinstance(value, list):
         return set().union(*(field_paths(item, path) for item in value))
@@ -198,6 +219,8 @@ def use(cluster, node):
     [primary] = [member for member in cluster.shard_of(node) if member.is_primary()]
     with tracking(cluster, primary), import_mode(cluster, primary):
         cluster.promote(node)
+    if node.binary == NEW:
+        undo_transaction(cluster, node)
     import_keys(cluster, node)
     change_users(cluster, node)
     change_options(cluster, node)

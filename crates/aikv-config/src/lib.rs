@@ -143,6 +143,9 @@ const SECRETS_IN_FULL_LIST: [&str; 6] = [
 ];
 
 impl Config {
+    /// The default of `request-work-limit`. Any other value is a limit that the operator has set.
+    pub const DEFAULT_WORK_LIMIT: u64 = 30_000_000;
+
     /// Returns true if the server keeps an AOF. On a cluster node, the Raft WAL takes its place.
     pub fn writes_aof(&self) -> bool {
         self.appendonly && !self.cluster_enabled

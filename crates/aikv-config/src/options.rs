@@ -140,8 +140,10 @@ options_with_ignored! {
         /// Maximum work that one command may spend on JSON paths, glob patterns, repeated keys and similar
         /// arguments, in steps of about 10 nanoseconds. 0 means no limit.
         /// One pass over the request and its values is free. Each command of a transaction or script has its
-        /// own limit.
-        "request-work-limit" request_work_limit: u64 = 30_000_000, int(0, LONG_MAX), MODIFIABLE;
+        /// own limit. After the first write of a transaction or script, the default is ten times higher. With
+        /// another value, a transaction or script can be stopped halfway.
+        "request-work-limit" request_work_limit: u64 = Config::DEFAULT_WORK_LIMIT, int(0, LONG_MAX),
+            MODIFIABLE;
         /// Maximum number of plaintext connections accepted per event loop iteration.
         "max-new-connections-per-cycle" max_new_connections_per_cycle: u32 = 10, int(1, 1000), MODIFIABLE;
         /// Maximum number of TLS connections accepted per event loop iteration.

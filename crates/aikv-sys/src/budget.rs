@@ -78,6 +78,8 @@ struct Grant {
 #[derive(Debug)]
 pub struct Budget {
     limits: BudgetLimits,
+    /// The multiple of `limits.steps` that the running command gets.
+    work_factor: usize,
     /// Set while the server runs a command that came from the AOF or from a primary. Such a command must not
     /// fail.
     is_exempt: bool,
@@ -254,6 +256,7 @@ impl Budget {
     pub fn new(limits: BudgetLimits) -> Budget {
         Budget {
             limits,
+            work_factor: 1,
             is_exempt: false,
             refused_allocations: Cell::new(0),
             steps_left: Cell::new(limits.steps),
@@ -301,14 +304,16 @@ impl Budget {
     /// Restores the full limits at the start of an execution unit.
     #[inline]
     pub fn begin_request(&mut self) {
+        self.work_factor = 1;
         self.renew_work();
         self.grant.set(None);
     }
 
-    /// Starts a command of a transaction or script, which may allocate `bytes`. Its work limit is the one
-    /// that it would have alone.
+    /// Starts a command of a transaction or script, which may allocate `bytes`. Its work limit is
+    /// `work_factor` times the one that it would have alone.
     #[inline]
-    pub fn begin_nested_command(&mut self, bytes: usize) {
+    pub fn begin_nested_command(&mut self, bytes: usize, work_factor: usize) {
+        self.work_factor = work_factor;
         self.renew_work();
         self.begin_grant(bytes);
     }
@@ -316,7 +321,7 @@ impl Budget {
     /// Restores the full work limit, for a command or for a step of a task.
     #[inline]
     pub fn renew_work(&self) {
-        self.steps_left.set(self.limits.steps);
+        self.steps_left.set(self.limits.steps.saturating_mul(self.work_factor));
         self.free_steps.set(0);
     }
 
@@ -353,7 +358,7 @@ impl Budget {
     /// Returns the work limit in steps, or `usize::MAX` for an exempt command.
     #[inline]
     pub fn work_limit(&self) -> usize {
-        if self.is_exempt { usize::MAX } else { self.limits.steps }
+        if self.is_exempt { usize::MAX } else { self.limits.steps.saturating_mul(self.work_factor) }
     }
 
     /// Starts to measure [`Budget::command_bytes`]. A task passes the bytes that its earlier slices left

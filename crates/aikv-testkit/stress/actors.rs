@@ -3,7 +3,7 @@
 use crate::command_table::{Access, CommandTable};
 use crate::datasets::Dataset;
 use crate::draw::Draw;
-use crate::options::Options;
+use crate::options::{CONTAINER_MB, Options};
 use crate::requests::{Preload, Template};
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -39,6 +39,8 @@ pub enum Role {
     Job,
     /// Reads keys that should stay in a full cache.
     HotReader,
+    /// Moves amounts between the [`BALANCES`], in units that outgrow the container. Such a unit may fail.
+    Transfer,
     Other,
 }
 
@@ -440,6 +442,29 @@ pub fn small_writes(stage: &mut Stage<'_>) -> Option<Vec<Actor>> {
 pub fn short_lived_keys(stage: &mut Stage<'_>) -> Option<Vec<Actor>> {
     let actor = Actor::expiring("short-lived-keys", 200, 16);
     Some(vec![Actor { clients: stage.draw.size(48, 1..=48), depth: 60, rate: Some(25), ..actor }])
+}
+
+/// Two counters whose sum is 0 between units.
+pub const BALANCES: [&str; 2] = ["debit", "credit"];
+
+/// Alternates units that fit with a transaction and a script that need more than the container has. Each
+/// `{i}` makes another unit, which is undone once and then refused.
+pub fn transfers(_: &mut Stage<'_>) -> Option<Vec<Actor>> {
+    let ([debit, credit], offset) = (BALANCES, 2 * (CONTAINER_MB << 20));
+    let transaction =
+        |steps: &str| Template::list(&format!("MULTI; DECR {debit}; {steps}; INCR {credit}; EXEC"));
+    let source = format!(
+        "local r = redis.call r('DECR', '{debit}') r('SETRANGE', KEYS[1], {offset}, 'x') r('DEL', KEYS[1]) \
+         r('INCR', '{credit}')"
+    );
+    let batches = vec![
+        transaction("GET small"),
+        transaction(&format!("SETRANGE large:{{i}} {offset} x; DEL large:{{i}}")),
+        transaction("GET small"),
+        vec![Template::script(&source, "1 large:{i}")],
+    ];
+    let actor = Actor::new("transfers", vec![]);
+    Some(vec![Actor { role: Role::Transfer, batches, indexes: 2, rate: Some(10), ..actor }])
 }
 
 const PAGE_BYTES: usize = 100_000;

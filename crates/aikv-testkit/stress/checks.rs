@@ -45,6 +45,7 @@ pub enum Check {
     Error,
     Close,
     Counter,
+    Partial,
     Divergence,
     Resync,
     Crash,
@@ -69,7 +70,7 @@ impl Finding {
 
     /// Returns true if no noise can cause the finding, so that it counts even if it does not repeat.
     pub fn is_certain(&self) -> bool {
-        matches!(self.check, Check::Crash | Check::Divergence)
+        matches!(self.check, Check::Crash | Check::Divergence | Check::Partial)
     }
 
     pub fn is_like(&self, other: &Finding) -> bool {
@@ -166,6 +167,10 @@ impl Comparison<'_> {
         }
         if let (Some(fingerprints), None) = (&subject.divergence, &control.divergence) {
             self.report_failure(Check::Divergence, "server", f64::INFINITY, fingerprints.clone());
+        }
+        if subject.imbalance != 0 {
+            let text = format!("the balances of the transfers add up to {}", subject.imbalance);
+            self.report_failure(Check::Partial, "server", f64::INFINITY, text);
         }
         if subject.unforced_resyncs() > 2 * control.unforced_resyncs() {
             let text = |side: &Measurement| format!("{} full resyncs", side.unforced_resyncs());
@@ -289,6 +294,9 @@ impl Comparison<'_> {
     }
 
     fn check_failures(&mut self, ours: &ActorMeasurement, theirs: &ActorMeasurement) {
+        if ours.role == Role::Transfer {
+            return;
+        }
         if ours.closes > 0 && theirs.closes == 0 {
             self.report_failure(Check::Close, &ours.name, 1.0, format!("{} closed connections", ours.closes));
         }

@@ -1,6 +1,6 @@
 //! Runs a scenario on one deployment, and reduces what the clients saw to a [`Measurement`].
 
-use crate::actors::{Actor, Habit, NO_SNAPSHOT, Node, Role};
+use crate::actors::{Actor, BALANCES, Habit, NO_SNAPSHOT, Node, Role};
 use crate::clients::{ActorClient, Exchange, Record};
 use crate::disturbances::Effect;
 use crate::memory::{Memory, MemoryGauge};
@@ -78,6 +78,9 @@ pub struct Measurement {
     /// Set if the servers did not end up with the same data.
     pub divergence: Option<String>,
     pub crash: Option<String>,
+    /// The sum of the [`BALANCES`] after the run.
+    #[serde(default)]
+    pub imbalance: i64,
 }
 
 impl Measurement {
@@ -144,7 +147,18 @@ pub fn measure(deployment: &mut Deployment<'_>, scenario: &Scenario, phase: Dura
         full_resyncs: sum(deployment, &["sync_full"]).saturating_sub(resyncs),
         divergence,
         crash,
+        imbalance: sum_balances(deployment),
     }
+}
+
+fn sum_balances(deployment: &Deployment<'_>) -> i64 {
+    let server = deployment.server(Node::Primary);
+    eventually(|| !server.info().contains("\nloading:1"));
+    let balance = |key| match deployment.data_client()?.try_call(&[b"GET", str::as_bytes(key)])? {
+        Reply::Text(text) => text.parse::<i64>().ok(),
+        _ => None,
+    };
+    BALANCES.into_iter().filter_map(balance).sum()
 }
 
 fn count_snapshots(deployment: &Deployment<'_>) -> u64 {

@@ -114,6 +114,13 @@ const PAIRS: &[Pair] = &[
     // A cache as large as its container, and one that uploads must not empty.
     Pair { memory_limit: limit(128, 4, "allkeys-lru"), phase_ms: 4_000, ..CONTAINED },
     Pair { disturbance: Some(("stalled-uploads", 1_000)), ..CONTAINED },
+    // No transaction or script is applied in part, and an undo loses no other write.
+    Pair {
+        features: &[Feature::Container, Feature::Aof],
+        actors: &[actors::transfers],
+        phase_ms: 3_000,
+        ..KEYS
+    },
 ];
 
 pub fn pairs(commands: &CommandTable) -> Vec<Scenario> {

@@ -47,6 +47,8 @@ pub struct ShardState {
     replay_end: Option<LogIndex>,
     /// The entry that could not be applied. The keyspace may contain a part of it.
     halted_index: Option<LogIndex>,
+    /// The keyspace contains a part of a transaction or script that is being undone.
+    has_partial_unit: bool,
     /// A client has blocked in WAIT or WAITAOF during this iteration.
     has_new_replica_wait: bool,
 }
@@ -69,6 +71,7 @@ impl ShardState {
             applied_index: None,
             replay_end: None,
             halted_index: None,
+            has_partial_unit: false,
             has_new_replica_wait: false,
         }
     }
@@ -292,6 +295,7 @@ impl ShardState {
     /// Records that the snapshot at `index` replaces the keyspace, which is the only end of a halt.
     pub(crate) fn record_snapshot_load(&mut self, index: LogIndex, commit_index: LogIndex) {
         self.halted_index = None;
+        self.has_partial_unit = false;
         self.replay_end = Some(commit_index);
         self.record_applied(index);
     }
@@ -310,9 +314,19 @@ impl ShardState {
         self.halted_index
     }
 
+    /// Halts this node, because its keyspace has writes that will never reach the log.
+    pub(crate) fn mark_partial_unit(&mut self) {
+        self.has_partial_unit = true;
+    }
+
+    pub(crate) fn has_partial_unit(&self) -> bool {
+        self.has_partial_unit
+    }
+
+    /// Returns true if the keyspace is unusable until a snapshot has replaced it.
     #[inline]
     pub(crate) fn is_halted(&self) -> bool {
-        self.halted_index.is_some()
+        self.halted_index.is_some() || self.has_partial_unit
     }
 
     /// Returns the index of the last applied entry, or `None` if this node has executed writes since then.
@@ -322,7 +336,8 @@ impl ShardState {
 
     /// Returns the log position that a snapshot of the keyspace would have, or `None` if it is unknown.
     pub(crate) fn snapshot_source(&self) -> Option<SnapshotSource> {
-        let applied_index = self.applied_index.filter(|_| !self.is_halted());
-        self.term().map(SnapshotSource::Primary).or(applied_index.map(SnapshotSource::Applied))
+        let source =
+            self.term().map(SnapshotSource::Primary).or(self.applied_index.map(SnapshotSource::Applied));
+        source.filter(|_| !self.is_halted())
     }
 }

@@ -43,7 +43,8 @@ impl Server {
             && let Some(task) = self.cluster.node_mut().and_then(|node| node.shard.pop_apply_task())
         {
             match task {
-                ApplyTask::Apply { .. } | ApplyTask::BecomePrimary(_) if self.cluster.is_halted() => {}
+                ApplyTask::Apply { .. } | ApplyTask::BecomePrimary(_) | ApplyTask::Pause(_)
+                    if self.cluster.is_halted() => {}
                 ApplyTask::Apply { payloads, last_index } => self.apply_entries(&payloads, last_index),
                 ApplyTask::Committed(offset) => self.on_writes_committed(ReplOffset(offset)),
                 ApplyTask::ServeReads(result) => self.end_read_round(result),
@@ -162,7 +163,7 @@ impl Server {
     /// Makes this node a replica. Clients with held replies are disconnected, because it is unknown whether
     /// their writes will commit. If `term` is given, the Raft thread is notified that this node has stopped
     /// executing in that term.
-    pub(super) fn step_down(&mut self, term: Option<Term>) {
+    pub(in crate::server) fn step_down(&mut self, term: Option<Term>) {
         self.submit_executed_writes();
         let node = self.cluster.expect_node();
         node.reset_slot_migrations(&mut self.keyspace);
@@ -203,6 +204,7 @@ impl Server {
     /// Submits newly executed writes to the Raft thread as log entries, and starts a requested Raft snapshot.
     /// Called once per event loop iteration, and only in cluster mode.
     pub(crate) fn submit_executed_writes(&mut self) {
+        self.forward_unit_messages();
         self.with_node(|node, ctx| {
             node.submit_writes(ctx);
             node.release_messages(ctx);
@@ -301,6 +303,9 @@ impl Server {
         // The writes in the snapshot cause no keyspace events.
         self.close_reader_subscribers();
         self.empty_for_full_resync();
+        if self.cluster.expect_node().shard.has_partial_unit() {
+            self.wait_for_freed_dataset();
+        }
         self.cluster.service_mut().moves.forget_announcements();
         self.search.begin_catch_up();
         let node = self.cluster.expect_node();

@@ -24,6 +24,10 @@ impl Server {
         let outcome = self.exec_queue(client, queue);
         let node = self.cluster.expect_node();
         let Some(transaction) = node.transactions.end() else { return outcome };
+        if self.unit.interruption().is_some_and(|interruption| !interruption.is_configured) {
+            // The transaction will be undone.
+            return outcome;
+        }
         let change = TopologyChange::Batch(transaction.changes);
         if client.close.is_some() {
             // The client is closing. Drop the reply, because the output buffer limit may already have

@@ -298,7 +298,12 @@ fn publish(ctx: &mut ServerCtx<'_>, kind: SubscriptionKind) -> CmdResult {
     if let Some(node) = ctx.server.cluster.node_mut() {
         // Forward the message directly to the other nodes. If it went through the Raft log, each shard member
         // would publish it again.
-        node.publish_to_nodes(kind, PublishedMessage { channel: ctx.args.get(1), text: ctx.args.get(2) });
+        let message = PublishedMessage { channel: ctx.args.get(1), text: ctx.args.get(2) };
+        if ctx.server.unit.is_transaction_or_script() {
+            ctx.server.unit.messages.defer_for_nodes(kind, message);
+        } else {
+            node.publish_to_nodes(kind, message);
+        }
         if kind == SubscriptionKind::Shard && ctx.server.config.cluster_slot_stats_enabled.is_tracking() {
             // Each `smessage` is as long as the SPUBLISH request.
             let bytes_out = (receivers * request_len(ctx.args.iter())) as u64;

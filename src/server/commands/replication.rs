@@ -11,6 +11,7 @@ use crate::server::cluster::settings::adopt_options;
 use crate::server::exec::blocking::deadline_after;
 use crate::server::replication::failover;
 use crate::server::replication::primary::psync::PENDING_OUTPUT;
+use crate::server::undo::refusals::UnitDigest;
 use crate::server::{ServerCtx, ServerHandler};
 use aikv_clients::client::{AckWait, AckWaitKind, BlockReason, ClientRole};
 use aikv_config::PrimaryAddress;
@@ -419,6 +420,7 @@ fn apply_private_record(ctx: &mut ServerCtx<'_>, record: PrivateRecord<'_>) {
         PrivateRecord::Scripts(scripts) => {
             ctx.server.with_sessions(|sessions| sessions.cache_moved_scripts(&scripts))
         }
+        PrivateRecord::Undone { digest, at } => ctx.server.refuse_unit(UnitDigest(digest), at),
         PrivateRecord::Backup(time) => last_backup::handle_notice(ctx, time),
         PrivateRecord::ReplId { replid, offset } if is_follower => {
             ctx.server.with_primary(|primary| primary.switch_repl_id(replid.to_owned(), offset));

@@ -97,6 +97,8 @@ impl Server {
             self.repl_stream.propagate(&mut self.keyspace.changes, db, command, args, propagate);
         } else if self.is_writable_replica() && !self.lifecycle.is_applying() {
             self.replication.has_local_writes = true;
+        } else if self.unit.propagation_disabled {
+            self.undo.record_unlogged_write(&self.persistence.aof.rewrite);
         }
     }
 

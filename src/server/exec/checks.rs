@@ -14,6 +14,7 @@ use crate::server::memory::MemoryStatus;
 use crate::server::memory_guard::check_container;
 use crate::server::persistence::snapshot::check_readers;
 use crate::server::scripting::TOO_SLOW_FOR_READER;
+use crate::server::undo::refusals::check_undone;
 use aikv_clients::client::waiting::WaitCause;
 use aikv_clients::client::{AdmissionFlags, Client, ClientRole};
 use aikv_config::Config;
@@ -48,6 +49,7 @@ const CHECKS: &[(AdmissionFlags, Check)] = &[
     (AdmissionFlags::MONITORS, check_monitor_or_replica),
     (AdmissionFlags::READERS, check_readers),
     (AdmissionFlags::PAUSE, check_pause),
+    (AdmissionFlags::UNDONE, check_undone),
     (AdmissionFlags::LARGE_INPUT, check_large_request),
 ];
 
@@ -122,6 +124,7 @@ impl Server {
             | AdmissionFlags::CONTAINER
             | AdmissionFlags::MONITORS
             | AdmissionFlags::TRACKING
+            | AdmissionFlags::UNDONE
             | AdmissionFlags::SUBSCRIBED;
         let server_state =
             AdmissionFlags::BUSY | AdmissionFlags::DISK | AdmissionFlags::WRITES | AdmissionFlags::STALE;
@@ -222,6 +225,9 @@ impl Server {
             && (self.is_loading() || self.cluster.node().is_none_or(|node| node.shard.may_have_wrong_data()))
         {
             return Err(Rejection::Error(CANNOT_READ));
+        }
+        if self.undo.is_active() {
+            return Err(Rejection::Error(LOADING));
         }
         if self.active_checks.contains(AdmissionFlags::WRITES) {
             check_writable(self, client, command, &args)?;

@@ -1,14 +1,14 @@
 //! Applies the request budget (`aikv_db::budget`) to every command: limits its reply, and turns an exceeded
 //! limit into an error. A large write is admitted only if its copies fit. A transaction or script that has
-//! written is stopped only to save the process, or by a limit that the operator has set. See
-//! `docs/design/memory-guard.md`.
+//! written is stopped only to save the process, after ten times the usual work, or by a limit that the
+//! operator has set. `server::undo` handles its writes. See `docs/design/memory-guard.md`.
 
 use super::state::ExecutionUnit;
 use crate::lifecycle::Lifecycle;
 use crate::rejection::{Rejection, queued_commands};
 use crate::server::Server;
 use aikv_clients::client::multi::MultiQueue;
-use aikv_clients::client::{AdmissionFlags, Client, ClientRole, Clients, ReplyMode};
+use aikv_clients::client::{AdmissionFlags, Client, ClientRole, Clients, CloseMode, ReplyMode};
 use aikv_config::Config;
 use aikv_db::budget::{Budget, Exceeded};
 use aikv_db::command::spec::Flags;
@@ -35,11 +35,32 @@ const STORED_ARG_OVERHEAD_BYTES: usize = 16;
 const MAX_ROUNDING_BYTES: usize = 16 << 10;
 /// A command of a transaction or script is checked in advance if its arguments are larger than this.
 const UNCHECKED_ARG_BYTES: usize = 16 << 10;
+/// The multiple of the default work limit that applies after the first write, because a stop costs a reload.
+const WORK_FACTOR_AFTER_WRITE: usize = 10;
 
 /// The error that a script gets if the reply to one of its writes is too large. In the same situation, a
 /// normal client is disconnected.
 const REPLY_DROPPED: CmdError =
     CmdError::new("ERR the command was executed, but its reply is larger than request-memory-limit allows");
+
+/// The stop of a transaction or script that has written.
+#[derive(Clone, Copy)]
+pub(crate) struct Interruption {
+    pub limit: Exceeded,
+    /// True if the operator has set the limit. Such a stop is not undone.
+    pub is_configured: bool,
+}
+
+impl Interruption {
+    /// Returns the reason and the remedy, for the server log.
+    pub(crate) fn cause(self) -> &'static str {
+        match self.limit {
+            Exceeded::Work => "it reached request-work-limit. Raise the limit",
+            _ if self.is_configured => "it reached a memory limit. Raise the option in its error",
+            _ => "it would have exhausted the memory of this machine or container. Add memory",
+        }
+    }
+}
 
 /// Tracks a transaction or script for the request budget. The first three fields are the server's counters at
 /// its start, from which its growth and its writes are derived.
@@ -50,18 +71,27 @@ pub(super) struct UnitUsage {
     dirty: u64,
     /// The size of a transaction's queued commands.
     transaction_bytes: usize,
+    /// The database that was selected when a transaction started.
+    transaction_db: usize,
     /// The unused capacity of the query buffer and the transaction's queue.
     spare_input_bytes: usize,
     /// Whether the unit had changed the dataset when its current command started.
     has_written: bool,
     /// The limit that the unit has reached. All further commands fail, so that its effects have no gaps.
     stopped_by: Option<Exceeded>,
+    /// Set if the unit had written when it was stopped.
+    interruption: Option<Interruption>,
 }
 
 impl UnitUsage {
     #[inline]
     pub(super) fn has_written(&self) -> bool {
         self.has_written
+    }
+
+    #[inline]
+    pub(super) fn interruption(&self) -> Option<Interruption> {
+        self.interruption
     }
 }
 
@@ -224,9 +254,11 @@ impl RequestLimiter<'_> {
             cold_savings_bytes: self.keyspace.cold_savings_bytes(),
             dirty: self.keyspace.changes.dirty(),
             transaction_bytes: 0,
+            transaction_db: 0,
             spare_input_bytes: 0,
             has_written: false,
             stopped_by: None,
+            interruption: None,
         })
     }
 
@@ -235,6 +267,12 @@ impl RequestLimiter<'_> {
         let usage = self.usage();
         usage.transaction_bytes = queue.used_bytes();
         usage.spare_input_bytes = client.spare_input_bytes() + queue.spare_bytes();
+        usage.transaction_db = client.db;
+    }
+
+    /// Returns the database that was selected when the running transaction started.
+    pub(super) fn transaction_db(&mut self) -> usize {
+        self.usage().transaction_db
     }
 
     /// Starts a scripting command, so that its heap counts toward the unit.
@@ -270,12 +308,47 @@ impl RequestLimiter<'_> {
         if let Some(limit) = self.usage().stopped_by {
             return Err(limit);
         }
+        let left = self.make_room(client, bytes);
+        if left > bytes { Ok(left) } else { Err(self.stop_unit(Exceeded::Memory)) }
+    }
+
+    /// Returns the bytes that a transaction or script has left, after an attempt to make `bytes` fit.
+    #[inline]
+    fn make_room(&mut self, client: &Client, bytes: usize) -> usize {
         let mut left = self.memory_left_for(client);
         if left / 2 < bytes + GUARANTEED_BYTES && self.budget.configured_memory_limit().is_none() {
             self.try_make_fit(headroom::Request::running(), bytes + GUARANTEED_BYTES);
             left = self.memory_left_for(client);
         }
-        if left > bytes { Ok(left) } else { Err(self.stop_unit(client, Exceeded::Memory)) }
+        left
+    }
+
+    /// Returns true if the operator has set the option of `limit`.
+    #[inline]
+    fn is_configured(&self, limit: Exceeded) -> bool {
+        match limit {
+            Exceeded::Work => self.config.request_work_limit != Config::DEFAULT_WORK_LIMIT,
+            Exceeded::Memory | Exceeded::Maxmemory => self.budget.configured_memory_limit().is_some(),
+        }
+    }
+
+    /// Returns true if the unit must continue when the client's reply reaches `limit`. A script cannot,
+    /// because it needs the replies to its commands.
+    #[inline]
+    fn can_lose_reply(&self, client: &Client, limit: Exceeded) -> bool {
+        client.role != ClientRole::Script && self.has_written() && !self.is_configured(limit)
+    }
+
+    /// Frees the replies of a transaction and closes its client, if they leave no room for `bytes`.
+    #[cold]
+    fn drop_replies_for_room(&mut self, client: &mut Client, bytes: usize) {
+        if self.can_lose_reply(client, Exceeded::Memory)
+            && (client.close == Some(CloseMode::Now)
+                || self.make_room(client, bytes) <= bytes + GUARANTEED_BYTES)
+        {
+            self.clients.close_for_output(client);
+            client.reply.release();
+        }
     }
 
     /// Returns by how much the transaction or script has increased the used memory.
@@ -307,8 +380,16 @@ impl RequestLimiter<'_> {
         // [`FREE_BYTES_PER_QUEUED_BYTE`].
         let is_checked = client.role == ClientRole::Script || self.budget.configured_memory_limit().is_none();
         let is_large = is_checked && args.bytes() > UNCHECKED_ARG_BYTES;
-        let mut left = self.reserve(client, if is_large { self.copy_bytes(command, args) } else { 0 })?;
-        self.budget.begin_nested_command(left);
+        let copy_bytes = if is_large { self.copy_bytes(command, args) } else { 0 };
+        if client.reply.buffered_bytes() > GUARANTEED_BYTES && self.usage().stopped_by.is_none() {
+            self.drop_replies_for_room(client, copy_bytes);
+        }
+        let mut left = self.reserve(client, copy_bytes)?;
+        let has_more_work = self.has_written() && !self.is_configured(Exceeded::Work);
+        self.budget.begin_nested_command(left, if has_more_work { WORK_FACTOR_AFTER_WRITE } else { 1 });
+        if self.can_lose_reply(client, Exceeded::Memory) {
+            client.reply.allow_loss();
+        }
         if client.role == ClientRole::Script && self.config.lua_memory_limit > 0 && !self.budget.is_exempt() {
             // The reply must fit into the Lua heap.
             left = left.min(self.config.lua_memory_limit as usize);
@@ -372,33 +453,51 @@ impl RequestLimiter<'_> {
     /// Fails all later commands of the running transaction or script, if any, and returns `limit`. The errors
     /// of `maxmemory` fail only one command, as in Redis.
     #[cold]
-    pub(crate) fn stop_unit(&mut self, client: &Client, limit: Exceeded) -> Exceeded {
+    fn stop_unit(&mut self, limit: Exceeded) -> Exceeded {
+        self.stop(Interruption { limit, is_configured: self.is_configured(limit) })
+    }
+
+    /// Like [`RequestLimiter::stop_unit`], for something that does not fit into the Lua heap.
+    #[cold]
+    pub(crate) fn stop_for_lua_heap(&mut self) -> Exceeded {
+        let is_configured = self.config.lua_memory_limit > 0 || self.is_configured(Exceeded::Memory);
+        self.stop(Interruption { limit: Exceeded::Memory, is_configured })
+    }
+
+    /// Like [`RequestLimiter::stop_unit`], for a reply that reaches `limit`. A unit that has written
+    /// continues instead, and its client is closed.
+    #[cold]
+    pub(crate) fn stop_for_reply(&mut self, client: &mut Client, limit: Exceeded) -> Exceeded {
+        if client.role == ClientRole::Script {
+            self.stop_for_lua_heap()
+        } else if self.can_lose_reply(client, limit) {
+            close_for_output(self.clients, client);
+            limit
+        } else {
+            self.stop_unit(limit)
+        }
+    }
+
+    fn stop(&mut self, interruption: Interruption) -> Exceeded {
+        let (limit, has_written) = (interruption.limit, self.has_written());
         if let Some(usage) = self.unit.usage.as_mut().filter(|usage| usage.stopped_by.is_none())
             && limit != Exceeded::Maxmemory
         {
             usage.stopped_by = Some(limit);
-            if self.has_written() {
-                self.report_partial_unit(client, limit);
-            }
+            usage.interruption = has_written.then_some(interruption);
         }
         limit
     }
 
-    fn report_partial_unit(&mut self, client: &Client, limit: Exceeded) {
+    /// Counts and logs a stopped unit whose writes remain.
+    pub(crate) fn report_partial_unit(&mut self, client: &Client, interruption: Interruption) {
         self.stats.counters.interrupted_transactions += 1;
-        let cause = match self.budget.configured_memory_limit() {
-            _ if limit == Exceeded::Work => "it reached request-work-limit. Raise the limit",
-            _ if self.config.lua_memory_limit > 0 => {
-                "it reached a memory limit. Raise the option in its error"
-            }
-            Some(_) => "it reached request-memory-limit. Raise the limit",
-            None => "it would have exhausted the memory of this machine or container. Add memory",
-        };
         log::warn!(
-            "A transaction or script of client id={} ({}) was applied only in part, because {cause}, or \
-             split the request.",
-            self.unit.client_id,
-            client.log_label()
+            "A transaction or script of client id={} ({}) was applied only in part, because {}, or split the \
+             request.",
+            client.id,
+            client.log_label(),
+            interruption.cause()
         );
     }
 
@@ -435,6 +534,8 @@ impl RequestLimiter<'_> {
     ) {
         let exceeded = self.budget.take_exceeded();
         let has_effects = command.spec.flags.any(Flags::WRITE | Flags::PUSH_REPLY);
+        // All that a read needs memory for is its reply.
+        let is_read = command.has_flag(Flags::READONLY);
         // A shared string is a value that the reply refers to instead of copying it. For a script, all shared
         // strings count toward the limit, because they are copied into the Lua heap. For other clients, the
         // largest shared string is exempt, so that a client can read one value of any size.
@@ -444,9 +545,18 @@ impl RequestLimiter<'_> {
         };
         if let Some(limit) = exceeded.filter(|_| !has_effects || result.is_err()) {
             // Replace any error of the handler with one that names the option to raise.
-            *result = Err(self.stop_unit(client, limit).into());
+            if limit == Exceeded::Memory && is_read {
+                self.stop_for_reply(client, limit);
+            } else {
+                self.stop_unit(limit);
+            }
+            *result = Err(limit.into());
         } else if result.is_err() && client.reply.is_full() {
-            self.stop_unit(client, Exceeded::Memory);
+            if is_read {
+                self.stop_for_reply(client, Exceeded::Memory);
+            } else {
+                self.stop_unit(Exceeded::Memory);
+            }
         } else if result.is_ok() && (client.reply.is_full() || shared_bytes > max_bytes) {
             let error = self.drop_reply(client, max_bytes);
             *result = Err(if has_effects { REPLY_DROPPED } else { error });
@@ -462,7 +572,7 @@ impl RequestLimiter<'_> {
     #[cold]
     pub(crate) fn drop_reply(&mut self, client: &mut Client, max_bytes: usize) -> CmdError {
         if client.output_max(&self.clients.limits.output) >= max_bytes {
-            self.stop_unit(client, Exceeded::Memory);
+            self.stop_for_reply(client, Exceeded::Memory);
         }
         self.drop_deferred_reply(client, max_bytes)
     }

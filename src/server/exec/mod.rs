@@ -22,7 +22,7 @@ pub(crate) mod checks;
 pub(crate) mod cold;
 pub(crate) mod held_replies;
 pub(crate) mod large_reads;
-mod limits;
+pub(crate) mod limits;
 pub(crate) mod prefetch;
 pub(super) mod reader_port;
 pub(crate) mod reject;

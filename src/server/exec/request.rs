@@ -86,6 +86,7 @@ impl Server {
             Some(BlockReason::Script) => self.scripting.store_suspended_client(client),
             _ => self.clients.check_in(client),
         }
+        self.restore_from_log();
         if is_paused {
             // A slow reader stays paused until some of its output has been written. Schedule a write, because
             // an I/O thread reports its progress only when asked.
@@ -314,6 +315,11 @@ impl Server {
         } else {
             None
         };
+        if let (Some(interruption), Some(args), 1) = (self.unit.interruption(), args, self.unit.depth)
+            && self.try_undo_unit(client, command, *args, &call_start, interruption)
+        {
+            return false;
+        }
         match args {
             // The search indexes process the writes at the end of the unit. If that crashes, the crash report
             // should still name this command.
@@ -410,6 +416,10 @@ impl Server {
                 client.reply.rewind(mark);
             }
             self.clients.drop_excess_output(client);
+        }
+        if self.unit.interruption().is_some() {
+            let db = self.limits().transaction_db();
+            self.record_stopped_transaction(db, &queue);
         }
         self.scripting.spare_queue = queue.recycle();
         self.limits().end_nested_commands(client);

@@ -1,6 +1,7 @@
 //! State of the current execution unit, command and event-loop iteration.
 
-use super::limits::UnitUsage;
+use super::limits::{Interruption, UnitUsage};
+use crate::server::undo::messages::UnitMessages;
 use aikv_clients::client::ReplyMode;
 use aikv_db::client_id::{ClientId, ClientIndex};
 use aikv_db::command::KeyHashHint;
@@ -48,6 +49,8 @@ pub struct ExecutionUnit {
     pub(crate) serving_blocked: bool,
     /// Pushes to hold until the unit's writes are durable, as (client index, start offset in its output).
     pub(crate) pushes_to_hold: Vec<(ClientIndex, u64)>,
+    /// The pushes and messages of a transaction or script.
+    pub(crate) messages: UnitMessages,
     /// Number of calls of [`ExecutionUnit::sample`].
     sampled_units: u64,
 }
@@ -64,6 +67,18 @@ impl ExecutionUnit {
     /// Keeps the unit open after the current call returns, so that a busy script can resume in it.
     pub(crate) fn keep_open(&mut self) {
         self.depth += 1;
+        self.messages.record_suspension();
+    }
+
+    #[inline]
+    pub(crate) fn is_transaction_or_script(&self) -> bool {
+        self.depth > 0 && self.usage.is_some()
+    }
+
+    /// Returns the limit that has stopped this transaction or script after its first write.
+    #[inline]
+    pub(crate) fn interruption(&self) -> Option<Interruption> {
+        self.usage.as_ref()?.interruption()
     }
 }
 

@@ -3,6 +3,7 @@
 //! once: notifications are sent, watched keys are marked and blocked clients are served.
 
 use crate::server::Server;
+use crate::server::undo::messages::UnitMessages;
 use aikv_db::keyspace::change_log::{ChangeKind, KeyspaceChange, Subscribers};
 use aikv_db::propagation::{Atomicity, SinkId, SinkKind};
 use aikv_persistence::manager::Persistence;
@@ -35,6 +36,7 @@ impl Server {
         if !self.keyspace.changes.is_empty()
             || !self.repl_stream.is_pending_empty()
             || !self.unit.pushes_to_hold.is_empty()
+            || (self.unit.usage.is_some() && !self.unit.messages.is_empty())
         {
             self.end_of_unit();
         }
@@ -51,6 +53,10 @@ impl Server {
     fn end_of_unit(&mut self) {
         let atomicity = if self.unit.atomic { Atomicity::Transaction } else { Atomicity::Individual };
         self.repl_stream.flush_pending(&mut self.keyspace.changes, atomicity);
+        if !self.unit.messages.is_empty() {
+            self.forward_unit_messages();
+            self.unit.messages = UnitMessages::default();
+        }
         let mut changes = self.take_changes();
         // Each unit may do only a limited amount of indexing. A load gets no new allowance for each command,
         // because the indexes scan all keys afterward anyway.
@@ -104,6 +110,10 @@ impl Server {
 
     fn process_changes(&mut self, changes: impl Iterator<Item = KeyspaceChange>) {
         let notified = std::mem::take(&mut self.unit.notified_changes);
+        if self.undo.is_active() {
+            // The observers have seen these changes when they were first made.
+            return;
+        }
         for (i, change) in changes.enumerate() {
             if self.repl_stream.is_holding_replies() {
                 self.repl_stream.record_change(&change);

@@ -120,8 +120,13 @@ impl Notifier<'_> {
     /// Sends a push to a client. If the client is checked out because its own command is running, the push
     /// follows the reply to that command.
     fn push_to(&mut self, index: ClientIndex, push: &mut EncodedPush<'_>) {
-        let start = self.clients.push(index, push);
-        if let Some(start) = start.filter(|_| self.repl_stream.is_holding_replies()) {
+        let Some(start) = self.clients.push(index, push) else { return };
+        if self.unit.is_transaction_or_script()
+            && let Some(client) = self.clients.get(index)
+        {
+            self.unit.messages.record_push(client, start);
+        }
+        if self.repl_stream.is_holding_replies() {
             self.holds().hold_push(index, start);
         }
     }

@@ -142,7 +142,7 @@ impl Server {
     }
 
     /// Starts loading AOF files. An empty list completes in the first step.
-    fn start_aof_load(&mut self, requester: LoadRequester, sources: Vec<AofSource>) {
+    pub(in crate::server) fn start_aof_load(&mut self, requester: LoadRequester, sources: Vec<AofSource>) {
         let load = new_aof_load(self.time.now, requester, sources);
         self.start_load(LoadSource::Aof, load);
     }
@@ -236,7 +236,12 @@ impl Server {
     }
 
     fn finish_aof_load(&mut self, loader: &AofLoader) {
-        self.with_persistence(|persistence, ctx| persistence.mark_saved(ctx, ctx.keyspace.changes.dirty()));
+        // A client that waits for BGSAVE watches LASTSAVE, so an undo must not change it.
+        if !self.undo.is_active() {
+            self.with_persistence(|persistence, ctx| {
+                persistence.mark_saved(ctx, ctx.keyspace.changes.dirty())
+            });
+        }
         if loader.opened_any {
             let ns = self.time.clock.mono_ns() - loader.started.mono_ns;
             log::info!("DB loaded from append only file: {:.3} seconds", ns as f64 / 1e9);
@@ -302,6 +307,7 @@ impl Server {
             LoadInput::Diskless(_) => Default::default(),
         };
         match requester {
+            LoadRequester::Undo => self.on_aof_restored(),
             LoadRequester::FullResync => self.finish_full_resync(input),
             LoadRequester::RaftGroup => {
                 let LoadInput::Rdb(snapshot) = &input else { unreachable!("a Raft snapshot is an RDB file") };

@@ -13,6 +13,8 @@ pub enum LoadRequester {
     Startup(Box<dyn FnOnce() + Send>),
     /// A client blocked in `DEBUG LOADAOF`.
     Client(ClientId),
+    /// The undo of a transaction or script.
+    Undo,
     /// A full resync from the primary.
     FullResync,
     /// The shard's Raft group, which is restoring a Raft snapshot.

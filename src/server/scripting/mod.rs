@@ -314,7 +314,7 @@ impl Server {
         let bytes = self.scripting.scripts.vm().args().map(len).sum::<usize>();
         if self.scripting.scripts.vm().has_reached_limit() {
             // The script has caught that error, and would continue without what it could not compute.
-            return Err(self.limits().stop_unit(client, Exceeded::Memory));
+            return Err(self.limits().stop_for_lua_heap());
         }
         self.limits().reserve_script_args(client, bytes)?;
         for arg in self.scripting.scripts.vm().args() {
@@ -473,10 +473,10 @@ impl Server {
             }
             match result {
                 _ if is_full => break Err(self.limits().drop_reply(client, max_bytes)),
-                _ if is_too_slow => break Err(self.limits().stop_unit(client, Exceeded::Work).into()),
+                _ if is_too_slow => break Err(self.limits().stop_for_reply(client, Exceeded::Work).into()),
                 Some(Ok(())) => break Ok(Outcome::Done),
                 Some(Err(failure)) if has_reached_limit && !failure.counted => {
-                    break Err(self.heap_limit_error(client, failure));
+                    break Err(self.heap_limit_error(failure));
                 }
                 Some(Err(failure)) if failure.counted => break Err(CmdError::counted(failure.text)),
                 Some(Err(failure)) => break Err(CmdError::text(failure.text)),
@@ -494,8 +494,8 @@ impl Server {
 
     /// Adds the name of the option to Lua's own error.
     #[cold]
-    fn heap_limit_error(&mut self, client: &Client, failure: ScriptError) -> CmdError {
-        self.limits().stop_unit(client, Exceeded::Memory);
+    fn heap_limit_error(&mut self, failure: ScriptError) -> CmdError {
+        self.limits().stop_for_lua_heap();
         let option =
             if self.scripting.is_limited_by_budget { "request-memory-limit" } else { "lua-memory-limit" };
         CmdError::text([&failure.text, format!(" The Lua heap has reached {option}.").as_bytes()].concat())
@@ -553,8 +553,8 @@ impl Server {
             }
             Some(call) => {
                 // Earlier slices may have written the start of the reply, so hold all unsent output.
-                let call_start =
-                    CallStart { output_offset: client.bytes_out, reply_mode: initial_mode, ..call_start };
+                let (mark, output_offset) = (call.mark, client.bytes_out);
+                let call_start = CallStart { mark, output_offset, reply_mode: initial_mode, ..call_start };
                 self.blocked.unblock(&mut client);
                 self.finish_command(&mut client, call.command, Some(&call.args.as_args()), call_start);
                 if requested_mode != initial_mode {
@@ -562,6 +562,7 @@ impl Server {
                 }
                 self.with_users(|users| users.refresh_running_client(&mut client));
                 self.clients.check_in(client);
+                self.restore_from_log();
             }
             None => {
                 if client.reply_mode != ReplyMode::On {

@@ -591,6 +591,7 @@ const NODE_ENTRIES: &[&str] = &[
     "replconf GETACK aikv-time unix-ms 1",
     "replconf GETACK aikv-repl-id 0123456789012345678901234567890123456789 1",
     "replconf GETACK aikv-backlog keep 1",
+    "replconf GETACK aikv-undone 1 1",
 ];
 /// A node logs only the effects of these commands.
 const NEVER_LOGGED: &[&str] = &["eval", "evalsha", "fcall", "cluster|flushslot", "backup|record"];

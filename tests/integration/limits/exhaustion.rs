@@ -24,14 +24,17 @@ fn script_is_stopped_only_to_save_the_process() {
         let copy = |times| format!("EVAL for~i=1,{times}~do~redis.call('copy','k',i)~end 0");
         run(client, "SADD k «x»500000 «y»500000");
         assert_eq!(run(client, &copy(60)), Reply::Nil);
-        assert_eq!(client.info("interrupted_transactions"), "0");
+        assert_eq!(client.info("undone_transactions"), "0");
         let write = "EVAL for~i=1,1e6~do~redis.call('set',i,ARGV[1])~end 0 «x»500000";
         for (count, script) in [(1, &copy(100_000)[..]), (2, write)] {
             run(client, "FLUSHALL ; SADD k «x»500000 «y»500000");
-            run(client, script).assert_error("request-memory-limit");
-            assert_eq!(number(client, "interrupted_transactions"), count);
+            run(&mut server.connect(), script).assert_error("request-memory-limit");
+            wait_until("the reload", || client.info("loading") == "0");
+            assert_eq!(
+                (number(client, "undone_transactions"), client.line("DBSIZE")),
+                (count, Reply::Int(1))
+            );
         }
-        assert!(server.log().contains("was applied only in part"));
     });
 }
 

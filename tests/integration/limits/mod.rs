@@ -5,6 +5,7 @@ mod eviction;
 mod exhaustion;
 pub mod ledger;
 mod slow_readers;
+mod undo;
 
 use crate::budget::run;
 use crate::cold_values::number;

@@ -50,5 +50,7 @@ bitflags::bitflags! {
         const READERS = 1 << 20;
         /// The client uses the reader port, so its requests may have to wait for a read index.
         const READ_INDEX = 1 << 21;
+        /// A transaction or script was recently undone, and must not run again yet.
+        const UNDONE = 1 << 22;
     }
 }

@@ -110,6 +110,9 @@ pub enum ApplyResult {
     Skipped(LogIndex),
     /// The halted state machine could now pass its entry, if it started again from the last snapshot.
     RetryRequested,
+    /// The primary of this term has executed writes that it will never report, and has stopped serving. The
+    /// member steps down once the reported writes are committed, and reloads the state machine.
+    Diverged(Term),
     /// The state machine is serving as primary.
     BecamePrimary(Term),
     /// Execution is paused, and all writes were reported.
@@ -207,6 +210,8 @@ pub(crate) struct ApplyState {
     tail_term: Option<Term>,
     /// The state machine executed writes that never became a log entry, so it must be reloaded.
     diverged: bool,
+    /// This leader has got [`ApplyResult::Diverged`], and only waits for its entries to be committed.
+    is_resigning: bool,
     /// The first committed entry that the state machine has failed to apply in full. While there is one, this
     /// member takes no snapshot, and `pending_snapshot` can only come from the leader.
     gap: Option<LogIndex>,
@@ -251,6 +256,7 @@ impl ApplyState {
             verified_index: snapshot_index,
             tail_term: None,
             diverged: false,
+            is_resigning: false,
             gap: None,
             snapshot_backoff: halt::SnapshotBackoff::default(),
             unconfirmed_resumes: 0,
@@ -365,8 +371,24 @@ impl ApplyState {
             self.tail_term = Some(term);
             out.apply_tasks.push(ApplyTask::StepDown(term));
         }
+        self.is_resigning = false;
         self.uncommitted.clear();
         self.abandon_snapshot();
+    }
+
+    /// In any other phase, a snapshot is about to replace the data anyway.
+    fn on_diverged(&mut self, diverged_term: Term) {
+        if let ApplyPhase::Leading { term, .. } | ApplyPhase::Stopping(term) = self.phase
+            && term == diverged_term
+        {
+            self.diverged = true;
+            self.is_resigning = self.has_been_promoted();
+        }
+    }
+
+    /// Returns true if this leader's state machine has diverged, and all its entries are committed.
+    pub(super) fn must_resign(&self) -> bool {
+        self.is_resigning && self.uncommitted.is_empty()
     }
 
     fn abandon_snapshot(&mut self) {
@@ -512,6 +534,7 @@ impl RaftGroup {
             ApplyResult::Skipped(index) => _ = self.record_gap(index),
             ApplyResult::RetryRequested if self.halted_index().is_some() => self.reload_state_machine(),
             ApplyResult::RetryRequested => {}
+            ApplyResult::Diverged(term) => self.apply_state.on_diverged(term),
             ApplyResult::BecamePrimary(result_term) => {
                 if let ApplyPhase::Leading { term, confirmed } = &mut self.apply_state.phase
                     && *term == result_term

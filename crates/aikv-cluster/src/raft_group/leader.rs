@@ -294,6 +294,14 @@ impl RaftGroup {
         self.step_down_for(self.successors().first().map(|successor| successor.id), out);
     }
 
+    /// Lets another member take over from a leader that must reload its state machine.
+    pub(super) fn maybe_resign(&mut self, out: &mut GroupReady) {
+        if self.is_leader() && self.apply_state.must_resign() {
+            let successor = self.electable_successor();
+            self.mark_dirty().step_down_for(successor, out);
+        }
+    }
+
     /// Steps down and sends `MsgTimeoutNow` to `successor`, which then campaigns at once. This leader's lease
     /// ends before that message is sent.
     fn step_down_for(&mut self, successor: Option<MemberId>, out: &mut GroupReady) {

@@ -756,6 +756,7 @@ impl RaftGroup {
         if self.is_leader() && !self.membership.contains(self.id) {
             self.mark_dirty().step_down(out);
         }
+        self.maybe_resign(out);
     }
 
     fn process_one_ready(&mut self, out: &mut GroupReady) {

@@ -229,6 +229,11 @@ impl ReplStream {
         self.buffer.end()
     }
 
+    /// Ends an execution unit that will be undone, and appends nothing to the stream.
+    pub fn discard_pending(&mut self, changes: &mut ChangeLog) {
+        self.pending.discard(changes);
+    }
+
     /// Records a change made by the unit that was just flushed. If a client then reads the changed key, its
     /// reply is held until that unit is durable.
     pub fn record_change(&mut self, change: &KeyspaceChange) {

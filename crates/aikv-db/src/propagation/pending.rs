@@ -113,6 +113,12 @@ impl PendingCommands {
         aikv_sys::alloc::spare_bytes(self.buffer.capacity(), self.buffer.len())
     }
 
+    /// Drops the queued commands and the remaining keyspace deletions, and frees the buffer.
+    pub(super) fn discard(&mut self, changes: &mut ChangeLog) {
+        drop(changes.take_implicit_deletes());
+        *self = PendingCommands { selected_db: self.selected_db, ..PendingCommands::default() };
+    }
+
     /// Queues any remaining keyspace deletions. Then, if any commands are queued, calls `emit` and empties
     /// the buffer. `emit` receives the encoded commands and the database of the last command.
     pub(super) fn flush(

@@ -108,6 +108,8 @@ pub struct Reply {
     limit_kib: u32,
     /// Buffers up to this size count as the fixed cost of a client, and not as unsent output.
     fixed_bytes: u16,
+    /// See [`Reply::allow_loss`].
+    may_be_lost: bool,
     /// `None` except for [`Reply::in_chunks`].
     chunks: Option<Box<Chunks>>,
 }
@@ -153,6 +155,7 @@ impl Reply {
             proto,
             limit_kib: u32::MAX,
             fixed_bytes: FIXED_BYTES as u16,
+            may_be_lost: false,
             chunks: None,
         }
     }
@@ -531,6 +534,14 @@ impl Reply {
     #[inline]
     pub fn remove_limit(&mut self) {
         self.limit_kib = u32::MAX;
+        self.may_be_lost = false;
+    }
+
+    /// Lets [`Reply::check_complete`] pass until the limit is removed. The caller must close the client if
+    /// the reply becomes full.
+    #[inline]
+    pub fn allow_loss(&mut self) {
+        self.may_be_lost = true;
     }
 
     /// Returns true if the reply has reached its limit. Some commands can produce a reply that is much larger
@@ -544,10 +555,10 @@ impl Reply {
     /// Checks that nothing was dropped. A command calls this before it deletes what it has replied with.
     ///
     /// # Errors
-    /// Fails if the reply [is full](Reply::is_full).
+    /// Fails if the reply [is full](Reply::is_full), and may not be lost.
     #[inline]
     pub fn check_complete(&self) -> Result<(), Exceeded> {
-        if self.is_full() { Err(Exceeded::Memory) } else { Ok(()) }
+        if self.is_full() && !self.may_be_lost { Err(Exceeded::Memory) } else { Ok(()) }
     }
 
     /// Returns the total size of the shared values since `mark`, except for the largest one. The largest is

@@ -73,8 +73,10 @@ pub struct Counters {
     pub unexpected_error_replies: u64,
     /// EVAL scripts evicted from the script cache.
     pub evicted_scripts: u64,
-    /// Transactions and scripts that ran out of memory after they had written.
+    /// Transactions and scripts that a limit has stopped, and whose earlier writes remain.
     pub interrupted_transactions: u64,
+    /// Transactions and scripts that a limit has stopped, and that were undone by a reload.
+    pub undone_transactions: u64,
     /// Reads whose reply was written while other clients were served.
     pub large_reads: u64,
     /// Large reads whose client disconnected before the reply was complete.

@@ -2,7 +2,7 @@
 //! the first base if needed and opens the last incr file for appending.
 
 use super::AofFiles;
-use super::foreign::keep_aof;
+use super::foreign::{StoredManifest, keep_aof};
 use super::load::{AofSource, sources};
 use super::lost_manifest;
 use super::record::AofRecord;
@@ -314,6 +314,28 @@ impl Persistence {
         self.aof.files.set_manifest(self.read_manifest()?.unwrap_or_default());
         self.delete_history(ctx);
         self.aof_sources()
+    }
+
+    /// Writes out the replication stream, and returns the files from which a load restores the dataset as of
+    /// its end. Returns `None` if the AOF is off or lacks a write. A running rewrite is killed and
+    /// rescheduled, because it could delete those files.
+    pub fn complete_aof_sources(&mut self, ctx: &mut PersistCtx<'_>) -> Option<Vec<AofSource>> {
+        let aof = &self.aof;
+        if !ctx.config.writes_aof()
+            || aof.state != AofState::On
+            || aof.is_incomplete()
+            || aof.failure.is_some()
+        {
+            return None;
+        }
+        if self.aof.rewrite.is_running() {
+            self.kill_rewrite(ctx);
+            self.aof.rewrite.schedule();
+        }
+        let is_intact = self.flush_aof_blocking(ctx)
+            && StoredManifest::compare(self.aof.files.dir(), self.aof.files.manifest())
+                == StoredManifest::Own;
+        self.aof_sources().ok().filter(|_| is_intact)
     }
 }
 

@@ -33,6 +33,7 @@ pub(super) fn stats(s: &Server, f: &mut Fields) {
     f.add("memory_guard_refusals", s.memory.guard_stats.refusals);
     f.add("evicted_scripts", c.evicted_scripts);
     f.add("interrupted_transactions", c.interrupted_transactions);
+    f.add("undone_transactions", c.undone_transactions);
     f.add("large_reads", c.large_reads);
     f.add("large_reads_canceled", c.large_reads_canceled);
     let now_ns = s.time.now.mono_ns;
