@@ -52,7 +52,7 @@
 #   make bench-regression Fail if a build needs over 3% more instructions or memory than BASE=FILE
 #                         [BINARY=FILE]. Needs valgrind
 #   make bench-search     Compare search and vector sets with Redis [CACHE=DIR]
-#   make bench-stalls     Print the longest delays that inflated requests and TLS handshakes cause
+#   make bench-stalls     Print the delays that inflated requests, long queries and TLS handshakes cause
 
 PREFIX ?= /usr/local
 CARGO ?= cargo
@@ -176,6 +176,8 @@ bench-search: $(or $(BINARY),all)
 bench-stalls: $(or $(BINARY),all)
 	$(MEASURED) \
 		$(CARGO) test --test integration -- --ignored --nocapture longest_stalls
+	$(MEASURED) \
+		$(CARGO) test --test integration -- --ignored --nocapture queries_under_writes
 	$(CARGO) test --test integration -- --ignored --nocapture handshake_storm
 
 install: all

@@ -97,7 +97,7 @@ fn long_query_lets_other_clients_run_and_counts_as_one_call() {
 }
 
 #[test]
-fn documents_that_disappear_during_a_query_are_replaced() {
+fn documents_that_disappear_during_a_query_stay_in_its_result() {
     let mut fixture = Fixture::with_index();
     fixture.call("PEXPIRE d:2 5\r\nDEBUG SET-ACTIVE-EXPIRE 0");
     fixture.start(LOWEST);
@@ -106,8 +106,8 @@ fn documents_that_disappear_during_a_query_are_replaced() {
     }
     fixture.call("DEL d:0\r\nSET d:1 string");
     fixture.server.advance_ms(10);
-    let reply = fixture.finish();
-    assert!(reply.starts_with("*5 ") && reply.ends_with(" d:3 *2 n 3 d:4 *2 n 4"), "{reply}");
+    assert_eq!(fixture.finish(), "*5 :300 d:0 *2 n 0 d:1 *2 n 1");
+    assert_eq!(fixture.call(LOWEST), "*5 :297 d:3 *2 n 3 d:4 *2 n 4");
 }
 
 #[test]
@@ -157,6 +157,7 @@ fn vsim_reflects_writes_between_its_slices() {
         ("VADD v VALUES 2 0 1 e20 NOQUANT", "*2 e21 e22"),
         // The removal moves the last element to an ID that the scan has passed.
         ("VADD v VALUES 2 1 0 e99 NOQUANT\r\nVREM v e3", "*2 e99 e20"),
+        ("VADD v VALUES 2 1 0 new NOQUANT SETATTR '{\"n\":50}'", "*2 new e20"),
         ("DEL v", "*0"),
         ("DEL v\r\nVADD v VALUES 2 1 1 new SETATTR '{\"n\":50}'", "*1 new"),
         ("SET v string", "-WRONGTYPE Operation against a key holding the wrong kind of value"),
@@ -237,10 +238,8 @@ fn documents_of_a_large_index_are_deleted_and_propagated_in_steps() {
 #[test]
 fn page_is_complete_whenever_its_documents_change() {
     const BEFORE: &str = "*7 :4 e:1 *2 t <b>one</b> e:2 *2 t <b>one</b> e:3 *2 t <b>one</b>";
-    const AFTER: &str = "e:1 *2 t <b>one</b> e:3 *2 t <b>one</b> e:4 *2 t <b>one</b>";
     let mut fixture = Fixture::new();
     fixture.call("FT.CREATE e PREFIX 1 e: SCHEMA t TEXT n NUMERIC");
-    let mut rows_in_between = 0;
     for slices in 0.. {
         for n in 1..=4 {
             fixture.call(&format!("HSET e:{n} t one n {n}"));
@@ -250,14 +249,11 @@ fn page_is_complete_whenever_its_documents_change() {
             fixture.server.before_sleep();
         }
         if !fixture.server.clients.get(fixture.slow).unwrap().reply.is_empty() {
-            break;
+            return assert!(slices >= 6, "the rows were not read and written in separate slices");
         }
         fixture.call("HSET e:2 t other");
-        let reply = fixture.finish();
-        assert!(reply == BEFORE || (reply.starts_with("*7 ") && reply.ends_with(AFTER)), "{slices}: {reply}");
-        rows_in_between += usize::from(reply == BEFORE);
+        assert_eq!(fixture.finish(), BEFORE, "{slices}");
     }
-    assert!(rows_in_between >= 3, "the rows were not read and written in separate slices");
 }
 
 #[test]
@@ -608,15 +604,61 @@ fn vector_set_keeps_its_size_and_its_elements_under_churn() {
 }
 
 #[test]
-fn time_series_query_skips_series_that_are_deleted_or_relabeled_between_slices() {
+fn time_series_query_follows_its_database_and_starts_again_after_a_flush() {
+    for (change, expected) in [("SWAPDB 0 1\r\nTS.ADD s:0 1 1 LABELS k v", "*50 "), ("FLUSHDB", "*0")] {
+        let mut fixture = Fixture::new();
+        for n in 0..50 {
+            fixture.call(&format!("TS.ADD s:{n} 1 1 LABELS k v"));
+        }
+        fixture.start("TS.QUERYINDEX k=v");
+        fixture.call(change);
+        assert!(fixture.finish().starts_with(expected), "{change}");
+    }
+}
+
+#[test]
+fn query_fails_if_the_old_versions_of_its_keys_exceed_the_memory_limit() {
+    let mut fixture = Fixture::with_index();
+    for n in 0..DOCUMENTS {
+        fixture.call(&format!("HSET d:{n} padding {}", "x".repeat(10_000)));
+    }
+    fixture.call("CONFIG SET request-memory-limit 1000000");
+    fixture.start(LOWEST);
+    for n in 0..DOCUMENTS {
+        assert_eq!(fixture.call(&format!("HDEL d:{n} padding")), ":1");
+    }
+    assert!(fixture.finish().contains("request-memory-limit"));
+    assert_eq!(fixture.call(LOWEST), "*5 :300 d:0 *2 n 0 d:1 *2 n 1");
+}
+
+#[test]
+fn load_changes_no_result_of_an_aggregation_over_json() {
     let mut fixture = Fixture::new();
-    for n in 0..50 {
-        fixture.call(&format!("TS.ADD s:{n} 1 1 LABELS k v"));
+    let fields =
+        "$.b AS b TAG $.b AS sorted TAG SORTABLE $.tags AS tags TAG $.n AS n NUMERIC $.n[*] AS each NUMERIC";
+    assert_eq!(fixture.call(&format!("FT.CREATE j ON JSON SCHEMA {fields}")), "+OK");
+    for (key, document) in [
+        r#"{"b":true,"tags":["A","b"],"n":[1,2]}"#,
+        r#"{"b":true,"tags":["A"],"n":1}"#,
+        r#"{"b":false,"tags":"A","n":[null,3]}"#,
+        r#"{"b":"true","tags":null}"#,
+    ]
+    .iter()
+    .enumerate()
+    {
+        // The index holds the same values for both versions.
+        fixture.call(&format!("JSON.SET j:{key} $ '{}'", document.replace(":true", r#":"true""#)));
+        fixture.call(&format!("JSON.SET j:{key} $ '{document}'"));
     }
-    fixture.start("TS.QUERYINDEX k=v");
-    for n in 0..50 {
-        fixture.call(&if n % 2 == 0 { format!("SET s:{n} 1") } else { format!("TS.ALTER s:{n} LABELS k w") });
+    assert_eq!(fixture.call("FT.AGGREGATE j * GROUPBY 0 REDUCE SUM 1 @b AS sum"), "*2 :1 *2 sum 2");
+    for field in ["@b", "@sorted", "@tags", "@n", "@each"] {
+        for step in
+            ["GROUPBY 1 @ REDUCE COUNT 0", "FILTER exists(@) GROUPBY 0 REDUCE TOLIST 1 @", "SORTBY 1 @"]
+        {
+            let step = step.replace('@', field);
+            let loaded = fixture.call(&format!("FT.AGGREGATE j * LOAD 1 {field} {step}"));
+            assert!(loaded.starts_with('*'), "{loaded}");
+            assert_eq!(fixture.call(&format!("FT.AGGREGATE j * {step}")), loaded, "{step}");
+        }
     }
-    // The first slice has read one series.
-    assert!(fixture.finish().starts_with("*1 s:"));
 }

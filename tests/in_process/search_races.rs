@@ -1,5 +1,6 @@
-//! Changes documents at random between the time slices of each kind of query. Every row must show a version
-//! that matched, and a document that matched throughout must have a row.
+//! Changes documents at random between the time slices of each kind of query. A reply must show the keys as
+//! they were at the start. In a cursor, every row must show a version that matched, and a document that
+//! matched throughout must have a row.
 
 use aikv::testing::TestServer;
 use aikv_config::Config;
@@ -28,7 +29,7 @@ struct Tickets {
     reader: ClientIndex,
     writer: ClientIndex,
     rng: Rng,
-    /// The field or label `version` is a position in this list.
+    /// The field `version` is a position in this list.
     versions: Vec<Version>,
 }
 
@@ -41,7 +42,6 @@ impl Tickets {
         server.run(writer, CREATE);
         let mut tickets = Tickets { server, reader, writer, rng: Rng::from_seed(seed), versions: Vec::new() };
         for ticket in 0..TICKETS {
-            tickets.server.run(writer, &format!("TS.ADD s:{ticket} 1 1"));
             tickets.write(ticket);
         }
         tickets
@@ -57,7 +57,6 @@ impl Tickets {
         let fields = format!("owner {owner} version {}", self.versions.len());
         let vector = char::from(b'A' + offset);
         self.server.run(self.writer, &format!("HSET t:{ticket} {fields} text {owner} v {vector}"));
-        self.server.run(self.writer, &format!("TS.ALTER s:{ticket} LABELS {fields}"));
         self.versions.push(Version { ticket, owner, offset });
     }
 
@@ -143,45 +142,15 @@ fn with_each_clause(command: &str, options: &str) -> [String; 6] {
 }
 
 #[test]
-fn search_rows_match_under_writes() {
-    for options in ["LIMIT 0 100", "SORTBY text LIMIT 0 100"] {
-        check_queries(&with_each_clause("FT.SEARCH", options));
-    }
-}
-
-#[test]
-fn aggregate_rows_match_under_writes() {
-    // The grouping reads only the columns of the index.
-    for options in ["LOAD *", "GROUPBY 2 @owner @version"] {
-        check_queries(&with_each_clause("FT.AGGREGATE", options));
-    }
-}
-
-#[test]
 fn cursor_rows_match_under_writes() {
     check_queries(&with_each_clause("FT.AGGREGATE", "LOAD 2 @owner @version WITHCURSOR COUNT 2"));
 }
 
 #[test]
-fn hybrid_rows_match_under_writes() {
-    let query = |(text, neighbors, end)| {
-        format!(
-            "FT.HYBRID i SEARCH {text} VSIM @v $v {neighbors} COMBINE RRF 2 WINDOW 100 \
-             LOAD 2 @owner @version PARAMS 2 v A {end}"
-        )
-    };
-    let cases = [
-        ("ann", "KNN 2 K 40 FILTER @owner:{ann}", "LIMIT 0 100"),
-        ("nobody", "RANGE 2 RADIUS 100", "LIMIT 0 100"),
-        ("ann", "KNN 2 K 1", "WITHCURSOR COUNT 2"),
-    ];
-    check_queries(&cases.map(query));
-}
-
-#[test]
-fn time_series_match_their_labels_under_writes() {
-    let commands = ["TS.MGET", "TS.MRANGE - +", "TS.MREVRANGE - +"];
-    check_queries(&commands.map(|command| format!("{command} WITHLABELS FILTER owner=ann")));
+fn hybrid_cursor_rows_match_under_writes() {
+    let query = "FT.HYBRID i SEARCH ann VSIM @v $v KNN 2 K 1 COMBINE RRF 2 WINDOW 100 \
+        LOAD 2 @owner @version PARAMS 2 v A WITHCURSOR COUNT 2";
+    check_queries(&[query.to_owned()]);
 }
 
 #[test]
@@ -197,5 +166,130 @@ fn cursor_skips_a_neighbor_that_has_moved_away_and_reads_old_columns() {
         let rest = server.request(reader, &format!("FT.CURSOR READ i {cursor} COUNT 100"));
         assert!(rest.starts_with("*2") && !rest.contains("777"), "{rest}");
         assert_eq!(rest.matches("version").count(), expected_rows, "{rest}");
+    }
+}
+
+/// Hashes, JSON documents and time series that change in every way.
+struct Accounts {
+    server: TestServer,
+    reader: ClientIndex,
+    writer: ClientIndex,
+    rng: Rng,
+    /// Makes each value distinct, so that no result depends on the order of ties.
+    writes: u64,
+}
+
+impl Accounts {
+    const COUNT: u64 = 30;
+
+    fn new(config: Config) -> Accounts {
+        let seed = test_seed();
+        println!("seed {seed}");
+        let mut server = TestServer::new(config);
+        let [reader, writer] = [(); 2].map(|()| server.connect());
+        let vector = "VECTOR FLAT 6 TYPE FLOAT64 DIM 1 DISTANCE_METRIC L2";
+        server.run(writer, "FT.CREATE h PREFIX 1 h: SCHEMA owner TAG text TEXT n NUMERIC");
+        server.run(writer, &format!("FT.CREATE j ON JSON SCHEMA $.text AS text TEXT $.v AS v {vector}"));
+        let mut accounts = Accounts { server, reader, writer, rng: Rng::from_seed(seed), writes: 0 };
+        for _ in 0..10 * Accounts::COUNT {
+            accounts.write();
+        }
+        accounts
+    }
+
+    fn write(&mut self) {
+        self.writes += 1;
+        let ([key, other], now) = ([(); 2].map(|()| self.rng.below(Accounts::COUNT)), self.writes);
+        let (owner, n) = (["ann", "bob"][self.rng.below(2) as usize], self.rng.below(1000) * 100_000 + now);
+        let requests = match self.rng.below(12) {
+            0 => format!("DEL h:{key} j:{key} s:{key}"),
+            1 => format!("PEXPIRE h:{key} 3\r\nPEXPIRE j:{key} 3\r\nPEXPIRE s:{key} 3"),
+            2 => format!("HPEXPIRE h:{key} 3 FIELDS 2 balance n\r\nTS.DEL s:{key} {} +", now / 2),
+            3 => format!("RENAME h:{key} h:{other}\r\nRENAME s:{key} s:{other}"),
+            4 => format!(
+                "TS.ALTER s:{key} LABELS owner {owner}\r\nTS.CREATERULE s:{key} s:{other} AGGREGATION sum 99"
+            ),
+            5 | 6 => format!("HINCRBY h:{key} balance {n}\r\nJSON.SET j:{key} $.balance {n}"),
+            _ => format!(
+                "HSET h:{key} owner {owner},x{n} text '{owner} w{n}' n {n}\r\n\
+                 JSON.SET j:{key} $ '{{\"text\":\"{owner}\",\"v\":[{n}]}}'\r\n\
+                 TS.ADD s:{key} {now} {n} LABELS owner {owner}"
+            ),
+        };
+        self.server.request(self.writer, &requests);
+    }
+
+    /// Runs a request, and `between` after each of its slices. Leaves out the duration of FT.HYBRID.
+    fn call(&mut self, request: &str, between: fn(&mut Accounts)) -> String {
+        self.server.send(self.reader, request);
+        for _ in 0..100_000 {
+            between(self);
+            let reply = self.server.output(self.reader);
+            if !reply.is_empty() {
+                assert!(reply.starts_with('*'), "{request}: {reply}");
+                return reply.split("execution_time").next().unwrap().to_owned();
+            }
+            self.server.begin_iteration();
+            self.server.before_sleep();
+        }
+        panic!("{request} does not finish");
+    }
+
+    fn check(&mut self, query: &str) {
+        let expected = self.call(query, |_| {});
+        let reply = self.call(query, |accounts| {
+            accounts.write();
+            accounts.server.advance_ms(1);
+        });
+        assert_eq!(reply, expected, "{query}");
+        // No key expires between the two runs of the next query, and no index lacks an expired field.
+        self.server.advance_ms(10);
+        self.call("FT.SEARCH h *", |_| {});
+    }
+}
+
+#[test]
+fn query_under_writes_returns_what_it_would_have_at_its_start() {
+    let queries = [
+        "FT.SEARCH h @owner:{ann} SORTBY text LIMIT 0 100",
+        "FT.SEARCH h 'an* -@n:[0 20000000]' WITHSCORES HIGHLIGHT LIMIT 2 5",
+        "FT.SEARCH j 'ann=>[KNN 5 @v $v]' PARAMS 2 v 00000000 DIALECT 2",
+        "FT.SEARCH j '@v:[VECTOR_RANGE 1e15 $v]' LIMIT 0 100 PARAMS 2 v 00000000 DIALECT 2",
+        "FT.AGGREGATE h * LOAD 1 @balance GROUPBY 0 REDUCE SUM 1 @balance REDUCE SUM 1 @n REDUCE COUNT 0",
+        "FT.AGGREGATE j '*=>[KNN 9 @v $v AS d]' LOAD * PARAMS 2 v 00000000 DIALECT 2",
+        "FT.HYBRID j SEARCH ann VSIM @v $v LOAD 2 @__key $.balance PARAMS 2 v 00000000",
+        "FT.TAGVALS h owner",
+        "FT.SPELLCHECK h 'anx bop w1000000' DISTANCE 4",
+        "TS.MGET LATEST WITHLABELS FILTER owner=ann",
+        "TS.MRANGE - + LATEST FILTER owner=(ann,bob)",
+        "TS.MREVRANGE 100 900 AGGREGATION twa 50 EMPTY FILTER owner=bob",
+        "TS.QUERYINDEX owner=ann",
+    ];
+    for debug_cold_values in [false, true] {
+        let tier_dir = std::env::temp_dir().display().to_string();
+        let mut accounts = Accounts::new(Config { debug_cold_values, tier_dir, ..Config::default() });
+        for step_work in [1, 30, 400] {
+            accounts.server.use_single_step_slices(step_work);
+            for query in queries {
+                accounts.check(query);
+            }
+        }
+    }
+}
+
+#[test]
+fn old_version_of_a_long_series_has_all_samples_that_the_query_reads() {
+    let mut accounts = Accounts::new(Config::default());
+    accounts.server.use_single_step_slices(1);
+    for options in ["", "AGGREGATION sum 7", "AGGREGATION twa 7", "AGGREGATION last 3 EMPTY"] {
+        for key in 0..3 {
+            let samples = String::from_iter((0..1000).map(|n| format!(" long:{key} {} {n}", 10 * n)));
+            let requests = format!("DEL long:{key}\r\nTS.CREATE long:{key} LABELS a b\r\nTS.MADD{samples}");
+            accounts.server.run(accounts.writer, &requests);
+        }
+        let query = format!("TS.MRANGE 2555 5115 {options} FILTER a=b");
+        let expected = accounts.call(&query, |_| {});
+        let delete = |it: &mut Accounts| it.server.run(it.writer, "DEL long:0 long:1 long:2");
+        assert_eq!(accounts.call(&query, delete), expected, "{options}");
     }
 }

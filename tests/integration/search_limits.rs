@@ -122,3 +122,18 @@ fn start_without_indexing_keeps_the_definitions_and_can_drop_one() {
         assert!(matches!(client.line(COUNT), Reply::Error(_)));
     }
 }
+
+#[test]
+fn health_warns_while_an_index_lacks_a_valid_document() {
+    let server = start("");
+    let mut client = server.connect();
+    let has_warning = |client: &mut Client| client.line("INFO health").text().contains("index_incomplete");
+    let schema = copies(1_000, "TEXT SORTABLE UNF NOINDEX");
+    run(&mut client, &format!("FT.CREATE i SCHEMA n NUMERIC {} ; HSET invalid n x", schema.trim_end()));
+    for repair in ["DEL 1", "HSET 1 f short"] {
+        fill(&mut client, 1, "string.rep('a', 100000)");
+        wait_until("the warning", || has_warning(&mut client));
+        client.line(repair);
+        wait_until("the end of the warning", || !has_warning(&mut client));
+    }
+}

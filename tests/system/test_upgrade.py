@@ -97,6 +97,18 @@ def change_definitions(cluster, node):
     change(cluster, node, ["FT.DROPINDEX", name], has_index, False)
 
 
+def compare_indexes(cluster, node):
+    """Checks that old and new nodes find the same documents, and that the new rules begin with version 6."""
+    if b"shapes" not in node("FT._LIST"):
+        log_in(node.client_port)("FT.CREATE", "shapes", "PREFIX", 1, "shape:", "SCHEMA", "s", "GEOSHAPE")
+        # The second polygon is a line in the plane, and so is indexed only under the new rules.
+        cluster.call("HSET", "shape:box", "s", "POLYGON((170 70, -170 70, -170 89, 170 89, 170 70))")
+        cluster.call("HSET", "shape:cap", "s", "POLYGON((0 80, 90 80, 180 80, -90 80, 0 80))")
+    expected = [b"shape:box"] if any(other.binary == OLD for other in cluster.nodes) else [b"shape:cap"]
+    search = ["FT.SEARCH", "shapes", "@s:[CONTAINS $p]", "NOCONTENT", "PARAMS", 2, "p", "POINT(5 85)", "DIALECT", 3]
+    cluster.wait_for(search, lambda: log_in(node.client_port)(*search)[1:] == expected)
+
+
 def slot_ranges(node):
     """Returns the first slot, the last slot and the primary's port of each range, as `node` sees them."""
     return [(first, last, primary[1]) for first, last, primary, *_ in node("CLUSTER", "SLOTS")]
@@ -225,6 +237,7 @@ def use(cluster, node):
     change_users(cluster, node)
     change_options(cluster, node)
     change_definitions(cluster, node)
+    compare_indexes(cluster, node)
     if not cluster.is_ha:
         take_slots(cluster, node)
     cluster.wait_until_well()

@@ -71,6 +71,8 @@ pub enum WarningKind {
     CertificateExpiring,
     /// The last recorded backup is old.
     BackupOverdue,
+    /// A search index lacks a valid document that exceeds the limits of indexing.
+    IndexIncomplete,
     /// The relay cannot reach the leader, or cannot open the Sentinel port.
     RelayFailing,
     /// A reader port is configured, but accepts no connections.
@@ -96,7 +98,7 @@ pub enum WarningKind {
 }
 
 impl WarningKind {
-    pub(crate) const ALL: [WarningKind; 21] = [
+    pub(crate) const ALL: [WarningKind; 22] = [
         Self::WritesRefused,
         Self::ClientsPaused,
         Self::ImportMode,
@@ -107,6 +109,7 @@ impl WarningKind {
         Self::SlowFsync,
         Self::CertificateExpiring,
         Self::BackupOverdue,
+        Self::IndexIncomplete,
         Self::RelayFailing,
         Self::ReaderPortClosed,
         Self::NodeImpaired,
@@ -133,6 +136,7 @@ impl WarningKind {
             WarningKind::SlowFsync => "slow_fsync",
             WarningKind::CertificateExpiring => "certificate_expiring",
             WarningKind::BackupOverdue => "backup_overdue",
+            WarningKind::IndexIncomplete => "index_incomplete",
             WarningKind::RelayFailing => "relay_failing",
             WarningKind::ReaderPortClosed => "reader_port_closed",
             WarningKind::NodeImpaired => "node_impaired",

@@ -49,6 +49,10 @@ pub trait Document {
     /// Fails if the JSON paths exceed their limit for this document, which does not depend on `work`.
     fn values(&self, attribute: Attribute, path: &[u8], work: &Budget) -> Result<Vec<Value<'_>>, Exceeded>;
 
+    /// Returns about the size of all values, which must not depend on how they are stored. Spends the cost
+    /// of measuring on `work`.
+    fn content_bytes(&self, work: &Budget) -> usize;
+
     /// Returns the Unix time from which queries must ignore the document. This is when the key expires, or
     /// when a hash field that is in the schema expires, whichever comes first.
     fn expire_ms(&self) -> Option<i64>;

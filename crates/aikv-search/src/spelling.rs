@@ -1,7 +1,7 @@
 //! Spelling correction for FT.SPELLCHECK, and the custom dictionaries of FT.DICTADD.
 
 use crate::analysis::{fold_case, is_within_distance};
-use crate::index::Index;
+use crate::index::{Index, Vocabulary};
 use crate::query::Query;
 use crate::schema::FieldId;
 use crate::text_clauses::{TextClause, text_clauses};
@@ -104,9 +104,9 @@ impl Misspelling {
         corrections
     }
 
-    fn score(&self, index: &Index, correction: &[u8], work: &Budget) -> f64 {
-        let documents = index.term_document_count(correction, self.fields.as_deref(), work);
-        documents as f64 / index.len().max(1) as f64
+    fn score(&self, index: &Index, vocabulary: &Vocabulary, correction: &[u8], work: &Budget) -> f64 {
+        let documents = index.term_document_count(correction, self.fields.as_deref(), vocabulary, work);
+        documents as f64 / vocabulary.document_count().max(1) as f64
     }
 }
 
@@ -114,6 +114,7 @@ impl Misspelling {
 /// index and then one scan over each included dictionary.
 pub struct SpellCheck {
     options: SpellCheckOptions,
+    vocabulary: Vocabulary,
     /// The words of the query that have yet to be looked up.
     unchecked: std::vec::IntoIter<Misspelling>,
     misspellings: Vec<Misspelling>,
@@ -140,6 +141,7 @@ impl SpellCheck {
         }
         SpellCheck {
             options,
+            vocabulary: index.vocabulary(),
             unchecked: words.into_iter(),
             misspellings: Vec::new(),
             scans: 0,
@@ -160,7 +162,7 @@ impl SpellCheck {
             work.spend(LOOKUP_WORK * (1 + exclude.len()));
             let is_excluded =
                 exclude.iter().filter_map(|name| dictionaries.get(name)).any(|it| it.contains(word));
-            if !is_excluded && !index.has_word(word, work) {
+            if !is_excluded && !index.has_word(word, &self.vocabulary, work) {
                 self.misspellings.push(candidate);
             }
             if work.is_exhausted() {
@@ -183,7 +185,7 @@ impl SpellCheck {
             for candidate in candidates {
                 work.spend(COMPARISON_WORK_PER_BYTE * misspelling.word.len() + candidate.len());
                 if is_within_distance(&misspelling.word, &fold_case(candidate), self.options.distance) {
-                    let score = misspelling.score(index, candidate, work);
+                    let score = misspelling.score(index, &self.vocabulary, candidate, work);
                     if score > 0.0 || dictionary.is_some() {
                         misspelling.scores.insert(candidate.to_vec(), score);
                     }

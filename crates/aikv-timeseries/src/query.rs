@@ -97,6 +97,14 @@ impl RangeQuery {
         self.aggregation.as_ref().map_or(1, |aggregation| aggregation.aggregators.len())
     }
 
+    /// Returns the timestamps of all samples that can affect the result. An empty bucket and a time-weighted
+    /// average depend on the nearest samples, however far away those are.
+    pub fn dependent_span(&self) -> Span {
+        let reads_neighbors =
+            |it: &Aggregation| it.reports_empty || it.aggregators.contains(&Aggregator::Twa);
+        if self.aggregation.as_ref().is_some_and(reads_neighbors) { Span::ALL } else { self.span }
+    }
+
     /// Appends the result to `out`, and returns the number of samples that were read. `latest` implements the
     /// `LATEST` option. If this series is the destination of a compaction rule, `latest` is the current value
     /// of that rule's open bucket.

@@ -60,6 +60,16 @@ impl Samples {
         self.blocks.range(first.map_or(span.from, |(from, _)| *from)..=span.to).map(|(_, block)| block)
     }
 
+    /// Copies the tail, and the blocks that overlap `span`.
+    pub(crate) fn excerpt(&self, span: Option<Span>) -> Samples {
+        let mut excerpt = Samples { blocks: SharedMap::default(), tail: self.tail.clone() };
+        let spans = span.into_iter().filter(|span| span.from <= span.to);
+        for block in spans.flat_map(|span| self.overlapping(span)) {
+            excerpt.blocks.insert(block.span().from, block.clone());
+        }
+        excerpt
+    }
+
     /// Appends a sample that is newer than all others. Returns true if the blocks have changed.
     #[inline]
     pub(crate) fn push(&mut self, sample: Sample, encoding: Encoding) -> bool {

@@ -167,6 +167,12 @@ impl Series {
 
     // ---- Reading ----
 
+    /// Returns a copy that may lack samples, but has the newest one and all in `span`.
+    pub fn excerpt(&self, span: Option<Span>) -> Series {
+        let (labels, links) = (self.labels.clone(), self.links.clone());
+        Series { settings: self.settings, labels, samples: self.samples.excerpt(span), links }
+    }
+
     /// Returns the timestamps that are within the retention period.
     #[inline]
     pub fn retained(&self) -> Span {

@@ -42,28 +42,31 @@ pub enum Metric {
 impl Metric {
     /// Returns the exact distance, which is never NaN.
     pub fn distance(self, a: &[f32], b: &[f32]) -> f32 {
+        without_nan(self.precise_distance(a, b) as f32)
+    }
+
+    /// Like [`Metric::distance`], in double precision. The result is NaN only if a sum overflows.
+    pub fn precise_distance<T: Copy + Into<f64>>(self, a: &[T], b: &[T]) -> f64 {
         let dot = |a, b| sum(a, b, |x, y| x * y);
-        let distance = match self {
+        match self {
             Metric::L2 => sum(a, b, |x, y| (x - y) * (x - y)),
             Metric::InnerProduct => 1.0 - dot(a, b),
             Metric::Cosine => {
                 let norms = (dot(a, a) * dot(b, b)).sqrt();
                 if norms == 0.0 { 1.0 } else { (1.0 - dot(a, b) / norms).clamp(0.0, 2.0) }
             }
-        };
-        without_nan(distance as f32)
+        }
     }
 }
 
 /// Returns the sum of `term` over all pairs of components. Keeps eight independent partial sums, which lets
 /// the compiler vectorize the loop.
-pub(crate) fn sum(a: &[f32], b: &[f32], term: impl Fn(f64, f64) -> f64) -> f64 {
+pub(crate) fn sum<T: Copy + Into<f64>>(a: &[T], b: &[T], term: impl Fn(f64, f64) -> f64) -> f64 {
     let ((a_blocks, a_rest), (b_blocks, b_rest)) = (a.as_chunks::<8>(), b.as_chunks::<8>());
-    let term = |x: f32, y: f32| term(f64::from(x), f64::from(y));
+    let term = |x: T, y: T| term(x.into(), y.into());
     let mut sums = simd::vectorized(|| {
-        let add = |sums: [f64; 8], (x, y): (&[f32; 8], &[f32; 8])| {
-            std::array::from_fn(|i| sums[i] + term(x[i], y[i]))
-        };
+        let add =
+            |sums: [f64; 8], (x, y): (&[T; 8], &[T; 8])| std::array::from_fn(|i| sums[i] + term(x[i], y[i]));
         a_blocks.iter().zip(b_blocks).fold([0.0; 8], add)
     });
     for ((sum, x), y) in sums.iter_mut().zip(a_rest).zip(b_rest) {
@@ -479,6 +482,23 @@ impl Codes {
             }
             _ => estimate - dot_error(a_norm, b_norm) - ROUNDING - COORDINATE_ROUNDING * (x * y).abs(),
         }
+    }
+
+    /// Lowers a result of [`Codes::lower_bound`], so that it also holds for all vectors of doubles that round
+    /// to the two vectors of floats.
+    pub(crate) fn widen_for_doubles(&self, a: Code<'_>, b: Code<'_>, bound: f32) -> f32 {
+        let norm = |code: Code<'_>| code.scale.norm.hypot(code.placement.coordinate) + code.scale.error;
+        // The rounding of a sum of floats grows with the number of its terms.
+        let rounding = ROUNDING + self.dim as f32 * f32::EPSILON;
+        let widened = match self.metric {
+            Metric::L2 => {
+                let root = (bound * (1.0 - rounding)).max(0.0).sqrt();
+                (root - f32::EPSILON * (norm(a) + norm(b))).max(0.0).powi(2)
+            }
+            Metric::InnerProduct => bound - rounding * (1.0 + norm(a) * norm(b)),
+            Metric::Cosine => bound - rounding,
+        };
+        if widened.is_finite() { widened } else { f32::NEG_INFINITY }
     }
 
     pub(crate) fn memory_bytes(&self) -> usize {

@@ -44,7 +44,7 @@ pub trait Source {
         0
     }
     /// Returns the exact distance of a node, or `None` to exclude the node from the results. Not called for
-    /// [`Quantization::Float`].
+    /// [`Quantization::Float`], except after [`Search::allow_for_doubles`].
     fn rescore(&mut self, id: NodeId, estimate: f32) -> Option<f32>;
     /// Returns true if `rescore` has used up the time slice.
     fn must_pause(&self) -> bool {
@@ -130,6 +130,8 @@ pub struct Search {
     contenders: BinaryHeap<Reverse<Packed>>,
     /// True while the scan pauses to examine `contenders`.
     is_examining: bool,
+    /// See [`Search::allow_for_doubles`].
+    has_doubles: bool,
     results: Nearest,
 }
 
@@ -147,6 +149,7 @@ impl Search {
             visits_left: None,
             contenders: BinaryHeap::new(),
             is_examining: false,
+            has_doubles: false,
             results: Nearest::new(options.limit),
         };
         match options.strategy {
@@ -182,6 +185,12 @@ impl Search {
     /// be missing.
     pub fn limit_visits(&mut self, visits: usize) {
         self.visits_left = Some(visits);
+    }
+
+    /// States that the query and the stored vectors were rounded from doubles. A scan then rescores every
+    /// node that could be among the results in double precision, including those that tie as floats.
+    pub fn allow_for_doubles(&mut self) {
+        self.has_doubles = true;
     }
 
     /// Continues the search until it is finished or `work` is used up, and returns true if it is finished.
@@ -236,7 +245,9 @@ impl Search {
 
     #[inline]
     fn lower_bound(&self, index: &VectorIndex, estimate: Neighbor) -> f32 {
-        index.codes().lower_bound(self.query.as_code(), index.code(estimate.id), estimate.distance)
+        let (query, code) = (self.query.as_code(), index.code(estimate.id));
+        let bound = index.codes().lower_bound(query, code, estimate.distance);
+        if self.has_doubles { index.codes().widen_for_doubles(query, code, bound) } else { bound }
     }
 
     /// Returns the distance beyond which a node is not among the results.
@@ -301,7 +312,7 @@ impl Search {
         estimate: Neighbor,
     ) -> Option<f32> {
         let distance = match index.options().quantization {
-            Quantization::Float => estimate.distance,
+            Quantization::Float if !self.has_doubles => estimate.distance,
             _ => source.rescore(estimate.id, estimate.distance)?,
         };
         if distance <= self.radius {

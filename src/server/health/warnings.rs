@@ -118,6 +118,7 @@ impl Server {
         found.extend(self.warnings.check_fsyncs(fsyncs, running_fsync_ms, now.mono()));
         found.extend(self.env.tls_expiries.iter().filter_map(|expiry| check_certificate(expiry, now.unix())));
         found.extend(check_backup(self.persistence.last_backup.time(), &self.config, now.unix()));
+        found.extend(check_indexes(self.search.count_incomplete(&self.keyspace)));
         if let Some(node) = node.filter(|_| !self.cluster.is_waiting_for_cluster()) {
             let boot_time = MonoMs::from_ms(self.time.clock.boot_time_us() / 1000);
             let relay_failure = service.relay_status().warning(boot_time);
@@ -136,6 +137,15 @@ impl Server {
         }
         self.warnings.replace(found, &self.config, &self.clients, now.mono());
     }
+}
+
+fn check_indexes(incomplete: usize) -> Option<Warning> {
+    (incomplete > 0).then(|| {
+        WarningKind::IndexIncomplete.warn(format!(
+            "{incomplete} of the search indexes lack a document that exceeds the limits of indexing; \
+             find the key with INFO indexes and FT.INFO, and split or delete it"
+        ))
+    })
 }
 
 impl Warnings {

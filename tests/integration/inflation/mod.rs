@@ -3,6 +3,7 @@
 //! at full size, and prints those that block the event loop longest.
 
 mod inputs;
+mod queries;
 mod requests;
 
 use crate::AIKV;

@@ -135,7 +135,6 @@ impl AggregateCall {
             limit: usize::MAX,
             with_scores: self.request.adds_scores || self.plan.layout().contains(Layout::SCORES),
             in_fields: ctx.search.get(self.id).and_then(|it| self.request.options.in_fields(it.schema())),
-            keeps_changed_hits: true,
             ..self.request.options.engine_request(self.query.clone(), ctx)
         }
     }
@@ -216,7 +215,9 @@ impl Task for PageTask {
 
     fn on_timeout(&mut self, ctx: &mut Ctx<'_>) -> Result<Progress, CmdError> {
         allow_partial_result(ctx)?;
-        self.query.as_mut().map_or(Ok(()), |query| query.stop(ctx))?;
+        if let Some(query) = &mut self.query {
+            query.stop();
+        }
         // Run one more step, and then reply with the rows found so far, even if the page is incomplete.
         self.fill(ctx).and_then(|_| self.reply(ctx, Completeness::TimedOut)).map(|()| Progress::Done)
     }

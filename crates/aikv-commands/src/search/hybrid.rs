@@ -13,8 +13,8 @@ use aikv_db::command::cluster_scope::ClusterScope;
 use aikv_db::command::spec::Spec;
 use aikv_db::command::task::{Progress, Task};
 use aikv_db::command::{CmdError, CmdResult, Ctx, DataFn};
-use aikv_db::search::IndexId;
 use aikv_db::search::cursors::{Cursor, CursorOptions};
+use aikv_db::search::{IndexId, Readiness};
 use aikv_search::aggregate::{Hybrid, Plan, Ranking, Row, Steps};
 use aikv_search::args::Arguments;
 use aikv_search::exec::{Direction, Order, Request, Scorer};
@@ -142,6 +142,12 @@ impl Candidates {
     }
 
     pub(super) fn step(&mut self, ctx: &mut Ctx<'_>, call: &HybridCall) -> Result<Progress, CmdError> {
+        // Both queries start in the same step, so that they see the same moment.
+        for RankingQuery { query, .. } in &mut self.pending {
+            if query.start(ctx)? == Readiness::Building {
+                return Ok(Progress::Pending);
+            }
+        }
         if let Some(current) = self.pending.first_mut()
             && current.query.step(ctx)? == Progress::Done
         {
@@ -151,7 +157,7 @@ impl Candidates {
     }
 
     /// Does one step of reading the hits of the current query.
-    fn read(&mut self, ctx: &mut Ctx<'_>, call: &HybridCall) -> Result<(), CmdError> {
+    fn read(&mut self, ctx: &Ctx<'_>, call: &HybridCall) -> Result<(), CmdError> {
         let Some(RankingQuery { ranking, query }) = self.pending.first_mut() else { return Ok(()) };
         let progress = query.read_rows(ctx, &call.plan, |hit| {
             let score = hit.distance.map_or(hit.score, |distance| Hybrid::similarity(call.metric, distance));
@@ -260,7 +266,7 @@ impl Task for HybridTask {
         let mut warnings: Vec<_> =
             pending.map(|it| format!("{TIMEOUT_WARNING} ({})", it.ranking.name())).collect();
         match self.candidates.pending.first_mut() {
-            Some(current) => current.query.stop(ctx)?,
+            Some(current) => current.query.stop(),
             None => warnings.push(TIMEOUT_WARNING.to_owned()),
         }
         self.candidates.read(ctx, &self.call)?;

@@ -27,6 +27,7 @@ use aikv_db::command::cluster_scope::ClusterScope;
 use aikv_db::command::spec::{Acl, Flags, SPEC, Spec};
 use aikv_db::command::task::{Progress, TIMED_OUT, Task, continue_with};
 use aikv_db::command::{CmdError, CmdResult, Ctx};
+use aikv_db::keyspace::snapshot::KeyView;
 use aikv_db::search::{CatalogEntry, Goal, IndexId, Readiness, SearchError};
 use aikv_search::args::quoted;
 
@@ -166,6 +167,11 @@ fn build_index(ctx: &mut Ctx<'_>, id: IndexId, goal: Goal) -> Result<Readiness, 
 /// Fails if the index has been dropped.
 pub(crate) fn index_entry<'c>(ctx: &'c Ctx<'_>, id: IndexId) -> Result<&'c CatalogEntry, CmdError> {
     ctx.search.get(id).ok_or(INDEX_DROPPED)
+}
+
+/// Opens the view through which a query reads keys. The query must start in the same step.
+fn open_view(ctx: &mut Ctx<'_>, id: IndexId) -> Result<KeyView, CmdError> {
+    Ok(ctx.search.get(id).ok_or(INDEX_DROPPED)?.open_view(ctx.ks, ctx.budget))
 }
 
 /// Returns the time limit of a query. `explicit` is the TIMEOUT argument, which overrides the configured

@@ -4,12 +4,13 @@
 use super::options::{QueryOptions, ValueFormat, engine_error, query_error};
 use super::reply::{format_sort_key, write_json, write_number};
 use super::rows::EncodedRows;
-use super::{TIMEOUT_WARNING, index_entry, prepare_index, timeout_ms};
+use super::{TIMEOUT_WARNING, index_entry, open_view, prepare_index, timeout_ms};
 use aikv_config::Config;
 use aikv_db::budget::BYTES_PER_STEP;
 use aikv_db::budget::Exceeded;
 use aikv_db::command::task::Progress;
 use aikv_db::command::{CmdError, Ctx};
+use aikv_db::keyspace::snapshot::KeyView;
 use aikv_db::resp::{Proto, Reply};
 use aikv_db::search::aggregation::{Aggregation, Dataset, HitRow, Hits};
 use aikv_db::search::cursors::{Cursor, CursorId, CursorOptions};
@@ -126,7 +127,7 @@ pub(super) struct LocalQuery {
     distance_names: Vec<String>,
     /// The request waits here until the index is ready.
     request: Option<Request>,
-    execution: Option<Execution>,
+    execution: Option<(Execution, KeyView)>,
     hits: Option<Hits>,
 }
 
@@ -136,32 +137,42 @@ impl LocalQuery {
         LocalQuery { id, format, distance_names, request: Some(request), execution: None, hits: None }
     }
 
+    /// Fixes the moment that the query sees, as soon as the index is ready.
+    pub(super) fn start(&mut self, ctx: &mut Ctx<'_>) -> Result<Readiness, CmdError> {
+        if self.request.is_some() && prepare_index(ctx, self.id)? == Readiness::Building {
+            return Ok(Readiness::Building);
+        }
+        if let Some(request) = self.request.take() {
+            let request = Request { expiry_cutoff_ms: ctx.expiry_cutoff_ms(), ..request };
+            let execution =
+                Execution::new(index_entry(ctx, self.id)?.index(), request).map_err(engine_error)?;
+            self.execution = Some((execution, open_view(ctx, self.id)?));
+        }
+        Ok(Readiness::Ready)
+    }
+
     /// Does one step of matching. Returns `Done` when the hits are known.
     pub(super) fn step(&mut self, ctx: &mut Ctx<'_>) -> Result<Progress, CmdError> {
-        if prepare_index(ctx, self.id)? == Readiness::Building {
+        if self.start(ctx)? == Readiness::Building {
             return Ok(Progress::Pending);
         }
-        let entry = index_entry(ctx, self.id)?;
-        if let Some(request) = self.request.take() {
-            self.execution = Some(Execution::new(entry.index(), request).map_err(engine_error)?);
-        }
-        if let Some(execution) = &mut self.execution {
-            execution.set_expiry_cutoff(ctx.expiry_cutoff_ms());
-            let progress = execution.step(entry.index(), &entry.documents(ctx.ks), &ctx.search.work());
+        if let Some((execution, view)) = &mut self.execution {
+            let entry = index_entry(ctx, self.id)?;
+            let progress =
+                execution.step(entry.index(), &entry.documents(ctx.ks).at(view)?, &ctx.search.work());
             if progress.map_err(|error| query_error(ctx.budget, error))? == Progress::Pending {
                 return Ok(Progress::Pending);
             }
         }
-        self.stop(ctx).map(|()| Progress::Done)
+        self.stop();
+        Ok(Progress::Done)
     }
 
-    /// Ends the matching and keeps the hits found so far. Must be called right after a step.
-    pub(super) fn stop(&mut self, ctx: &Ctx<'_>) -> Result<(), CmdError> {
-        if let Some(execution) = self.execution.take() {
-            let results = execution.finish(index_entry(ctx, self.id)?.index());
-            self.hits = Some(Hits::new(results, &self.distance_names, self.format));
+    /// Ends the matching and keeps the hits found so far.
+    pub(super) fn stop(&mut self) {
+        if let Some((execution, view)) = self.execution.take() {
+            self.hits = Some(Hits::new(execution.finish(), view, &self.distance_names, self.format));
         }
-        Ok(())
     }
 
     /// Returns `None` if the query was stopped before it had started.
@@ -172,14 +183,11 @@ impl LocalQuery {
     /// Does one step of reading the hits. Returns `Done` when all hits have been passed to `visit`.
     pub(super) fn read_rows(
         &mut self,
-        ctx: &mut Ctx<'_>,
+        ctx: &Ctx<'_>,
         plan: &Plan,
         mut visit: impl FnMut(HitRow<'_>),
     ) -> Result<Progress, CmdError> {
         let Some(hits) = &mut self.hits else { return Ok(Progress::Done) };
-        if prepare_index(ctx, self.id)? == Readiness::Building {
-            return Ok(Progress::Pending);
-        }
         let (dataset, work) = (dataset(ctx, self.id)?, ctx.search.work());
         while hits.remaining() > 0 && !work.is_exhausted() {
             if let Some(hit) =
@@ -220,7 +228,8 @@ impl Page {
         ctx: &mut Ctx<'_>,
         write: fn(&mut Reply, &Plan, &Row),
     ) -> Result<Progress, CmdError> {
-        if prepare_index(ctx, self.aggregation.index())? == Readiness::Building {
+        // Only the later pages of a cursor read the current documents.
+        if self.cursor_id.is_some() && prepare_index(ctx, self.aggregation.index())? == Readiness::Building {
             return Ok(Progress::Pending);
         }
         let (dataset, work) = (dataset(ctx, self.aggregation.index())?, ctx.search.work());

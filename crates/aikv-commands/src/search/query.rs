@@ -1,12 +1,12 @@
 //! FT.SEARCH on the local index. A search has three phases: it finds the hits, reads their documents and
-//! writes the reply. Each phase takes as many steps as it needs. A document that has changed since it matched
-//! is not read.
+//! writes the reply. Each phase takes as many steps as it needs. The result shows the documents as they were
+//! when the first phase began.
 
 use super::options::{ValueFormat, engine_error, query_error};
 use super::reply::{FOR_CLIENT, PageFormat, PageWriter};
 use super::request::{Content, SearchRequest};
 use super::{
-    OldError, READ_ACL, READS_INDEX, allow_partial_result, find_index, index_entry, prepare_index,
+    OldError, READ_ACL, READS_INDEX, allow_partial_result, find_index, index_entry, open_view, prepare_index,
     start_query, timeout_ms,
 };
 use aikv_db::budget::BYTES_PER_STEP;
@@ -15,17 +15,16 @@ use aikv_db::command::cluster_scope::ClusterScope;
 use aikv_db::command::spec::Spec;
 use aikv_db::command::task::{Progress, Task};
 use aikv_db::command::{CmdError, CmdResult, Ctx, DataFn};
+use aikv_db::keyspace::snapshot::KeyView;
 use aikv_db::search::{
-    CatalogEntry, IndexId, JsonFormat, KeyDocument, Readiness, ReturnedField, SearchError,
+    CatalogEntry, IndexId, JsonFormat, KeyDocument, KeyDocuments, Readiness, ReturnedField, SearchError,
 };
 use aikv_search::aggregate::format_number;
 use aikv_search::args::quoted;
 use aikv_search::exec::{Execution, Explanation, Hit, Order, Request, Results, SortKey};
 use aikv_search::highlight::Highlighter;
-use aikv_search::index::DocId;
 use aikv_search::query::{Node, NodeKind, Query};
 use aikv_search::schema::{KeyType, Schema};
-use foldhash::HashMap;
 
 pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[(
     Spec {
@@ -101,11 +100,7 @@ pub(super) fn start_search(
     }
     let timeout_ms = timeout_ms(ctx.config, request.options.timeout_ms);
     let phase = Phase::Waiting;
-    start_query(
-        ctx,
-        id,
-        SearchTask { id, request, timeout_ms, format, phase, first_attempt: None, is_partial: false },
-    )
+    start_query(ctx, id, SearchTask { id, request, timeout_ms, format, phase, is_partial: false })
 }
 
 /// A search of the keys that this server holds.
@@ -115,34 +110,29 @@ struct SearchTask {
     timeout_ms: Option<u64>,
     format: &'static PageFormat,
     phase: Phase,
-    /// The rows that the first attempt loaded. Set if the query is running a second time because some
-    /// documents changed before the first attempt could read them.
-    first_attempt: Option<Box<PageLoader>>,
     is_partial: bool,
 }
 
 enum Phase {
     /// The query starts when the index is ready.
     Waiting,
-    Matching(Box<Execution>),
+    Matching(Box<Execution>, KeyView),
     Loading(Box<PageLoader>),
     Writing(PageWriter),
 }
 
 impl Task for SearchTask {
     fn step(&mut self, ctx: &mut Ctx<'_>) -> Result<Progress, CmdError> {
-        let needs_index = !matches!(self.phase, Phase::Writing(_));
-        if needs_index && prepare_index(ctx, self.id)? == Readiness::Building {
+        if matches!(self.phase, Phase::Waiting) && prepare_index(ctx, self.id)? == Readiness::Building {
             return Ok(Progress::Pending);
         }
         loop {
             let progress = match &mut self.phase {
                 Phase::Waiting => Progress::Done,
-                Phase::Matching(execution) => {
+                Phase::Matching(execution, view) => {
                     let entry = index_entry(ctx, self.id)?;
-                    execution.set_expiry_cutoff(ctx.expiry_cutoff_ms());
-                    let progress =
-                        execution.step(entry.index(), &entry.documents(ctx.ks), &ctx.search.work());
+                    let documents = entry.documents(ctx.ks).at(view)?;
+                    let progress = execution.step(entry.index(), &documents, &ctx.search.work());
                     progress.map_err(|error| query_error(ctx.budget, error))?
                 }
                 Phase::Loading(loader) => loader.step(ctx, index_entry(ctx, self.id)?, &self.request)?,
@@ -166,9 +156,11 @@ impl Task for SearchTask {
         }
         allow_partial_result(ctx)?;
         self.is_partial = true;
-        match (std::mem::replace(&mut self.phase, Phase::Waiting), self.first_attempt.take()) {
-            (Phase::Loading(loader), _) | (_, Some(loader)) => self.start_writing(ctx, loader.into_page()),
-            (Phase::Matching(execution), None) => self.phase = Phase::Loading(self.loader(ctx, *execution)?),
+        match std::mem::replace(&mut self.phase, Phase::Waiting) {
+            Phase::Loading(loader) => self.start_writing(ctx, loader.into_page()),
+            Phase::Matching(execution, view) => {
+                self.phase = Phase::Loading(self.loader(ctx, *execution, view)?)
+            }
             _ => return Err(SearchError::Building.into()),
         }
         Ok(Progress::Pending)
@@ -176,22 +168,16 @@ impl Task for SearchTask {
 }
 
 impl SearchTask {
-    fn enter_next_phase(&mut self, ctx: &Ctx<'_>) -> Result<(), CmdError> {
-        let entry = index_entry(ctx, self.id)?;
+    fn enter_next_phase(&mut self, ctx: &mut Ctx<'_>) -> Result<(), CmdError> {
         match std::mem::replace(&mut self.phase, Phase::Waiting) {
             Phase::Waiting => {
+                let entry = index_entry(ctx, self.id)?;
                 let execution = Execution::new(entry.index(), self.engine_request(ctx, entry)?);
-                self.phase = Phase::Matching(Box::new(execution.map_err(engine_error)?));
+                self.phase =
+                    Phase::Matching(Box::new(execution.map_err(engine_error)?), open_view(ctx, self.id)?);
             }
-            Phase::Matching(execution) => {
-                let mut loader = self.loader(ctx, *execution)?;
-                if let Some(first_attempt) = self.first_attempt.take() {
-                    loader.complete_with(*first_attempt, ctx, entry, &self.request)?;
-                }
-                self.phase = Phase::Loading(loader);
-            }
-            Phase::Loading(loader) if loader.has_lost_hits && !self.is_partial => {
-                self.first_attempt = Some(loader);
+            Phase::Matching(execution, view) => {
+                self.phase = Phase::Loading(self.loader(ctx, *execution, view)?)
             }
             Phase::Loading(loader) => self.start_writing(ctx, loader.into_page()),
             writing @ Phase::Writing(_) => self.phase = writing,
@@ -204,7 +190,12 @@ impl SearchTask {
         self.phase = Phase::Writing(PageWriter::new(ctx, page, self.format));
     }
 
-    fn loader(&self, ctx: &Ctx<'_>, execution: Execution) -> Result<Box<PageLoader>, CmdError> {
+    fn loader(
+        &self,
+        ctx: &Ctx<'_>,
+        execution: Execution,
+        view: KeyView,
+    ) -> Result<Box<PageLoader>, CmdError> {
         let (request, index) = (&self.request, index_entry(ctx, self.id)?.index());
         let mut highlighter = None;
         if request.markup.is_active() {
@@ -214,16 +205,10 @@ impl SearchTask {
             let language = (!request.options.verbatim).then_some(language);
             highlighter = Some(Highlighter::new(request.markup.clone(), query, language));
         }
-        let results = execution.finish(index);
+        let results = execution.finish();
         let len = results.hits().len().saturating_sub(request.offset);
-        Ok(Box::new(PageLoader {
-            results,
-            highlighter,
-            position: request.offset,
-            ids: Vec::with_capacity(len),
-            rows: Vec::with_capacity(len),
-            has_lost_hits: false,
-        }))
+        let (position, rows) = (request.offset, Vec::with_capacity(len));
+        Ok(Box::new(PageLoader { results, view, highlighter, position, rows }))
     }
 
     fn engine_request(&self, ctx: &Ctx<'_>, entry: &CatalogEntry) -> Result<Request, CmdError> {
@@ -261,17 +246,12 @@ impl SearchTask {
 
 /// Reads the documents of a page in steps.
 struct PageLoader {
-    /// While `results` exists, the index does not assign the IDs in `ids` to other documents.
     results: Results,
+    view: KeyView,
     highlighter: Option<Highlighter>,
     /// The position of the next hit in `results`.
     position: usize,
-    /// Parallel to `rows`.
-    ids: Vec<DocId>,
     rows: Vec<SearchRow>,
-    /// True if a matching document has no row, because the document was changed or deleted, or had expired,
-    /// before it could be read.
-    has_lost_hits: bool,
 }
 
 impl PageLoader {
@@ -281,61 +261,28 @@ impl PageLoader {
         entry: &CatalogEntry,
         request: &SearchRequest,
     ) -> Result<Progress, CmdError> {
-        self.load(ctx, entry, request, &ctx.search.work(), |_| None)
-    }
-
-    /// Reads the entire page without yielding, so that writes cannot force yet another attempt. Reuses the
-    /// rows that `earlier` has loaded, and opens only the other documents.
-    fn complete_with(
-        &mut self,
-        mut earlier: PageLoader,
-        ctx: &Ctx<'_>,
-        entry: &CatalogEntry,
-        request: &SearchRequest,
-    ) -> Result<(), CmdError> {
-        let positions: HashMap<DocId, usize> = earlier.ids.into_iter().zip(0..).collect();
-        let reuse = |id| Some(std::mem::take(&mut earlier.rows[*positions.get(&id)?]));
-        self.load(ctx, entry, request, &Budget::unlimited(), reuse).map(|_| ())
-    }
-
-    fn load(
-        &mut self,
-        ctx: &Ctx<'_>,
-        entry: &CatalogEntry,
-        request: &SearchRequest,
-        work: &Budget,
-        mut reuse: impl FnMut(DocId) -> Option<SearchRow>,
-    ) -> Result<Progress, CmdError> {
-        let (index, results) = (entry.index(), &self.results);
+        let (results, work) = (&self.results, ctx.search.work());
         let columns = plan_columns(request, entry.schema(), results.distance_names());
         let loader = RowLoader {
             ctx,
             entry,
+            documents: entry.documents(ctx.ks).at(&self.view)?,
             results,
             format: request.options.json_format(ctx.config),
             value_format: request.options.format,
         };
-        while let Some(hit) = results.hits().get(self.position) {
+        while self.position < results.hits().len() {
             if work.is_exhausted() {
                 return Ok(Progress::Pending);
             }
             let (position, steps_left) = (self.position, ctx.budget.steps_left());
             self.position += 1;
             work.spend(ROW_WORK);
-            let row = match reuse(hit.id) {
-                Some(row) => SearchRow { score: hit.score, ..row },
-                None if index.is_visible(hit.id, ctx.expiry_cutoff_ms()) => {
-                    let mut row = loader.load_row(position, request, &columns, work)?;
-                    self.highlighter.iter_mut().try_for_each(|it| loader.highlight(it, &mut row))?;
-                    row
-                }
-                None => {
-                    self.has_lost_hits = true;
-                    continue;
-                }
-            };
+            let mut row = loader.load_row(position, request, &columns, &work)?;
+            if let Some(highlighter) = &mut self.highlighter {
+                loader.highlight(highlighter, &mut row)?;
+            }
             work.spend(steps_left.saturating_sub(ctx.budget.steps_left()));
-            self.ids.push(hit.id);
             self.rows.push(row);
         }
         Ok(Progress::Done)
@@ -407,6 +354,7 @@ fn plan_columns<'a>(
 struct RowLoader<'a> {
     ctx: &'a Ctx<'a>,
     entry: &'a CatalogEntry,
+    documents: KeyDocuments<'a>,
     results: &'a Results,
     format: JsonFormat,
     value_format: ValueFormat,
@@ -454,7 +402,7 @@ impl RowLoader<'_> {
             return Ok(fields);
         }
         let key = self.entry.index().key(hit.id);
-        let document = self.entry.document(self.ctx.ks, key).map(|it| it.with_budget(budget));
+        let document = self.documents.get(key).map(|it| it.with_budget(budget));
         for column in columns {
             let loaded = fields.len();
             let field =

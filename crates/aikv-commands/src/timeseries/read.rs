@@ -7,7 +7,7 @@ use aikv_db::command::{BlockOn, CmdError, CmdResult, Ctx, Outcome, error};
 use aikv_db::keyspace::HashedKey;
 use aikv_db::resp::{OwnedArgs, Reply};
 use aikv_db::value::{ValueType, timeseries};
-use aikv_timeseries::{Direction, MAX_TIMESTAMP, RangeQuery, STEPS_PER_CELL, Sample, Series, Span, rows};
+use aikv_timeseries::{Direction, MAX_TIMESTAMP, RangeQuery, STEPS_PER_CELL, Series, Span, rows};
 
 /// Number of blocking arguments at the end of a blocked TS.READ: `BLOCK milliseconds min-count`.
 pub(super) const BLOCKING_ARGS: usize = 3;
@@ -19,16 +19,6 @@ pub(super) fn touch(ctx: &mut Ctx<'_>, key: HashedKey<'_>) -> Result<(), CmdErro
     series_of(ctx.ks.read(ctx.db, key).as_deref()).map(drop)
 }
 
-/// Returns the sample that TS.GET and TS.MGET report.
-pub(super) fn newest_sample(
-    ctx: &Ctx<'_>,
-    key: &[u8],
-    series: &Series,
-    includes_latest: bool,
-) -> Option<Sample> {
-    includes_latest.then(|| rules::latest_sample(ctx, key, series)).flatten().or(series.last())
-}
-
 pub(super) fn get(ctx: &mut Ctx<'_>) -> CmdResult {
     let (key, words) = (ctx.key(1), Words::new(ctx, 2));
     if words.len() > 1 {
@@ -36,7 +26,8 @@ pub(super) fn get(ctx: &mut Ctx<'_>) -> CmdResult {
     }
     let mut sample = series_of(ctx.ks.read(ctx.db, key).as_deref())?.last();
     if words.has("LATEST") {
-        sample = newest_sample(ctx, key.bytes, series_of(ctx.ks.peek(ctx.db, key).as_deref())?, true);
+        let entry = ctx.ks.peek(ctx.db, key);
+        sample = rules::latest_sample(ctx, key.bytes, series_of(entry.as_deref())?).or(sample);
     } else if words.len() > 0 {
         return Err(fail("wrong 3rd argument"));
     }

@@ -12,6 +12,7 @@ use aikv_config::Config;
 use aikv_db::budget::{BYTES_PER_STEP, Estimate, Exceeded};
 use aikv_db::command::{CmdError, CmdResult, Ctx, Outcome};
 use aikv_db::keyspace::HashedKey;
+use aikv_db::keyspace::snapshot::KeyView;
 use aikv_db::value::{module_type, timeseries};
 use aikv_sys::util::hash_slot::key_slot;
 use aikv_timeseries::{Buckets, Change, Rule, Sample, Series, Update};
@@ -64,6 +65,20 @@ pub(super) fn active_source<'s>(ctx: &Ctx<'_>, key: &[u8], series: &'s Series) -
 /// the rule is still filling.
 pub(super) fn latest_sample(ctx: &Ctx<'_>, key: &[u8], series: &Series) -> Option<Sample> {
     read_peer(ctx, key, series.source()?, |source| source.rule_to(key)?.latest())
+}
+
+/// Like [`latest_sample`], at the start of a view of the database `db`.
+pub(super) fn latest_sample_in_view(
+    ctx: &Ctx<'_>,
+    db: usize,
+    view: &KeyView,
+    key: &[u8],
+    series: &Series,
+) -> Option<Sample> {
+    let source = series.source().filter(|source| can_link(ctx.config, key, source))?;
+    let entry = ctx.ks.db(db).find_version(Some(view), HashedKey::new(source))?;
+    let is_live = entry.expiry().is_none_or(|at_ms| at_ms > view.expiry_cutoff_ms());
+    timeseries::view(entry.hot().filter(|_| is_live)?)?.rule_to(key)?.latest()
 }
 
 /// Checks the budget for adding one sample to each of the series at the argument indexes `keys`. Every rule

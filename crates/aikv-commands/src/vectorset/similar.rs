@@ -12,13 +12,16 @@ use aikv_db::value::vectorset::filter::Filter;
 use aikv_db::value::vectorset::search::{Query, SearchStep, SetSearch};
 use aikv_db::value::vectorset::{VectorSet, score};
 use aikv_sys::util::num::parse_f64;
-use aikv_vector::Neighbor;
+use aikv_vector::{Neighbor, NodeId};
 
 const DEFAULT_COUNT: usize = 10;
 const DEFAULT_EF: usize = 100;
-/// Maximum number of times that concurrent writes can force a search to restart. After that, the search runs
+/// Maximum number of times that concurrent writes can make a search outdated. After that, the search runs
 /// without interruption, so that it always finishes.
 const MAX_RESTARTS: usize = 3;
+/// Each time too many results have changed, the search keeps this many times as many. That ends at the latest
+/// when it keeps all elements.
+const SPARE_GROWTH: usize = 16;
 
 const SYNTAX: CmdError = CmdError::new("ERR syntax error in VSIM command");
 const INVALID_COUNT: CmdError = CmdError::new("ERR invalid COUNT");
@@ -47,6 +50,7 @@ struct SimilarityTask {
     search: Option<SetSearch>,
     details: Details,
     restarts: usize,
+    spare_results: usize,
 }
 
 impl SimilarityTask {
@@ -71,6 +75,9 @@ impl SimilarityTask {
         match step {
             SearchStep::Pending(search) => self.search = Some(search),
             SearchStep::Outdated => self.restarts += 1,
+            SearchStep::Displaced => {
+                self.spare_results = self.spare_results.max(DEFAULT_COUNT) * SPARE_GROWTH
+            }
             SearchStep::Done(neighbors) => {
                 reply_neighbors(reply, set, &neighbors, self.details);
                 return Ok(Progress::Done);
@@ -82,8 +89,10 @@ impl SimilarityTask {
     /// A restart parses the arguments again, because the key may hold another set by then.
     fn start(&mut self, set: &VectorSet, args: Args<'_>, budget: &Budget) -> Result<SetSearch, CmdError> {
         let mut cursor = ArgCursor::new(args, 2);
+        let (vector, origin) = parse_target(&mut cursor, set, budget)?;
         let mut query = Query {
-            vector: parse_target(&mut cursor, set, budget)?,
+            vector,
+            origin,
             count: DEFAULT_COUNT,
             ef: Some(DEFAULT_EF),
             epsilon: None,
@@ -91,7 +100,7 @@ impl SimilarityTask {
             filter_effort: None,
         };
         self.details = parse_options(&mut cursor, &mut query, budget)?;
-        Ok(SetSearch::new(set, query))
+        Ok(SetSearch::new(set, query, self.spare_results))
     }
 }
 
@@ -104,15 +113,21 @@ impl Task for SimilarityTask {
 
 /// Consumes the element or vector to search for. If the set has a projection (`REDUCE`), the vector may have
 /// either the original dimension or the reduced one.
-fn parse_target(cursor: &mut ArgCursor<'_>, set: &VectorSet, budget: &Budget) -> Result<Vec<f32>, CmdError> {
+fn parse_target(
+    cursor: &mut ArgCursor<'_>,
+    set: &VectorSet,
+    budget: &Budget,
+) -> Result<(Vec<f32>, Option<NodeId>), CmdError> {
     if cursor.take_keyword("ELE") {
         let id = set.find(cursor.take()?).ok_or(CmdError::new("ERR element not found in set"))?;
-        return Ok(set.index().vector(id));
+        return Ok((set.index().vector(id), Some(id)));
     }
     let vector = parse_vector(cursor)?;
     match set.projection() {
-        Some(projection) if vector.len() == projection.input_dim() => Ok(projection.apply(&vector, budget)?),
-        _ if vector.len() == set.shape().dim => Ok(vector),
+        Some(projection) if vector.len() == projection.input_dim() => {
+            Ok((projection.apply(&vector, budget)?, None))
+        }
+        _ if vector.len() == set.shape().dim => Ok((vector, None)),
         Some(projection) => Err(input_dimension_mismatch(vector.len(), projection.input_dim())),
         None => Err(dimension_mismatch(vector.len(), set)),
     }

@@ -9,7 +9,8 @@ use crate::spec::OptionSpec;
 use crate::{Config, Engine, lookup};
 
 /// The options whose default under [`Defaults::Aikv`] differs from the one in the option table.
-const AIKV_DEFAULTS: &[(&str, &str)] = &[("appendfsync", "always"), ("hide-user-data-from-log", "yes")];
+const AIKV_DEFAULTS: &[(&str, &str)] =
+    &[("appendfsync", "always"), ("hide-user-data-from-log", "yes"), ("search-on-timeout", "fail")];
 
 /// The source of the values of the options that are not set.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -79,6 +80,7 @@ impl Config {
             "appendonly" => {
                 !self.sources.is_appendonly_explicit && self.appendonly == self.has_aof_by_default()
             }
+            "cluster-consistent-reads" if self.sources.is_consistent_reads_explicit => false,
             "storage-engine" if self.defaults == Defaults::Aikv => self.sources.is_engine_derived,
             _ => (option.is_equal)(self, &self.without_settings()),
         }

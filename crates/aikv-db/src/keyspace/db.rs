@@ -3,14 +3,14 @@
 //! the tables.
 //!
 //! Before a method modifies or removes an entry, it must pass the entry to the write barriers of `snapshot`
-//! and `listing`.
+//! and `listing`, and to the open views.
 
 use super::expire_window::{ExpireWindow, REFILL_STEP_ENTRIES};
 use super::field_expire::{earliest_expiry, has_any_ttl};
 use super::listing::Listing;
 use super::series::{index_entry, unindex_entry};
 use super::slot_tables::{DbTables, KeyCounts, SlotCounters, SlotTable};
-use super::snapshot::{Barrier, DbScan};
+use super::snapshot::{Barrier, DbScan, OpenViews};
 use super::{ExpirePolicy, HashedKey};
 use crate::value::cold::{StoredEntry, StoredRef};
 use crate::value::{Entry, timeseries};
@@ -35,6 +35,7 @@ pub struct Db {
     expire_window: ExpireWindow,
     pub(super) snapshot: DbScan,
     listing: Option<Box<Listing>>,
+    pub(super) views: OpenViews,
     /// Indexes time series by their labels. A series is in this index if and only if it is in `tables`.
     pub(super) labels: LabelIndex,
 }
@@ -71,6 +72,7 @@ impl Default for Db {
             expire_window: ExpireWindow::default(),
             snapshot: DbScan::default(),
             listing: None,
+            views: OpenViews::default(),
             labels: LabelIndex::default(),
         }
     }
@@ -155,10 +157,10 @@ impl Db {
         self.tables.table_mut(key.hash).0.get_mut(key.hash, key.bytes)
     }
 
-    /// Lets a running snapshot or listing capture the key before it changes.
+    /// Lets a running snapshot, listing or query capture the key before it changes.
     #[inline(always)]
     pub(super) fn before_change(&mut self, key: HashedKey<'_>, barrier: Barrier) {
-        if self.snapshot.is_capturing() | self.listing.is_some() {
+        if self.snapshot.is_capturing() | self.listing.is_some() | !self.views.is_empty() {
             self.capture(key, barrier);
         }
     }
@@ -166,7 +168,9 @@ impl Db {
     #[cold]
     #[inline(never)]
     fn capture(&mut self, key: HashedKey<'_>, barrier: Barrier) {
+        self.views.forget_closed();
         if let Some(mut entry) = self.tables.table_mut(key.hash).0.get_mut(key.hash, key.bytes) {
+            self.views.before_change(key.hash, &entry);
             self.snapshot.before_change(&mut entry, barrier);
         }
         if let Some(listing) = &mut self.listing
@@ -221,6 +225,7 @@ impl Db {
             DictLookup::Missing => EntryLookup::Missing,
             DictLookup::Live(entry) => EntryLookup::Found(entry),
             DictLookup::Dead(mut entry) => {
+                self.views.before_change(key.hash, &entry);
                 self.snapshot.before_change(&mut entry, Barrier::LazyExpire);
                 if let Some(listing) = &mut self.listing {
                     listing.on_removed(key.hash, &entry);
@@ -260,6 +265,9 @@ impl Db {
     /// Removes and returns the entry that has this hash and satisfies `pred`.
     pub(super) fn remove_by_hash(&mut self, hash: u64, pred: impl FnMut(&Entry) -> bool) -> Option<Entry> {
         let mut entry = self.tables.table_mut(hash).0.remove_by_hash(hash, pred)?;
+        if !self.views.is_empty() {
+            self.views.before_change(hash, &entry);
+        }
         if self.snapshot.is_capturing() {
             self.snapshot.before_change(&mut entry, Barrier::RemoveByHash);
         }
@@ -487,6 +495,12 @@ impl Db {
         let table = self.tables.replace_slot(slot, SlotTable::default());
         if let Some(listing) = &mut self.listing {
             listing.on_slot_removed(slot, &table.entries);
+        }
+        self.views.forget_closed();
+        if !self.views.is_empty() {
+            for entry in &table.entries {
+                self.views.before_change(hash_key(entry.key()), &entry);
+            }
         }
         self.totals.update(table.counts, KeyCounts::default());
         if !self.labels.is_empty() {

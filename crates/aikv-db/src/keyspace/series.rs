@@ -6,6 +6,7 @@
 //! the change log, it adds no cost to writing a sample. Without series, the cost is one comparison per new or
 //! deleted key.
 
+use super::snapshot::KeyView;
 use super::{HashedKey, Keyspace};
 use crate::value::{Entry, module_type, timeseries};
 use aikv_collections::hash::hash_key;
@@ -44,21 +45,21 @@ pub(super) fn copy_labels(entry: &Entry) -> Option<Labels> {
 }
 
 impl Keyspace {
-    /// Returns the key hashes of all series that match the filter, and possibly others.
+    /// Returns the sorted key hashes of all series that match the filter, and possibly others.
     pub fn series_candidates(&self, db: usize, filter: &LabelFilter) -> Vec<u64> {
         self.dbs[db].labels.candidates(filter)
     }
 
-    /// Visits the visible, unexpired series whose key has this hash. There is rarely more than one.
-    pub fn visit_series(&self, db: usize, hash: u64, mut visit: impl FnMut(&[u8], &Series)) {
-        self.dbs[db].get_by_hash(hash, |entry| {
-            let is_live = entry.expiry().is_none_or(|at| at > self.expiry_cutoff_ms());
+    /// Visits the visible series whose key has this hash, at the start of `view`. There is rarely more than
+    /// one.
+    pub fn visit_series(&self, db: usize, view: &KeyView, hash: u64, mut visit: impl FnMut(&[u8], &Series)) {
+        self.dbs[db].visit_versions(view, hash, |entry| {
+            let is_live = entry.expiry().is_none_or(|at| at > view.expiry_cutoff_ms());
             if let Some(series) =
                 timeseries::view(entry).filter(|_| is_live && !self.is_key_invisible(entry.key()))
             {
                 visit(entry.key(), series);
             }
-            false
         });
     }
 

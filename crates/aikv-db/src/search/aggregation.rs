@@ -1,12 +1,14 @@
 //! A running aggregation: reads the documents that a query has matched, and passes them through a pipeline.
 //!
-//! Documents are read when the pipeline needs them. One that has been deleted by then is skipped. Each row
-//! shows a version that matches the query. For a changed document, that is the old version if the index has
-//! all values of the row. Otherwise the new version is tested, and skipped unless it matches.
+//! Documents are read when the pipeline needs them, as they were at the start of the query. A cursor can stay
+//! open for long, so it keeps no copies of keys after its first page. Its later pages skip a document that
+//! has been deleted. For a changed one, they show the old version if the index has all values of the row.
+//! Otherwise the new version is tested, and skipped unless it matches.
 
-use super::{CatalogEntry, IndexId, JsonFormat, KeyDocument, ReturnedField};
+use super::{CatalogEntry, IndexId, JsonFormat, KeyDocument, KeyDocuments, ReturnedField};
 use crate::budget::{BYTES_PER_STEP, Budget, TemporaryMemory};
 use crate::keyspace::Keyspace;
+use crate::keyspace::snapshot::KeyView;
 use crate::value::json::{JsonView, NodeExt, parse};
 use aikv_search::aggregate::{
     AggregateError, JsonMatches, Layout, Limits, MapEntry, Output, Pipeline, Plan, Row, RowSource, Source,
@@ -64,6 +66,8 @@ struct Version {
 /// The matches of a query that have not been read yet.
 pub struct Hits {
     results: Results,
+    /// The keys at the start of the query. `None` after the first page of a cursor.
+    view: Option<KeyView>,
     retest: Option<Box<Retest>>,
     position: usize,
     format: JsonFormat,
@@ -89,10 +93,18 @@ pub struct HitRow<'a> {
 impl Hits {
     /// `distance_names` lists the distances that the plan reads. [`Source::Yielded`] holds a position in that
     /// list.
-    pub fn new(results: Results, distance_names: &[String], format: JsonFormat) -> Hits {
+    pub fn new(results: Results, view: KeyView, distance_names: &[String], format: JsonFormat) -> Hits {
         let position = |name: &String| results.distance_names().iter().position(|it| it == name.as_bytes());
         let distances = distance_names.iter().map(position).collect();
-        Hits { results, retest: None, position: 0, format, distances, terms: OnceCell::new() }
+        Hits {
+            results,
+            view: Some(view),
+            retest: None,
+            position: 0,
+            format,
+            distances,
+            terms: OnceCell::new(),
+        }
     }
 
     fn distance(&self, position: usize, version: Version) -> Option<f64> {
@@ -109,11 +121,10 @@ impl Hits {
         self.results.hits().len() - self.position
     }
 
-    /// Reads the next match. Returns `None` if its document no longer exists or no longer matches. The index
-    /// must be up to date with the keyspace.
+    /// Reads the next match. Returns `None` if there is none.
     ///
     /// # Errors
-    /// Fails if a changed document cannot be tested within the limits of the query.
+    /// Fails if there was no memory to keep a changed document.
     pub fn read<'a>(
         &mut self,
         plan: &Plan,
@@ -136,14 +147,17 @@ impl Hits {
     ) -> Result<Option<Version>, ExecError> {
         let Some(&hit) = self.results.hits().get(self.position) else { return Ok(None) };
         work.spend(VALUE_WORK * (1 + plan.inputs().len()));
-        let id = if self.results.is_visible(dataset.entry.index(), hit.id, dataset.expiry_cutoff_ms) {
-            Some(hit.id)
-        } else {
-            self.find_matching_version(hit, plan, dataset, work)?
-        };
+        let is_readable = self.view.is_some()
+            || self.results.is_visible(dataset.entry.index(), hit.id, dataset.expiry_cutoff_ms);
+        let id =
+            if is_readable { Some(hit.id) } else { self.find_matching_version(hit, plan, dataset, work)? };
         self.position += 1;
         let Some(version) = id.map(|id| Version { hit, id }) else { return Ok(None) };
-        let reader = DocumentReader { hits: self, dataset, version, document: OnceCell::new() };
+        let mut documents = dataset.entry.documents(dataset.ks);
+        if let Some(view) = &self.view {
+            documents = documents.at(view).map_err(|_| ExecError::OutOfMemory)?;
+        }
+        let reader = DocumentReader { hits: self, dataset, documents, version, document: OnceCell::new() };
         let steps_left = dataset.budget.steps_left();
         plan.read_row(row, |source| dataset.budget.status().ok().and_then(|()| reader.read(source)));
         if reader.document.get().is_some() {
@@ -162,7 +176,7 @@ impl Hits {
         work: &Budget,
     ) -> Result<Option<DocId>, ExecError> {
         let Some(id) = dataset.current_id(&hit) else { return Ok(None) };
-        if plan.sources().all(|source| self.is_in_index(dataset.entry, source)) {
+        if plan.sources().all(|source| self.is_in_index(dataset.entry, hit.id, source)) {
             return Ok(Some(hit.id));
         }
         let retest = match self.retest.take().filter(|retest| retest.has_tested(id)) {
@@ -183,16 +197,19 @@ impl Hits {
 
     /// Returns true if a value is read without opening the key.
     #[inline]
-    fn is_in_index(&self, entry: &CatalogEntry, source: &Source) -> bool {
+    fn is_in_index(&self, entry: &CatalogEntry, document: DocId, source: &Source) -> bool {
         let id = match source {
             Source::Key | Source::Score | Source::Yielded(_) => return true,
             Source::MatchedTerms | Source::Path(_) | Source::AllFields => return false,
             Source::Field(id) | Source::SortValue(id) => *id,
         };
         let is_implicit = matches!(source, Source::SortValue(_));
-        // A column has only the first value of a JSON path.
         let is_equivalent = match entry.schema().key_type {
-            KeyType::Json => is_implicit && self.format == JsonFormat::FirstValue,
+            KeyType::Json => {
+                is_implicit
+                    && self.format == JsonFormat::FirstValue
+                    && entry.index().has_plain_value(document, id)
+            }
             KeyType::Hash => is_implicit || entry.schema().field(id).kind == FieldKind::Numeric,
         };
         is_equivalent && entry.index().has_column(id)
@@ -202,6 +219,7 @@ impl Hits {
 struct DocumentReader<'a> {
     hits: &'a Hits,
     dataset: Dataset<'a>,
+    documents: KeyDocuments<'a>,
     version: Version,
     /// The hash or JSON document. The key is opened only when a value cannot be read from a column of the
     /// index.
@@ -221,7 +239,7 @@ impl<'a> DocumentReader<'a> {
             Source::Yielded(position) => self.hits.distance(*position, self.version).map(Value::Number),
             Source::MatchedTerms => Some(self.matched_terms()),
             Source::Field(field) | Source::SortValue(field)
-                if self.hits.is_in_index(self.dataset.entry, source) =>
+                if self.hits.is_in_index(self.dataset.entry, self.version.id, source) =>
             {
                 match self.dataset.entry.index().value(self.version.id, *field)? {
                     ColumnValue::Number(number) => Some(Value::Number(number)),
@@ -251,8 +269,8 @@ impl<'a> DocumentReader<'a> {
     }
 
     fn document(&self) -> Option<&KeyDocument<'a>> {
-        let Dataset { entry, ks, budget, .. } = self.dataset;
-        self.document.get_or_init(|| Some(entry.document(ks, self.key())?.with_budget(budget))).as_ref()
+        let open = || Some(self.documents.get(self.key())?.with_budget(self.dataset.budget));
+        self.document.get_or_init(open).as_ref()
     }
 
     fn load(&self, identifier: &[u8]) -> Option<Value> {
@@ -398,6 +416,13 @@ impl Aggregation {
     /// Supplies the input rows. This must precede the first [`Aggregation::poll`].
     pub fn set_input(&mut self, input: PipelineInput) {
         self.input = input;
+    }
+
+    /// Stops keeping the old versions of keys.
+    pub(super) fn close_view(&mut self) {
+        if let PipelineInput::Hits(hits) = &mut self.input {
+            hits.view = None;
+        }
     }
 
     /// Returns the index that was queried, which may have been dropped since.

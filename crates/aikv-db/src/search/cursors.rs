@@ -77,7 +77,8 @@ impl Cursors {
     }
 
     /// Stores a cursor until its next read, and starts its idle time.
-    pub fn insert(&mut self, id: CursorId, cursor: Cursor, now_unix_ms: i64) {
+    pub fn insert(&mut self, id: CursorId, mut cursor: Cursor, now_unix_ms: i64) {
+        cursor.aggregation.close_view();
         let expiry_unix_ms = now_unix_ms.saturating_add_unsigned(cursor.options.max_idle_ms);
         self.idle.insert(id, IdleCursor { cursor, expiry_unix_ms });
     }

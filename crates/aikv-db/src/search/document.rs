@@ -1,10 +1,11 @@
 //! Reads hashes and JSON values for the engine and for the replies of queries. Reading a key here has no side
 //! effects: it counts no hit, does not change the LRU or LFU field, and deletes nothing.
 
-use super::path_budget::{BASE_STEPS, extended_steps};
-use crate::budget::{BYTES_PER_STEP, Budget, Exceeded};
+use super::path_budget::{BASE_STEPS, content_bytes, extended_steps};
+use crate::budget::{BYTES_PER_STEP, Budget, Exceeded, NoTemporaryMemory};
+use crate::keyspace::snapshot::{EntryVersion, KeyView};
 use crate::keyspace::{HashedKey, Keyspace};
-use crate::value::cold::StoredRef;
+use crate::value::cold::StoredEntry;
 use crate::value::hash::{self, HashView};
 use crate::value::json::{self, Elements, Found, JsonPath, JsonView, Node, NodeExt, PrintOptions};
 use crate::value::{Object, ValueType};
@@ -16,6 +17,8 @@ use aikv_search::work::MAX_DOCUMENT_BYTES;
 use aikv_sys::util::num;
 use std::borrow::Cow;
 use std::cell::Cell;
+
+const MAX_INTEGER_DIGITS: usize = 20;
 
 /// How a reply shows the matches of a JSON path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -79,9 +82,9 @@ enum Content<'a> {
     Json(&'a Node),
 }
 
-/// The current value of a key whose type (hash or JSON) matches that of an index.
+/// The value of a key whose type (hash or JSON) matches that of an index.
 pub struct KeyDocument<'a> {
-    entry: StoredRef<'a>,
+    entry: StoredEntry<EntryVersion<'a>>,
     /// Hash fields that expire at or before this time are hidden.
     cutoff_ms: i64,
     paths: &'a SchemaPaths,
@@ -289,6 +292,17 @@ impl Document for KeyDocument<'_> {
         }
     }
 
+    fn content_bytes(&self, work: &Budget) -> usize {
+        match self.content() {
+            Content::Hash(view) => {
+                let len = |value| if let ListpackValue::Str(bytes) = value { bytes.len() } else { 0 };
+                // A short value may be stored as an integer, depending on the encoding of the hash.
+                view.iter().inspect(|_| work.spend(2)).map(|it| len(it.value).max(MAX_INTEGER_DIGITS)).sum()
+            }
+            Content::Json(root) => content_bytes(root, work),
+        }
+    }
+
     /// Returns only the expire time of the key. The expire times of hash fields are handled separately: when
     /// a field expires, the document is indexed again without it.
     fn expire_ms(&self) -> Option<i64> {
@@ -299,34 +313,55 @@ impl Document for KeyDocument<'_> {
 /// The keys of the database that an index belongs to.
 #[derive(Clone, Copy)]
 pub struct KeyDocuments<'a> {
-    pub(super) ks: &'a Keyspace,
-    pub(super) db: usize,
-    pub(super) key_type: KeyType,
-    pub(super) paths: &'a SchemaPaths,
+    ks: &'a Keyspace,
+    db: usize,
+    value_type: ValueType,
+    paths: &'a SchemaPaths,
+    /// `None` shows the current keys.
+    view: Option<&'a KeyView>,
+}
+
+pub(super) fn value_type(key_type: KeyType) -> ValueType {
+    match key_type {
+        KeyType::Hash => ValueType::Hash,
+        KeyType::Json => ValueType::Json,
+    }
 }
 
 impl<'a> KeyDocuments<'a> {
+    pub(super) fn new(ks: &'a Keyspace, db: usize, key_type: KeyType, paths: &'a SchemaPaths) -> Self {
+        KeyDocuments { ks, db, value_type: value_type(key_type), paths, view: None }
+    }
+
+    /// Shows the keys as they were at the start of `view`.
+    ///
+    /// # Errors
+    /// Fails if the view has had no memory to keep a key.
+    pub fn at(self, view: &'a KeyView) -> Result<KeyDocuments<'a>, NoTemporaryMemory> {
+        view.status().map(|()| KeyDocuments { view: Some(view), ..self })
+    }
+
+    fn cutoff_ms(&self) -> i64 {
+        self.view.map_or_else(|| self.ks.expiry_cutoff_ms(), KeyView::expiry_cutoff_ms)
+    }
+
     /// Returns the document even if the key has expired. The index compares expire times itself.
     pub(super) fn get_stored(&self, key: &[u8]) -> Option<KeyDocument<'a>> {
-        let entry = self.ks.db(self.db).find(HashedKey::new(key))?;
-        let value_type = match self.key_type {
-            KeyType::Hash => ValueType::Hash,
-            KeyType::Json => ValueType::Json,
-        };
+        let entry = self.ks.db(self.db).find_version(self.view, HashedKey::new(key))?;
         let document = KeyDocument {
             entry,
-            cutoff_ms: self.ks.expiry_cutoff_ms(),
+            cutoff_ms: self.cutoff_ms(),
             paths: self.paths,
             budget: None,
             path_budget: Budget::with_quota(BASE_STEPS, 2 * MAX_DOCUMENT_BYTES),
             is_extended: Cell::new(false),
         };
-        (document.entry.value_type() == value_type && !document.is_empty()).then_some(document)
+        (document.entry.value_type() == self.value_type && !document.is_empty()).then_some(document)
     }
 
     /// Returns `None` if the key is missing, has expired or has another type.
-    pub(super) fn get(&self, key: &[u8]) -> Option<KeyDocument<'a>> {
-        let cutoff_ms = self.ks.expiry_cutoff_ms();
+    pub fn get(&self, key: &[u8]) -> Option<KeyDocument<'a>> {
+        let cutoff_ms = self.cutoff_ms();
         self.get_stored(key).filter(|document| document.expire_ms().is_none_or(|at_ms| at_ms > cutoff_ms))
     }
 }

@@ -4,22 +4,25 @@
 //! and the scan of the existing keys can overlap with writes in any order.
 
 use super::backlog::{Backlog, ScanReason};
-use super::document::{KeyDocument, KeyDocuments, SchemaPaths};
+use super::document::{KeyDocument, KeyDocuments, SchemaPaths, value_type};
 use super::field_expiry::FieldExpiry;
 use super::scan::{BuildStop, KEY_WORK};
 use super::throttle::Throttle;
 use super::{Definition, Goal, IndexId, Pause, Readiness, SearchError, definition};
 use crate::budget::{BYTES_PER_STEP, Budget, Exceeded, TemporaryMemory};
+use crate::keyspace::snapshot::{KeyView, ViewScope};
 use crate::keyspace::{HashedKey, Keyspace};
 use aikv_search::aggregate;
 use aikv_search::document::{Attribute, Document, Value};
 use aikv_search::expr::Expr;
-use aikv_search::index::{Index, IndexSettings};
-use aikv_search::schema::{Field, FieldKind, IndexFlags, Schema};
-use aikv_search::work::{Progress, within_document_limit};
+use aikv_search::index::{Index, IndexSettings, IndexingError, Rules};
+use aikv_search::schema::{CoordinateSystem, Field, FieldKind, IndexFlags, Schema};
+use aikv_search::work::{DocumentLimit, Progress};
 use aikv_sys::clock::MonoMs;
 use aikv_sys::crash::{Excerpt, Report, with_activity, with_key};
 use aikv_sys::util::num;
+use std::collections::BTreeSet;
+use std::sync::Arc;
 
 /// An index with its name, its definition and its database.
 pub struct CatalogEntry {
@@ -30,6 +33,10 @@ pub struct CatalogEntry {
     definition: Definition,
     index: Index,
     paths: SchemaPaths,
+    /// The prefixes of the schema, which each query shares with its view.
+    prefixes: Arc<[Vec<u8>]>,
+    /// The keys that the index lacks only because of its limits. May include keys of dropped hash slots.
+    left_out: BTreeSet<Box<[u8]>>,
     filter: Option<Expr>,
     pub(super) backlog: Backlog,
     field_expiry: FieldExpiry,
@@ -66,6 +73,8 @@ impl CatalogEntry {
             aliases: Vec::new(),
             definition,
             paths: SchemaPaths::new(&schema),
+            prefixes: schema.prefixes.clone().into(),
+            left_out: BTreeSet::new(),
             index: Index::new(schema, settings),
             filter,
             backlog: Backlog::default(),
@@ -132,7 +141,29 @@ impl CatalogEntry {
 
     /// Returns the view of the keyspace through which the engine reads this index's documents.
     pub fn documents<'a>(&'a self, ks: &'a Keyspace) -> KeyDocuments<'a> {
-        KeyDocuments { ks, db: self.db, key_type: self.schema().key_type, paths: &self.paths }
+        KeyDocuments::new(ks, self.db, self.schema().key_type, &self.paths)
+    }
+
+    /// Opens a view of the documents. Together with a query that starts in the same step, when the index is
+    /// ready, the view shows one moment.
+    pub fn open_view(&self, ks: &mut Keyspace, budget: &Budget) -> KeyView {
+        let (value_type, prefixes) = (value_type(self.schema().key_type), Arc::clone(&self.prefixes));
+        ks.open_view(self.db, ViewScope::Documents { value_type, prefixes }, budget)
+    }
+
+    /// Applies `rules` from now on. Returns true if existing keys must be indexed again.
+    pub(super) fn set_rules(&mut self, rules: Rules) -> bool {
+        let is_spherical = |field: &Field| field.kind == FieldKind::GeoShape(CoordinateSystem::Spherical);
+        self.index.replace_rules(rules) != rules
+            && (!self.left_out.is_empty() || self.schema().fields.iter().any(is_spherical))
+    }
+
+    /// Returns true if a key is missing from the index only because of the limits of indexing.
+    pub(super) fn has_left_out_key(&mut self, ks: &Keyspace) -> bool {
+        while self.left_out.first().is_some_and(|key| !self.is_stored(ks, key)) {
+            self.left_out.pop_first();
+        }
+        !self.left_out.is_empty()
     }
 
     /// Appends fields that [`definition::parse_added_fields`] has returned for `args`.
@@ -153,6 +184,7 @@ impl CatalogEntry {
             }
         }
         self.field_expiry = FieldExpiry::default();
+        self.left_out.clear();
         std::mem::replace(&mut self.index, empty)
     }
 
@@ -219,26 +251,35 @@ impl CatalogEntry {
 
     fn update_document(&mut self, ks: &Keyspace, key: &[u8], work: &Budget) {
         let key_type = self.schema().key_type;
-        let document = KeyDocuments { ks, db: self.db, key_type, paths: &self.paths }.get_stored(key);
+        let document = KeyDocuments::new(ks, self.db, key_type, &self.paths).get_stored(key);
         work.spend(KEY_WORK + key.len() / BYTES_PER_STEP);
         self.backlog.mark_read(key);
         self.field_expiry.set(key, document.as_ref().and_then(|it| it.next_field_expiry(work)));
-        match document.as_ref().map(|document| (document, self.passes_filter(key, document, work))) {
+        // The write has already succeeded, so an error is only counted for FT.INFO and the warnings.
+        let error = match document.as_ref().map(|it| (it, self.passes_filter(key, it, work))) {
             Some((document, Ok(true))) => {
                 self.usage.idle_since = None;
-                // Ignore an indexing error, because the write itself has already succeeded. The index counts
-                // the failure for FT.INFO.
-                let _ = self.index.update(key, document, work);
+                self.index.update(key, document, work).err()
             }
-            Some((_, Err(limit))) => self.index.reject(key, &limit.into(), work),
-            _ => _ = self.index.remove(key, work),
+            Some((_, Err(limit))) => {
+                Some(IndexingError::from(limit)).inspect(|error| self.index.reject(key, error, work))
+            }
+            _ => {
+                self.index.remove(key, work);
+                None
+            }
+        };
+        if error.is_some_and(|error| error.is_due_to_limit()) {
+            self.left_out.insert(key.into());
+        } else {
+            self.left_out.remove(key);
         }
         self.account_for_retired();
     }
 
     fn passes_filter(&self, key: &[u8], document: &KeyDocument<'_>, work: &Budget) -> Result<bool, Exceeded> {
         let Some(filter) = &self.filter else { return Ok(true) };
-        within_document_limit(work, |limit| {
+        DocumentLimit::BASE.run(work, |limit| {
             let lookup = |position: usize| {
                 let value =
                     self.filter_property(filter.properties()[position].as_bytes(), key, document, limit);
@@ -302,7 +343,7 @@ impl CatalogEntry {
     /// Continues to encode the vectors of a field whose axis has changed.
     pub(super) fn encode_vectors_again(&mut self, ks: &Keyspace, throttle: &mut Throttle, work: &Budget) {
         if self.index.needs_encoding() && throttle.pause().is_none() {
-            let keys = KeyDocuments { ks, db: self.db, key_type: self.schema().key_type, paths: &self.paths };
+            let keys = KeyDocuments::new(ks, self.db, self.schema().key_type, &self.paths);
             throttle.measure(|| self.index.encode_vectors_again(&keys, work));
         }
     }

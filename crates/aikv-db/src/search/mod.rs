@@ -26,7 +26,7 @@ mod scan;
 mod throttle;
 
 pub use catalog::{Catalog, FlushPolicy, Goal, IndexId, Readiness, delete_keys};
-pub use document::{JsonFormat, KeyDocument, ReturnedField};
+pub use document::{JsonFormat, KeyDocument, KeyDocuments, ReturnedField};
 pub use entry::CatalogEntry;
 pub use throttle::Pause;
 

@@ -28,6 +28,14 @@ pub(super) fn extended_steps(root: &Node, work: &Budget) -> usize {
     (BASE_STEPS + steps).min(MAX_DOCUMENT_STEPS)
 }
 
+/// Returns the bytes of all strings in the document `root`, and a few for each node.
+pub(super) fn content_bytes(root: &Node, work: &Budget) -> usize {
+    let mut size = Size::default();
+    size.add(root);
+    work.spend(size.nodes);
+    size.text_bytes + 2 * size.nodes
+}
+
 #[derive(Default)]
 struct Size {
     nodes: usize,

@@ -40,6 +40,10 @@ impl StopWords {
     pub fn contains(&self, word: &[u8]) -> bool {
         self.0.contains(word)
     }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &[u8]> {
+        self.0.iter().map(Vec::as_slice)
+    }
 }
 
 /// The synonym groups of an index. A word can belong to several groups.

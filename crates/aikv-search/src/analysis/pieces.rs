@@ -32,14 +32,19 @@ impl Splitter<'_> {
         Splitter { runs, stop_words }
     }
 
-    /// Returns the phrase that replaces a pattern, or `None` if the pattern is compared with whole terms.
-    pub(crate) fn split_pattern(self, pattern: &Pattern) -> Option<Vec<Piece>> {
-        let mut pieces = match pattern.kind {
+    /// Like [`Splitter::split_pattern`], but keeps the stop words.
+    pub(crate) fn split_whole_pattern(self, pattern: &Pattern) -> Option<Vec<Piece>> {
+        match pattern.kind {
             PatternKind::Prefix => self.split_affix("", &pattern.text, "*"),
             PatternKind::Suffix => self.split_affix("*", &pattern.text, ""),
             PatternKind::Infix => self.split_affix("*", &pattern.text, "*"),
             PatternKind::Wildcard => self.split_wildcard(&pattern.text),
-        }?;
+        }
+    }
+
+    /// Returns the phrase that replaces a pattern, or `None` if the pattern is compared with whole terms.
+    pub(crate) fn split_pattern(self, pattern: &Pattern) -> Option<Vec<Piece>> {
+        let mut pieces = self.split_whole_pattern(pattern)?;
         pieces.retain(|piece| !matches!(piece, Piece::Exact(term) if self.stop_words.contains(term)));
         // Without its stop word, `it’s*` would find every word that starts with an s.
         if let [Piece::Inexact(Matcher::Pattern { text, .. })] = &pieces[..]

@@ -9,6 +9,7 @@ use roaring::RoaringBitmap;
 use super::ExecError;
 use super::context::{Context, Filter, Step};
 use super::proximity::Proximity;
+use super::stop_words::StopWordPhrase;
 use super::terms::TermsLeaf;
 use super::values::{RangeLeaf, ShapeLeaf, TagsLeaf};
 use super::vector::VectorLeaf;
@@ -156,13 +157,21 @@ pub(super) struct Intersection {
     /// The documents that match all finished children.
     candidates: RoaringBitmap,
     proximity: Option<Proximity>,
+    /// Never set together with `proximity`.
+    phrase: Option<StopWordPhrase>,
     filter: Filter,
 }
 
 impl Intersection {
     pub(super) fn new(children: Vec<Node>, proximity: Option<Proximity>) -> Intersection {
         let (candidates, filter) = Default::default();
-        Intersection { children, finished: 0, candidates, proximity, filter }
+        Intersection { children, finished: 0, candidates, proximity, phrase: None, filter }
+    }
+
+    /// Keeps only the matches whose text has `phrase`.
+    pub(super) fn with_phrase(self, phrase: StopWordPhrase) -> Intersection {
+        assert!(self.proximity.is_none(), "the two tests would share one filter");
+        Intersection { phrase: Some(phrase), ..self }
     }
 
     fn run(&mut self, cx: &mut Context<'_>, within: &RoaringBitmap, out: &mut RoaringBitmap) -> Step {
@@ -173,6 +182,13 @@ impl Intersection {
             }
             self.candidates = child.take_matches(cx);
             self.finished += 1;
+        }
+        if let Some(phrase) = &self.phrase {
+            let mut status = Ok(());
+            let progress = self.filter.run(&self.candidates, out, cx.work, |id, _| {
+                phrase.is_in(cx, DocId(id)).map_err(|error| status = Err(error)) == Ok(true)
+            });
+            return status.map(|()| progress);
         }
         let Some(proximity) = self.proximity else {
             *out = std::mem::take(&mut self.candidates);

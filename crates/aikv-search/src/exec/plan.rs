@@ -2,9 +2,10 @@
 
 use super::node::{Intersection, Kind, Node, Union};
 use super::proximity::Proximity;
+use super::stop_words::StopWordPhrase;
 use super::terms::{Term, TermsLeaf};
 use super::values::{RangeLeaf, ShapeLeaf, TagQuery, TagsLeaf};
-use super::vector::{Target, VectorLeaf};
+use super::vector::{QueryVector, Target, VectorLeaf};
 use super::{ExecError, Request};
 use crate::analysis::{self, CjkRuns, FuzzyMatcher, Matcher, Piece, Splitter, fold_case, split_query_word};
 use crate::index::Index;
@@ -12,7 +13,6 @@ use crate::index::postings::FieldMask;
 use crate::index::shape::Shape;
 use crate::index::small_bytes::SmallBytes;
 use crate::index::text::Derived;
-use crate::index::vector::decode_blob;
 use crate::query::{self, Attributes, Dialect, FieldName, NodeKind, Pattern, PatternKind, TagValue};
 use crate::schema::{Field, FieldFlags, FieldId, FieldKind, IndexFlags, VectorAlgorithm};
 use aikv_sys::budget::Budget;
@@ -97,12 +97,6 @@ impl Plan {
             has_proximity,
             unspent_steps,
         })
-    }
-
-    pub(super) fn has_vector_search(&self) -> bool {
-        let mut found = self.knn.is_some();
-        self.root.visit(&mut |node| found |= matches!(node.kind, Kind::Vector(_)));
-        found
     }
 
     pub(super) fn vector_leaf(&self, name_index: usize) -> Option<&VectorLeaf> {
@@ -234,7 +228,7 @@ impl<'a> Planner<'a> {
                 self.resolve(field, Some("GEOSHAPE"))?.map(|it| self.shape(it, *relation, wkt)).transpose()?
             }
             NodeKind::VectorRange(query) => {
-                let (target, name) = (Target::Radius(query.radius as f32), &query.search.distance_alias);
+                let (target, name) = (Target::Radius(query.radius), &query.search.distance_alias);
                 let leaf = self.vector(&query.search, target, name.as_ref())?;
                 leaf.map(|leaf| Node::new(Kind::Vector(Box::new(leaf)), COSTLY_ESTIMATE))
             }
@@ -391,20 +385,54 @@ impl<'a> Planner<'a> {
         Splitter::new(self.index.schema().cjk_runs(), self.index.stop_words())
     }
 
-    fn pieces(&mut self, pieces: Vec<Piece>, scope: Scope) -> Node {
-        let plan = |piece| match piece {
+    fn piece(&self, piece: Piece, scope: Scope) -> Node {
+        match piece {
             Piece::Exact(term) => self.terms([Term::new(SmallBytes::new(&term), scope.fields)]),
             Piece::Inexact(matcher) => expansion(matcher, scope),
-        };
-        let children = pieces.into_iter().map(plan).collect();
+        }
+    }
+
+    fn pieces(&mut self, pieces: Vec<Piece>, scope: Scope) -> Node {
+        let children = pieces.into_iter().map(|piece| self.piece(piece, scope)).collect();
         self.adjacent(children)
+    }
+
+    /// Plans the matches of a split pattern in which a wildcard stands for a stop word, as `d’or` is for
+    /// `d’or*`. Returns `None` if there can be none, or if the index has none of the other words either.
+    fn stop_word_phrase(&self, pattern: &Pattern, scope: Scope) -> Result<Option<Node>, ExecError> {
+        let split = || self.splitter().split_whole_pattern(pattern).unwrap_or_default();
+        let stop_words = self.index.stop_words();
+        let (mut children, mut wildcards, mut has_stop_word) = (Vec::new(), Vec::new(), false);
+        for piece in split() {
+            match &piece {
+                Piece::Exact(term) if stop_words.contains(term) => {}
+                Piece::Exact(_) => children.push(self.piece(piece, scope)),
+                Piece::Inexact(matcher) => {
+                    self.budget.charge(stop_words.iter().map(|word| matcher.steps(word)).sum())?;
+                    has_stop_word |= stop_words.iter().any(|word| piece.matches_token(word));
+                    wildcards.push(self.piece(piece, scope));
+                }
+            }
+        }
+        if children.is_empty() && wildcards.len() > 1 {
+            // In `*d’or*`, either wildcard can stand for the word that is indexed.
+            children.push(union(wildcards));
+        }
+        if !has_stop_word || children.is_empty() {
+            return Ok(None);
+        }
+        let phrase = StopWordPhrase::new(split(), scope.fields);
+        let intersection = Intersection::new(children, None).with_phrase(phrase);
+        Ok(Some(Node::new(Kind::And(Box::new(intersection)), PATTERN_ESTIMATE)))
     }
 
     fn text_pattern(&mut self, pattern: &Pattern, scope: Scope) -> Planned {
         let Some(whole) = self.matcher(pattern.kind, pattern.text.as_bytes())? else { return Ok(nothing()) };
-        Ok(match self.splitter().split_pattern(pattern) {
-            Some(pieces) => self.pieces(pieces, scope),
-            None => expansion(whole, scope),
+        let Some(pieces) = self.splitter().split_pattern(pattern) else { return Ok(expansion(whole, scope)) };
+        let indexed = self.pieces(pieces, scope);
+        Ok(match self.stop_word_phrase(pattern, scope)? {
+            Some(unindexed) => union(vec![indexed, unindexed]),
+            None => indexed,
         })
     }
 
@@ -468,7 +496,7 @@ impl<'a> Planner<'a> {
 
     fn shape(&mut self, id: FieldId, relation: query::ShapeRelation, wkt: &str) -> Planned {
         let FieldKind::GeoShape(system) = self.field(id).kind else { return Ok(nothing()) };
-        let shape = Shape::parse(wkt.as_bytes(), system)?;
+        let shape = Shape::parse(wkt.as_bytes(), system, self.index.settings().rules)?;
         self.shape_points += shape.point_count();
         if self.shape_points > MAX_SHAPE_POINTS {
             return Err(ExecError::TooManyCostlyClauses);
@@ -502,10 +530,8 @@ impl<'a> Planner<'a> {
         {
             return Err(ExecError::VectorOption);
         }
-        let query = decode_blob(&search.blob, options.element_type);
-        if !query.iter().all(|component| component.is_finite()) {
-            return Err(ExecError::VectorNotFinite);
-        }
+        let query =
+            QueryVector::decode(&search.blob, options.element_type).ok_or(ExecError::VectorNotFinite)?;
         let ef = search.ef_runtime.or(options.ef_runtime).unwrap_or(DEFAULT_EF);
         let mut leaf = VectorLeaf::new(id, query, target, ef);
         leaf.name_index = self.names.iter().position(|known| Some(known) == name);

@@ -165,28 +165,6 @@ pub(super) struct Ranked {
     pub(super) max_score: f64,
 }
 
-impl Ranked {
-    pub(super) fn retain(&mut self, is_kept: impl Fn(DocId) -> bool) {
-        let mut hits = self.hits.iter();
-        self.keys.retain(|_| hits.next().is_some_and(|hit| is_kept(hit.id)));
-        self.hits.retain(|hit| is_kept(hit.id));
-    }
-
-    /// Adds the hits of another ranking. Both rankings must be sorted by `criterion`.
-    pub(super) fn merge(&mut self, other: Ranked, criterion: Criterion) {
-        self.max_score = self.max_score.max(other.max_score);
-        self.hits.extend(other.hits);
-        self.keys.extend(other.keys);
-        let comparison = criterion.comparison();
-        let keys = self.keys.drain(..).chain(std::iter::repeat(None));
-        let mut all: Vec<_> =
-            self.hits.drain(..).zip(keys).map(|(hit, key)| Candidate { key, hit, comparison }).collect();
-        // Both rankings are already sorted. `sort` detects this and merges them in linear time.
-        all.sort();
-        (self.hits, self.keys) = all.into_iter().map(|candidate| (candidate.hit, candidate.key)).unzip();
-    }
-}
-
 /// A resumable selection of the first `capacity` matches.
 pub(super) struct Ranking {
     criterion: Criterion,
@@ -206,10 +184,6 @@ impl Ranking {
     pub(super) fn new(criterion: Criterion, capacity: usize) -> Ranking {
         let (unseen, (heap, ranked)) = ((capacity > 0).then_some(0..=u32::MAX), Default::default());
         Ranking { criterion, capacity, unseen, scoring_work: None, heap, ranked }
-    }
-
-    pub(super) fn capacity(&self) -> usize {
-        self.capacity
     }
 
     pub(super) fn run(

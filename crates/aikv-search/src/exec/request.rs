@@ -78,7 +78,8 @@ pub struct Limits {
     /// The limit for the matches, positions and hits that the query retains.
     pub max_memory_bytes: usize,
     /// The limit for work that cannot be interrupted: planning, comparing the word positions of one document,
-    /// and catching up with writes. The unit is the step of a [`Budget`](aikv_sys::budget::Budget).
+    /// and a [`Retest`](super::Retest). The unit is the step of a
+    /// [`Budget`](aikv_sys::budget::Budget).
     pub max_pause_work: usize,
 }
 
@@ -134,9 +135,6 @@ pub struct Request {
     pub key_filter: Option<KeyFilter>,
     /// Documents that expire at or before this Unix time are ignored.
     pub expiry_cutoff_ms: i64,
-    /// Set by a caller that reads the hits later and handles changed documents by itself. The query then
-    /// keeps a hit even if its document has changed. A query with a vector search ignores this flag.
-    pub keeps_changed_hits: bool,
     /// The query fails if it exceeds one of these.
     pub limits: Limits,
 }
@@ -162,7 +160,6 @@ impl Request {
             payload: None,
             key_filter: None,
             expiry_cutoff_ms: i64::MIN,
-            keeps_changed_hits: false,
             limits: Limits::default(),
         }
     }
@@ -220,10 +217,10 @@ pub enum ExecError {
         /// The bytes of one vector.
         expected: usize,
     },
-    /// The query vector contains NaN or infinity.
+    /// The query vector contains NaN, infinity or a double that is too large for a float.
     #[error(
         "SEARCH_QUERY_BAD Error parsing vector similarity query: the query vector has a component that \
-         is not finite"
+         is not finite, or beyond the range of FLOAT32"
     )]
     VectorNotFinite,
     /// EF_RUNTIME or EPSILON is given for a FLAT field.

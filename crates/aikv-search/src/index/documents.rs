@@ -132,6 +132,11 @@ impl Documents {
         Arc::ptr_eq(&self.live, &snapshot.live) && self.versions.is_empty()
     }
 
+    /// Returns those of `ids`, which are in `snapshot`, whose documents have been changed or removed since.
+    pub(crate) fn retired_among(&self, ids: &RoaringBitmap, snapshot: &Snapshot) -> RoaringBitmap {
+        if Arc::ptr_eq(&self.live, &snapshot.live) { RoaringBitmap::new() } else { ids - &*self.live }
+    }
+
     /// Returns true if a snapshot contains this live document, which therefore must not change.
     pub(super) fn is_in_snapshot(&self, id: DocId) -> bool {
         Arc::strong_count(&self.live) > 1 || self.versions.iter().rev().any(|it| it.can_read(id))

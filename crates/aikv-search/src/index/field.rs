@@ -9,11 +9,11 @@ use super::record::{self, ENTRY_WORK, IndexingError, Text, charge_entry};
 use super::shape::{Shape, ShapeIndex};
 use super::small_bytes::SmallBytes;
 use super::value_index::{Tag, ValueIndex, decode_number};
-use super::vector::{Vector, VectorField, decode_blob};
-use super::{ColumnValue, DocId, Failures};
+use super::vector::{Vector, VectorField, decode_blob, decode_doubles};
+use super::{ColumnValue, DocId, Failures, Index};
 use crate::analysis::fold_case;
 use crate::document::Value;
-use crate::schema::{CoordinateSystem, Field, FieldFlags, FieldKind, KeyType};
+use crate::schema::{Field, FieldFlags, FieldKind, KeyType, VectorType};
 
 /// The structure that indexes the values of one field.
 pub(crate) enum Store {
@@ -48,6 +48,8 @@ pub(super) struct FieldRecord<'a> {
     sort_key: Option<SmallBytes>,
     /// Set only with INDEXMISSING.
     is_missing: bool,
+    /// See [`Index::has_plain_value`].
+    is_converted: bool,
 }
 
 /// Everything that the index keeps for one field of the schema.
@@ -58,6 +60,8 @@ pub(crate) struct FieldIndex {
     sort_keys: Column<Option<SmallBytes>>,
     sort_key_heap_bytes: usize,
     missing: RoaringBitmap,
+    /// The documents without a [plain value](Index::has_plain_value).
+    converted: RoaringBitmap,
     pub(super) failures: Failures,
 }
 
@@ -78,6 +82,7 @@ impl FieldIndex {
             sort_keys: Column::default(),
             sort_key_heap_bytes: 0,
             missing: RoaringBitmap::new(),
+            converted: RoaringBitmap::new(),
             failures: Failures::default(),
         }
     }
@@ -111,6 +116,11 @@ impl FieldIndex {
         &self.missing
     }
 
+    #[inline]
+    pub(super) fn has_plain_value(&self, id: DocId) -> bool {
+        !self.converted.contains(id.0)
+    }
+
     fn sort_key(&self, id: DocId) -> Option<&[u8]> {
         self.sort_keys.get(id)?.as_deref()
     }
@@ -128,12 +138,14 @@ impl FieldIndex {
     /// one.
     pub(super) fn read<'a>(
         &self,
+        index: &Index,
         field: &Field,
-        key_type: KeyType,
         values: Vec<Value<'a>>,
         current: Option<DocId>,
         limit: &Budget,
     ) -> Result<FieldRecord<'a>, IndexingError> {
+        let key_type = index.schema.key_type;
+        let is_converted = !matches!(values.first(), None | Some(Value::String(_) | Value::Number(_)));
         let is_missing = values.is_empty() && field.flags.contains(FieldFlags::INDEX_MISSING);
         if !matches!(self.store, Store::Ignored) {
             limit.charge(1 + record::reading_steps(&values))?;
@@ -154,16 +166,20 @@ impl FieldIndex {
             (FieldKind::Geo, _) => Content::Keys(
                 strings(values)?.iter().map(|it| record::geohash(it)).collect::<Result<_, _>>()?,
             ),
-            (FieldKind::GeoShape(system), _) => {
-                self.read_shape(&strings(values)?, *system, current, limit)?
-            }
+            (FieldKind::GeoShape(system), _) => match &strings(values)?[..] {
+                [] => Content::None,
+                [text] => {
+                    self.read_shape(Shape::parse(text, *system, index.settings.rules)?, current, limit)?
+                }
+                _ => return Err(IndexingError::MultipleShapes),
+            },
             (FieldKind::Vector(options), Store::Vectors(store)) => {
                 let mut vectors = Vec::new();
                 for blob in record::blobs(values, options, key_type)? {
                     charge_entry(limit, options.dimensions * size_of::<f32>() + store.index().link_bytes())?;
                     let components = decode_blob(&blob, options.element_type);
                     if !components.iter().all(|component| component.is_finite()) {
-                        return Err(IndexingError::VectorComponent);
+                        return Err(component_error(&blob, options.element_type));
                     }
                     vectors.push(Vector { components, fingerprint: store.fingerprint(&blob) });
                 }
@@ -180,21 +196,15 @@ impl FieldIndex {
             keys.iter().try_for_each(|_| charge_entry(limit, 0))?;
         }
         limit.allocate(sort_key.as_ref().map_or(0, SmallBytes::heap_bytes))?;
-        Ok(FieldRecord { content, sort_key, is_missing })
+        Ok(FieldRecord { content, sort_key, is_missing, is_converted })
     }
 
     fn read_shape(
         &self,
-        texts: &[Text<'_>],
-        system: CoordinateSystem,
+        shape: Shape,
         current: Option<DocId>,
         limit: &Budget,
     ) -> Result<Content<'static>, IndexingError> {
-        let shape = match texts {
-            [] => return Ok(Content::None),
-            [text] => Shape::parse(text, system)?,
-            _ => return Err(IndexingError::MultipleShapes),
-        };
         // An unchanged shape is charged too, because a node that rebuilds the index must validate it.
         let steps = shape.validation_steps();
         limit.charge(steps).inspect_err(|_| limit.spend(steps))?;
@@ -218,6 +228,7 @@ impl FieldIndex {
         has_content
             && self.sort_key(id) == record.sort_key.as_deref()
             && self.missing.contains(id.0) == record.is_missing
+            && self.converted.contains(id.0) == record.is_converted
     }
 
     /// Replaces everything but the text postings. Passing `FieldRecord::default()` removes the document's
@@ -238,15 +249,28 @@ impl FieldIndex {
         }
         self.sort_key_heap_bytes += record.sort_key.as_ref().map_or(0, SmallBytes::heap_bytes);
         self.sort_key_heap_bytes -= self.sort_keys.set(id, record.sort_key).map_or(0, |key| key.heap_bytes());
-        if record.is_missing {
-            self.missing.insert(id.0);
-        } else {
-            self.missing.remove(id.0);
+        for (set, is_member) in
+            [(&mut self.missing, record.is_missing), (&mut self.converted, record.is_converted)]
+        {
+            if is_member {
+                set.insert(id.0);
+            } else {
+                set.remove(id.0);
+            }
         }
     }
 
     pub(super) fn sortable_bytes(&self) -> usize {
         self.sort_keys.memory_bytes() + self.sort_key_heap_bytes
+    }
+}
+
+/// Returns the error for a vector with a component that is not a finite float.
+fn component_error(blob: &[u8], element_type: VectorType) -> IndexingError {
+    if element_type == VectorType::Float64 && decode_doubles(blob).iter().all(|it| it.is_finite()) {
+        IndexingError::VectorRange
+    } else {
+        IndexingError::VectorComponent
     }
 }
 

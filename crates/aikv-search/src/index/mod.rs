@@ -13,6 +13,7 @@ pub(crate) mod record;
 mod saved_graph;
 pub(crate) mod shape;
 pub(crate) mod small_bytes;
+mod sphere;
 mod stats;
 pub(crate) mod text;
 mod update;
@@ -49,7 +50,16 @@ impl DocId {
     }
 }
 
-/// The server options that affect indexing. They are fixed for the life of an index.
+/// The rules of indexing that all nodes of a cluster must share, named after their first cluster version.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Rules {
+    /// SPHERICAL shapes have straight edges, and all documents have the same limit.
+    V5,
+    /// SPHERICAL shapes have great circles as edges, and the limit of a document grows with its size.
+    V6,
+}
+
+/// The server options that affect indexing. Except for `rules`, they are fixed for the life of an index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct IndexSettings {
     /// Must be random, so that a client cannot construct colliding keys or fingerprints.
@@ -60,11 +70,19 @@ pub struct IndexSettings {
     pub min_phonetic_len: usize,
     /// The distance in words between the elements of a JSON array.
     pub multi_text_slop: u32,
+    /// See [`Index::replace_rules`].
+    pub rules: Rules,
 }
 
 impl Default for IndexSettings {
     fn default() -> IndexSettings {
-        IndexSettings { seed: 0, min_stem_len: 4, min_phonetic_len: 3, multi_text_slop: 100 }
+        IndexSettings {
+            seed: 0,
+            min_stem_len: 4,
+            min_phonetic_len: 3,
+            multi_text_slop: 100,
+            rules: Rules::V6,
+        }
     }
 }
 
@@ -86,6 +104,19 @@ pub enum ColumnValue<'a> {
     Number(f64),
     /// A text or a tag, in the form that the index stores.
     String(&'a [u8]),
+}
+
+/// The documents whose words and tags a command lists, as they were at one moment.
+pub struct Vocabulary {
+    snapshot: Snapshot,
+    expiry_cutoff_ms: i64,
+}
+
+impl Vocabulary {
+    /// Returns the number of documents.
+    pub fn document_count(&self) -> u64 {
+        self.snapshot.live.len()
+    }
 }
 
 /// The documents of one FT.CREATE, with the structures that find them by text, value and vector.
@@ -137,6 +168,11 @@ impl Index {
     /// Returns the settings that come from the server and not from FT.CREATE.
     pub fn settings(&self) -> &IndexSettings {
         &self.settings
+    }
+
+    /// Returns the previous rules. Queries follow `rules` at once, and each document from its next update.
+    pub fn replace_rules(&mut self, rules: Rules) -> Rules {
+        std::mem::replace(&mut self.settings.rules, rules)
     }
 
     /// Returns the schema's stop words, or the default list.
@@ -206,8 +242,14 @@ impl Index {
         self.expiry_cutoff_ms = expiry_cutoff_ms;
     }
 
-    fn is_in_vocabulary(&self, id: u32) -> bool {
-        self.is_visible(DocId(id), self.expiry_cutoff_ms)
+    /// Returns the documents that are visible now. The index keeps them readable while the result exists.
+    pub fn vocabulary(&self) -> Vocabulary {
+        Vocabulary { snapshot: self.documents.snapshot(), expiry_cutoff_ms: self.expiry_cutoff_ms }
+    }
+
+    fn is_in_vocabulary(&self, id: u32, vocabulary: &Vocabulary) -> bool {
+        vocabulary.snapshot.live.contains(id)
+            && self.documents.expire_ms(DocId(id)).is_none_or(|at_ms| at_ms > vocabulary.expiry_cutoff_ms)
     }
 
     /// Returns the live document with the lowest ID above `after`.
@@ -241,6 +283,13 @@ impl Index {
         }
     }
 
+    /// Returns false if the first match of a field's JSON path is an array, a boolean or null, for which
+    /// [`Index::value`] returns something else than the document has.
+    #[inline]
+    pub fn has_plain_value(&self, id: DocId, field: FieldId) -> bool {
+        self.field(field).has_plain_value(id)
+    }
+
     /// Returns the first value of a field. In an index of hashes, the string of a SORTABLE field is in
     /// lowercase, unless the field is UNF or CASESENSITIVE. A TAG value such as `a,b` is returned whole, not
     /// split into tags.
@@ -257,33 +306,50 @@ impl Index {
 
     /// Returns the number of live documents that have the word in any field, or 0 if no document has the word
     /// in one of `fields`.
-    pub(crate) fn term_document_count(&self, word: &[u8], fields: Option<&[FieldId]>, work: &Budget) -> u64 {
-        let Some(fields) = fields else { return self.live_postings(word, work).count() as u64 };
+    pub(crate) fn term_document_count(
+        &self,
+        word: &[u8],
+        fields: Option<&[FieldId]>,
+        vocabulary: &Vocabulary,
+        work: &Budget,
+    ) -> u64 {
+        let Some(fields) = fields else { return self.live_postings(word, vocabulary, work).count() as u64 };
         work.spend(fields.len());
         let mask = fields.iter().fold(0, |mask, field| mask | self.field(*field).text_mask());
-        let is_in_fields = self.live_postings(word, work).any(|posting| posting.fields & mask != 0);
-        if is_in_fields { self.live_postings(word, work).count() as u64 } else { 0 }
+        let is_in_fields =
+            self.live_postings(word, vocabulary, work).any(|posting| posting.fields & mask != 0);
+        if is_in_fields { self.live_postings(word, vocabulary, work).count() as u64 } else { 0 }
     }
 
     /// Returns true if a live document has the word.
-    pub(crate) fn has_word(&self, word: &[u8], work: &Budget) -> bool {
-        self.live_postings(word, work).next().is_some()
+    pub(crate) fn has_word(&self, word: &[u8], vocabulary: &Vocabulary, work: &Budget) -> bool {
+        self.live_postings(word, vocabulary, work).next().is_some()
     }
 
-    fn live_postings(&self, word: &[u8], work: &Budget) -> impl Iterator<Item = Posting<'_>> {
+    fn live_postings(
+        &self,
+        word: &[u8],
+        vocabulary: &Vocabulary,
+        work: &Budget,
+    ) -> impl Iterator<Item = Posting<'_>> {
         let entries = self.text.postings(word).into_iter().flat_map(|postings| postings.iter());
         entries
             .inspect(|_| work.spend(2))
-            .filter(|it| self.is_in_vocabulary(it.id))
+            .filter(|it| self.is_in_vocabulary(it.id, vocabulary))
             .map(|it| Posting::decode(it.body))
     }
 
     /// Returns the distinct tags of the live documents in byte order, starting at `from`.
-    pub fn tag_values<'a>(&'a self, field: FieldId, from: &'a [u8]) -> impl Iterator<Item = &'a [u8]> {
+    pub fn tag_values<'a>(
+        &'a self,
+        field: FieldId,
+        from: &'a [u8],
+        vocabulary: &'a Vocabulary,
+    ) -> impl Iterator<Item = &'a [u8]> {
         let range = (Bound::Included(from), Bound::Unbounded);
         let tags = self.field(field).tags();
         let sets = tags.into_iter().flat_map(move |tags| tags.sets().range::<[u8], _>(range));
-        sets.filter(|(_, ids)| ids.any(|id| self.is_in_vocabulary(id))).map(|(tag, _)| &**tag)
+        sets.filter(|(_, ids)| ids.any(|id| self.is_in_vocabulary(id, vocabulary))).map(|(tag, _)| &**tag)
     }
 
     /// Returns the graph of each HNSW field. A returned graph shares its links with the index, which copies

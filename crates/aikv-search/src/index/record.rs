@@ -74,6 +74,9 @@ pub enum IndexingError {
     /// A component of a vector is not a finite number.
     #[error("SEARCH_VALUE_BAD VECTOR fields can only contain arrays of finite numbers")]
     VectorComponent,
+    /// A component of a FLOAT64 vector is finite, but too large for the float in which the index holds it.
+    #[error("SEARCH_VALUE_BAD VECTOR fields can only contain numbers within the range of FLOAT32")]
+    VectorRange,
     /// A JSON vector for an INT8 or UINT8 field has a fraction at this position.
     #[error("SEARCH_GENERIC Invalid vector element at index {0}")]
     VectorFraction(usize),
@@ -83,12 +86,20 @@ pub enum IndexingError {
     /// A JSON value does not suit a NUMERIC field.
     #[error("SEARCH_VALUE_BAD NUMERIC fields can only contain numeric or nulls")]
     NotNumber,
-    /// The document exceeds the fixed limit on work.
+    /// The document exceeds the limit on work.
     #[error("The document needs too much work to index")]
     TooMuchWork,
-    /// The document exceeds the fixed limit on memory.
+    /// The document exceeds the limit on memory.
     #[error("The document needs too much memory to index")]
     TooMuchMemory,
+}
+
+impl IndexingError {
+    /// Returns true if the document is valid, and Redis would index it.
+    pub fn is_due_to_limit(&self) -> bool {
+        use IndexingError::{Shape, TooMuchMemory, TooMuchWork, VectorRange};
+        matches!(self, TooMuchWork | TooMuchMemory | VectorRange | Shape(ShapeError::TooLarge))
+    }
 }
 
 impl From<Exceeded> for IndexingError {

@@ -1,14 +1,15 @@
 //! GEOSHAPE fields: points and polygons in well-known text (WKT), with an R-tree of their bounding boxes.
 //!
-//! Edges are straight lines in both coordinate systems. SPHERICAL only restricts the range of coordinates.
+//! FLAT shapes have straight edges. [`sphere`](super::sphere) relates the shapes of a SPHERICAL field.
 
 use aikv_sys::budget::{Budget, Exceeded};
 use geo::{Coord, Geometry, LineString, Point, Polygon, Relate, Validation};
 use rstar::primitives::{GeomWithData, Rectangle};
 use rstar::{AABB, Envelope, RTree, SelectionFunction};
 
-use super::DocId;
 use super::column::Column;
+use super::sphere::Figure;
+use super::{DocId, Rules};
 use crate::query::ShapeRelation;
 use crate::schema::CoordinateSystem;
 use crate::work::MAX_DOCUMENT_STEPS;
@@ -45,11 +46,26 @@ pub(crate) struct Shape {
     geometry: Geometry,
     bounds: AABB<[f64; 2]>,
     point_count: usize,
+    /// The system in which the shape is validated, and in which other shapes are compared with it.
+    system: CoordinateSystem,
 }
 
 impl Shape {
     /// Parses a shape without checking its topology. See [`Shape::validate`].
-    pub(crate) fn parse(text: &[u8], system: CoordinateSystem) -> Result<Shape, ShapeError> {
+    pub(crate) fn parse(text: &[u8], system: CoordinateSystem, rules: Rules) -> Result<Shape, ShapeError> {
+        let mut shape = Shape::parse_flat(text, system)?;
+        if system == CoordinateSystem::Spherical {
+            // These bounds hold under both rules, so the shape can be found as soon as the rules change.
+            shape.bounds = Figure::new(&shape.geometry).widen(shape.bounds, &shape.geometry);
+            if rules == Rules::V6 {
+                shape.system = system;
+            }
+        }
+        Ok(shape)
+    }
+
+    /// Uses `system` only for the range of the coordinates.
+    fn parse_flat(text: &[u8], system: CoordinateSystem) -> Result<Shape, ShapeError> {
         let text = str::from_utf8(text).map_err(|_| ShapeError::Syntax)?.trim();
         let (keyword, body) = text.split_at(text.find('(').ok_or(ShapeError::Syntax)?);
         if body.matches(',').count() >= MAX_POINTS {
@@ -59,7 +75,12 @@ impl Shape {
         if keyword.trim_end().eq_ignore_ascii_case("POINT") {
             let point = parse_coordinates(body, system)?;
             let bounds = AABB::from_point(point.into());
-            return Ok(Shape { geometry: Point(point).into(), bounds, point_count: 1 });
+            return Ok(Shape {
+                geometry: Point(point).into(),
+                bounds,
+                point_count: 1,
+                system: CoordinateSystem::Flat,
+            });
         }
         if !keyword.trim_end().eq_ignore_ascii_case("POLYGON") {
             return Err(ShapeError::Syntax);
@@ -75,12 +96,23 @@ impl Shape {
         let exterior = rings.next().ok_or(ShapeError::Syntax)?;
         let corners: Vec<[f64; 2]> = exterior.coords().map(|point| (*point).into()).collect();
         let geometry = Polygon::new(exterior, rings.collect()).into();
-        Ok(Shape { geometry, bounds: AABB::from_points(&corners), point_count })
+        Ok(Shape {
+            geometry,
+            bounds: AABB::from_points(&corners),
+            point_count,
+            system: CoordinateSystem::Flat,
+        })
     }
 
     /// Rejects polygons that are degenerate or intersect themselves, for which relations are undefined.
     pub(crate) fn validate(&self) -> Result<(), ShapeError> {
-        if self.geometry.is_valid() { Ok(()) } else { Err(ShapeError::Invalid) }
+        let is_valid = match self.system {
+            CoordinateSystem::Flat => self.geometry.is_valid(),
+            CoordinateSystem::Spherical => {
+                Figure::new(&self.geometry).is_valid(&Budget::with_steps(MAX_DOCUMENT_STEPS)) == Ok(true)
+            }
+        };
+        if is_valid { Ok(()) } else { Err(ShapeError::Invalid) }
     }
 
     /// Estimates the work of [`Shape::validate`], which compares all pairs of edges and relates all pairs of
@@ -127,6 +159,13 @@ impl Shape {
     ) -> Result<bool, Exceeded> {
         if !self.bounds.intersects(&other.bounds) {
             return Ok(relation == ShapeRelation::Disjoint);
+        }
+        if other.system == CoordinateSystem::Spherical {
+            let max_steps = max_steps.min(MAX_DOCUMENT_STEPS);
+            let (figure, limit) = (Figure::new(&self.geometry), Budget::with_steps(max_steps));
+            let result = figure.relates(relation, &Figure::new(&other.geometry), &limit);
+            work.spend(20 * (self.point_count + other.point_count) + max_steps - limit.steps_left());
+            return result;
         }
         let steps =
             300 + 50 * (self.point_count + other.point_count) + self.crossing_steps(other, |_, _| true);

@@ -14,10 +14,10 @@ use super::field::{Content, FieldIndex, FieldRecord};
 use super::record::{self, IndexingError};
 use super::text::{Analyzer, DocumentTerms, SweepCursor};
 use super::vector::{VectorField, read_blobs};
-use super::{Change, DocId, Index};
+use super::{Change, DocId, Index, Rules};
 use crate::document::{Attribute, Document, DocumentSource};
 use crate::schema::{FieldId, FieldKind};
-use crate::work::{Progress, within_document_limit};
+use crate::work::{DocumentLimit, Progress};
 
 /// A sweep reads all postings, so a sweep starts only when the number of purged IDs reaches the number of
 /// live IDs divided by this constant, or when the sizes of their postings have that ratio.
@@ -56,6 +56,19 @@ struct Record<'a> {
     text_fingerprint: u64,
 }
 
+/// The reason why a document cannot be indexed.
+struct Failure {
+    error: IndexingError,
+    /// The position of the field that has caused the error, if one has.
+    field: Option<usize>,
+}
+
+impl From<Exceeded> for Failure {
+    fn from(limit: Exceeded) -> Failure {
+        Failure { error: limit.into(), field: None }
+    }
+}
+
 impl Index {
     /// Indexes the current value of a key. If no indexed value has changed, only the expire time is updated.
     /// Spends the cost on `work`, which does not affect the result.
@@ -69,7 +82,22 @@ impl Index {
         document: &dyn Document,
         work: &Budget,
     ) -> Result<Change, IndexingError> {
-        self.try_update(key, document, work).inspect_err(|error| self.reject(key, error, work))
+        let mut result = self.try_update(key, document, DocumentLimit::BASE, work);
+        // Measuring the document takes a pass over it, which an ordinary write must not pay for.
+        if let Err(Failure { error: IndexingError::TooMuchWork | IndexingError::TooMuchMemory, .. }) = result
+            && self.settings.rules == Rules::V6
+            && let limit = DocumentLimit::for_content(document.content_bytes(work))
+            && limit != DocumentLimit::BASE
+        {
+            result = self.try_update(key, document, limit, work);
+        }
+        result.map_err(|Failure { error, field }| {
+            if let Some(field) = field {
+                self.fields[field].failures.record(key, &error);
+            }
+            self.reject(key, &error, work);
+            error
+        })
     }
 
     /// Sets the Unix time at which a live document expires.
@@ -83,22 +111,28 @@ impl Index {
         self.remove(key, work);
     }
 
+    /// Changes nothing if it fails.
     fn try_update(
         &mut self,
         key: &[u8],
         document: &dyn Document,
+        limit: DocumentLimit,
         work: &Budget,
-    ) -> Result<Change, IndexingError> {
+    ) -> Result<Change, Failure> {
         let current = self.documents.find(key);
-        let record = within_document_limit(work, |limit| self.read(key, document, current, limit))?;
-        let same_text = current.filter(|id| self.documents.text_fingerprint(*id) == record.text_fingerprint);
+        let record = limit.run(work, |limit| self.read(key, document, current, limit))?;
+        // A query that has started after a document expired must not see the key's next value under its ID.
+        let same_text = current.filter(|id| {
+            self.documents.text_fingerprint(*id) == record.text_fingerprint
+                && self.documents.expire_ms(*id).is_none_or(|at_ms| at_ms > self.expiry_cutoff_ms)
+        });
         let id = match same_text {
             Some(id) if self.has_record(id, &record) => {
                 self.documents.set_expire_ms(id, document.expire_ms());
                 return Ok(Change::Unchanged);
             }
             Some(id) if !self.documents.is_in_snapshot(id) => id,
-            _ => self.assign_id(key, current, &record, work)?,
+            _ => self.assign_id(key, current, &record, limit, work)?,
         };
         for (field, values) in self.fields.iter_mut().zip(record.fields) {
             field.set(id, values, work);
@@ -111,8 +145,8 @@ impl Index {
     /// Returns false if the key is not in the index.
     pub fn remove(&mut self, key: &[u8], work: &Budget) -> bool {
         let Some(id) = self.documents.find(key) else { return false };
-        // Remove the vectors now, even if a running query can still see the document. That query would leave
-        // a retired document out of its vector search results anyway.
+        // Remove the vectors now, even if a running query can still see the document. That query reads them
+        // from its view of the key.
         for field in self.vector_fields_mut() {
             field.set(id, &[], work);
         }
@@ -123,20 +157,20 @@ impl Index {
     }
 
     fn read<'a>(
-        &mut self,
+        &self,
         key: &[u8],
         document: &'a dyn Document,
         current: Option<DocId>,
         limit: &Budget,
-    ) -> Result<Record<'a>, IndexingError> {
+    ) -> Result<Record<'a>, Failure> {
         record::charge_entry(limit, key.len())?;
         let mut fields = Vec::with_capacity(self.fields.len());
-        for (number, (field, index)) in self.schema.fields.iter().zip(&mut self.fields).enumerate() {
+        for (number, (field, index)) in self.schema.fields.iter().zip(&self.fields).enumerate() {
             let values = document.values(Attribute::Field(FieldId(number)), &field.path, limit);
             let record = values
                 .map_err(IndexingError::from)
-                .and_then(|values| index.read(field, self.schema.key_type, values, current, limit));
-            fields.push(record.inspect_err(|error| index.failures.record(key, error))?);
+                .and_then(|values| index.read(self, field, values, current, limit));
+            fields.push(record.map_err(|error| Failure { error, field: Some(number) })?);
         }
         let metadata = record::metadata(&self.schema, document, limit)?;
         let language = metadata.language.unwrap_or(self.schema.language);
@@ -163,9 +197,10 @@ impl Index {
         key: &[u8],
         previous: Option<DocId>,
         record: &Record<'_>,
+        limit: DocumentLimit,
         work: &Budget,
     ) -> Result<DocId, Exceeded> {
-        let terms = within_document_limit(work, |limit| self.analyze(record, limit))?;
+        let terms = limit.run(work, |limit| self.analyze(record, limit))?;
         let unreferenced = previous.and_then(|previous| self.documents.retire(previous));
         let id = self.documents.add(key);
         if let Some(previous) = previous {

@@ -27,7 +27,7 @@ const MAX_WASTED_READS: usize = 2_048;
 /// With precise codes, a search reads at most this many keys, plus two for each result.
 const USUAL_READS: usize = 32;
 
-/// Converts a blob to the `f32` components that all distances are computed with.
+/// Converts a blob to the `f32` components from which its code is made.
 pub(crate) fn decode_blob(blob: &[u8], element_type: VectorType) -> Vec<f32> {
     fn convert<const N: usize>(blob: &[u8], component: impl Fn([u8; N]) -> f32) -> Vec<f32> {
         blob.as_chunks::<N>().0.iter().map(|bytes| component(*bytes)).collect()
@@ -40,6 +40,11 @@ pub(crate) fn decode_blob(blob: &[u8], element_type: VectorType) -> Vec<f32> {
         VectorType::Int8 => convert(blob, |bytes| f32::from(i8::from_le_bytes(bytes))),
         VectorType::Uint8 => convert(blob, |[byte]| f32::from(byte)),
     }
+}
+
+/// Returns the components of a FLOAT64 blob.
+pub(crate) fn decode_doubles(blob: &[u8]) -> Vec<f64> {
+    blob.as_chunks().0.iter().map(|bytes| f64::from_le_bytes(*bytes)).collect()
 }
 
 /// Appends a JSON number to a blob.

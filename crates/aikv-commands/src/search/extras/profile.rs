@@ -245,7 +245,7 @@ impl Profile {
         if progress.map_err(|error| query_error(ctx.budget, error))? == Progress::Pending {
             self.execution = Some(execution);
         } else {
-            let results = execution.finish(entry.index());
+            let results = execution.finish();
             (clause.matches, clause.words) = (results.total(), results.matched_terms().len());
             self.counted += 1;
         }

@@ -12,6 +12,7 @@ use aikv_db::command::task::{self, Progress, Task};
 use aikv_db::command::{Ctx, DataFn, Outcome};
 use aikv_db::search::{IndexId, Readiness};
 use aikv_search::args::Arguments;
+use aikv_search::index::Vocabulary;
 use aikv_search::schema::{FieldId, FieldKind};
 
 /// Each word stores the ID of its synonym group. This leaves room to save and to dump those IDs too.
@@ -65,13 +66,21 @@ fn tagvals(ctx: &mut Ctx<'_>) -> CmdResult {
     if !matches!(schema.field(field).kind, FieldKind::Tag(_)) {
         return Err(CmdError::new("SEARCH_ATTR_BAD Not a tag field"));
     }
-    task::continue_with(TagValues { id, field, from: Vec::new(), rows: EncodedRows::new(ctx) })
+    task::continue_with(TagValues {
+        id,
+        field,
+        vocabulary: None,
+        from: Vec::new(),
+        rows: EncodedRows::new(ctx),
+    })
 }
 
 /// The task of FT.TAGVALS. Waits until the index has scanned the existing keys, and then lists the values.
 struct TagValues {
     id: IndexId,
     field: FieldId,
+    /// `None` until the index is ready.
+    vocabulary: Option<Vocabulary>,
     /// The next tag to list.
     from: Vec<u8>,
     rows: EncodedRows,
@@ -84,7 +93,8 @@ impl Task for TagValues {
         }
         let index = ctx.search.get(self.id).ok_or(UNKNOWN_INDEX)?.index();
         let (from, work) = (std::mem::take(&mut self.from), ctx.search.work());
-        for value in index.tag_values(self.field, &from) {
+        let vocabulary = self.vocabulary.get_or_insert_with(|| index.vocabulary());
+        for value in index.tag_values(self.field, &from, vocabulary) {
             if work.is_exhausted() {
                 self.from = value.to_vec();
                 return Ok(Progress::Pending);

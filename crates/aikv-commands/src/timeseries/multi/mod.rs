@@ -11,14 +11,14 @@ mod request;
 
 pub(super) use request::{Mget, Mrange, Mrevrange, QueryIndex, QueryLabels};
 
-use super::read::newest_sample;
 use super::rules;
 use aikv_collections::dict::PREFETCH_BATCH_SIZE;
 use aikv_db::budget::{BYTES_PER_STEP, Exceeded};
 use aikv_db::command::cluster_scope::{ClusterScope, Distributed, INVALID_PART};
 use aikv_db::command::task::{Progress, Task, continue_with};
 use aikv_db::command::{CmdError, CmdResult, Ctx, Outcome};
-use aikv_timeseries::{Labels, Row, Series};
+use aikv_db::keyspace::snapshot::{KeyView, ViewScope};
+use aikv_timeseries::{Labels, Row, Sample, Series};
 use bytes::Bytes;
 use request::{Output, Request, Syntax};
 
@@ -63,24 +63,46 @@ enum Recipient {
     Coordinator,
 }
 
-/// Visits the series that the label index returned when the query started. A series that is created, renamed
-/// or relabeled later may be missed. Each series is read in one step.
+/// Visits the series as they were at its first step. Each series is read in one step.
 struct Scan {
     request: Request,
-    /// The key hashes of the series that have not been visited yet.
-    candidates: Vec<u64>,
+    /// `None` before the first step.
+    view: Option<KeyView>,
     records: Vec<u8>,
     recipient: Recipient,
 }
 
 impl Scan {
-    fn start(ctx: &Ctx<'_>, request: Request, recipient: Recipient) -> CmdResult {
-        let candidates = ctx.ks.series_candidates(ctx.db, &request.filter);
-        continue_with(Scan { request, candidates, records: Vec::new(), recipient })
+    fn start(request: Request, recipient: Recipient) -> CmdResult {
+        continue_with(Scan { request, view: None, records: Vec::new(), recipient })
+    }
+
+    /// Takes the view, and returns it with the number of its database. The scan starts again after a flush.
+    fn take_view(&mut self, ctx: &mut Ctx<'_>) -> (KeyView, usize) {
+        if let Some(view) = self.view.take()
+            && let Some(db) = ctx.ks.db_of_view(&view, ctx.db)
+        {
+            return (view, db);
+        }
+        self.records.clear();
+        let span = match &self.request.output {
+            Output::Ranges(ranges) => Some(ranges.query.dependent_span()),
+            _ => None,
+        };
+        let unread = ctx.ks.series_candidates(ctx.db, &self.request.filter);
+        let scope = ViewScope::Series { unread, span, reads_sources: self.request.includes_latest };
+        (ctx.ks.open_view(ctx.db, scope, ctx.budget), ctx.db)
     }
 
     /// Adds a record for the series if the series matches the filter. Returns the units of work spent.
-    fn visit(&mut self, ctx: &Ctx<'_>, key: &[u8], series: &Series) -> Result<usize, Exceeded> {
+    /// `latest` is the sample of the `LATEST` option.
+    fn visit(
+        &mut self,
+        ctx: &Ctx<'_>,
+        key: &[u8],
+        series: &Series,
+        latest: Option<Sample>,
+    ) -> Result<usize, Exceeded> {
         let (request, labels) = (&self.request, series.labels());
         let filter_work =
             request.filter.comparisons(labels) + (key.len() + labels.as_bytes().len()) / BYTES_PER_STEP;
@@ -95,15 +117,12 @@ impl Scan {
         push_field(&mut self.records, |out| match &request.output {
             Output::Keys | Output::LabelNames | Output::LabelValues(_) => Ok(filter_work),
             Output::NewestSamples => {
-                let sample = newest_sample(ctx, key, series, request.includes_latest);
-                if let Some(sample) = sample {
+                if let Some(sample) = latest.or(series.last()) {
                     Row::push(out, sample);
                 }
                 Ok(filter_work)
             }
             Output::Ranges(ranges) => {
-                let latest =
-                    request.includes_latest.then(|| rules::latest_sample(ctx, key, series)).flatten();
                 let start = out.len();
                 ctx.budget.allow_pass(series.decoded_bytes());
                 let samples_read = ranges.query.run(series, latest, out, ctx.budget)?;
@@ -115,18 +134,20 @@ impl Scan {
 
 impl Task for Scan {
     fn step(&mut self, ctx: &mut Ctx<'_>) -> Result<Progress, CmdError> {
+        let (view, db) = self.take_view(ctx);
+        view.status()?;
         let mut work = 0;
-        while let Some(hash) = self.candidates.pop() {
-            if self.candidates.len().is_multiple_of(PREFETCH_BATCH_SIZE) {
-                let next = self.candidates.iter().rev().take(PREFETCH_BATCH_SIZE);
-                ctx.ks.prefetch(next.map(|hash| (ctx.db, *hash)));
-            }
-            // An error from `visit` can be ignored here. The budget stores it, and `status` returns it below.
-            ctx.ks
-                .visit_series(ctx.db, hash, |key, series| work += self.visit(ctx, key, series).unwrap_or(0));
+        while let Some(hash) = view.next_series(|unread| prefetch(ctx, db, unread)) {
+            ctx.ks.visit_series(db, &view, hash, |key, series| {
+                let find_latest = || rules::latest_sample_in_view(ctx, db, &view, key, series);
+                let latest = self.request.includes_latest.then(find_latest).flatten();
+                // The budget stores an error, and `status` returns it below.
+                work += self.visit(ctx, key, series, latest).unwrap_or(0);
+            });
             ctx.budget.status()?;
             work += WORK_PER_SERIES;
             if work >= ctx.search.step_work() {
+                self.view = Some(view);
                 return Ok(Progress::Pending);
             }
         }
@@ -135,6 +156,13 @@ impl Task for Scan {
             Recipient::Coordinator => ctx.reply.raw(&self.records),
         }
         Ok(Progress::Done)
+    }
+}
+
+/// Prefetches a batch from the end of `unread`, if one starts there.
+fn prefetch(ctx: &Ctx<'_>, db: usize, unread: &[u64]) {
+    if unread.len().is_multiple_of(PREFETCH_BATCH_SIZE) {
+        ctx.ks.prefetch(unread.iter().rev().take(PREFETCH_BATCH_SIZE).map(|hash| (db, *hash)));
     }
 }
 
@@ -155,11 +183,11 @@ fn reply_from_parts<'a>(
 
 /// Runs both phases locally. This is the handler for a server that has all keys.
 pub(super) fn select<S: Syntax>(ctx: &mut Ctx<'_>) -> CmdResult {
-    Scan::start(ctx, S::parse(ctx)?, Recipient::Client)
+    Scan::start(S::parse(ctx)?, Recipient::Client)
 }
 
 fn part<S: Syntax>(ctx: &mut Ctx<'_>) -> CmdResult {
-    Scan::start(ctx, S::parse(ctx)?, Recipient::Coordinator)
+    Scan::start(S::parse(ctx)?, Recipient::Coordinator)
 }
 
 fn merge<S: Syntax>(ctx: &mut Ctx<'_>, parts: &[Bytes]) -> CmdResult {

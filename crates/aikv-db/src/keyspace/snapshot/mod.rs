@@ -11,18 +11,22 @@
 //! - `queue`: the queue to the writer, and [`SnapshotReader`].
 //! - `loans`: snapshots of single values.
 //! - `readers`: the limit on the memory that both kinds of snapshot keep alive.
+//! - `views`: the keys of a query at its start.
 
 mod batch;
 mod loans;
 mod queue;
 mod readers;
 mod scan;
+mod views;
 
 pub(crate) use loans::LARGE_BYTES;
 pub use loans::LentKey;
 pub use queue::{SnapshotQueue, SnapshotReader};
 pub use readers::SnapshotStats;
 pub(super) use scan::DbScan;
+pub(super) use views::OpenViews;
+pub use views::{EntryVersion, KeyView, OldEntry, ViewScope};
 
 use super::dataset::Dataset;
 use super::{Db, Keyspace};

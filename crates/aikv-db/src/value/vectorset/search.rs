@@ -1,13 +1,8 @@
 //! [`SetSearch`], a similarity search that runs in steps, between which the set may change.
 //!
-//! The search ignores changes while it runs. When it finishes, it looks up the IDs that have changed since it
-//! started. If one of the results has changed, the caller must start the search again. Otherwise the results
-//! are still the best of the unchanged elements. Ranking the results together with the changed elements then
-//! produces the up-to-date results.
-//!
-//! An insertion is not such a change, because every existing ID keeps its element. A scan reaches the new
-//! element if it has not passed the last ID yet. Otherwise the element, which is newer than the request, may
-//! be missing from the results.
+//! The search only collects the IDs that change while it runs. Its unchanged results are the best of the
+//! unchanged elements, so ranking them together with the changed and the new elements produces the
+//! up-to-date results. If too few results are unchanged, the caller must start again with a larger limit.
 
 use super::filter::{Evaluator, Filter};
 use super::{Element, VectorSet, score};
@@ -55,6 +50,8 @@ impl RecentChanges {
 pub struct Query {
     /// A vector with the dimension of the set.
     pub vector: Vec<f32>,
+    /// The element that `vector` was taken from (`ELE`).
+    pub origin: Option<NodeId>,
     /// The maximum number of results (`COUNT`).
     pub count: usize,
     /// The number of candidates in the graph search. `None` requests an exact scan.
@@ -69,13 +66,13 @@ pub struct Query {
 }
 
 impl Query {
-    fn start(&self, set: &VectorSet, strategy: Strategy) -> Search {
-        Search::new(&set.index, &self.vector, SearchOptions { limit: self.count, radius: None, strategy })
+    fn start(&self, set: &VectorSet, strategy: Strategy, limit: usize) -> Search {
+        Search::new(&set.index, &self.vector, SearchOptions { limit, radius: None, strategy })
     }
 
     /// Returns the best matches among the distinct `ids`, in one step. Skips the IDs that are no longer used.
     fn rank(&self, set: &VectorSet, budget: &Budget, ids: Vec<NodeId>) -> Vec<Neighbor> {
-        let mut search = self.start(set, Strategy::Among(ids));
+        let mut search = self.start(set, Strategy::Among(ids), self.count);
         let mut unlimited_work = usize::MAX;
         let is_done = search.step(&set.index, &mut Matches::new(set, self, budget), &mut unlimited_work);
         debug_assert!(is_done, "only the limit of work interrupts a search");
@@ -91,6 +88,8 @@ pub enum SearchStep {
     Done(Vec<Neighbor>),
     /// The set has changed in a way that invalidates the search, so the caller must start again.
     Outdated,
+    /// Too many of the results have changed, so the caller must start again with more spare results.
+    Displaced,
 }
 
 /// A similarity search that runs in steps, between which the set may change.
@@ -100,12 +99,19 @@ struct State {
     query: Query,
     search: Search,
     set_uid: u64,
-    changes_at_start: u64,
+    /// The number of results to find, including the spare ones.
+    limit: usize,
+    /// The IDs that have changed since the start, up to the change count `seen_changes`.
+    changed: BTreeSet<NodeId>,
+    seen_changes: u64,
+    /// A new element has an ID from here on, or one that a recorded removal has freed.
+    len_at_start: usize,
 }
 
 impl SetSearch {
-    /// Starts a graph search, or an exact scan if the query has no `ef`.
-    pub fn new(set: &VectorSet, query: Query) -> SetSearch {
+    /// Starts a graph search, or an exact scan if the query has no `ef`. The `spare` results replace
+    /// those that change.
+    pub fn new(set: &VectorSet, query: Query, spare: usize) -> SetSearch {
         let effort = query.filter_effort.filter(|_| query.filter.is_some());
         let visits = effort.map(|effort| effort.saturating_mul(2 * set.shape.m));
         let visits = visits.filter(|visits| *visits < set.len());
@@ -113,11 +119,21 @@ impl SetSearch {
             Some(ef) => Strategy::Graph { ef: ef.min(visits.unwrap_or(ef)) },
             None => Strategy::Scan,
         };
-        let mut search = query.start(set, strategy);
+        let limit = query.count.saturating_add(spare);
+        let mut search = query.start(set, strategy, limit);
         if let Some(visits) = visits {
             search.limit_visits(visits);
         }
-        SetSearch(Box::new(State { query, search, set_uid: set.uid, changes_at_start: set.changes.total }))
+        let (changed, seen_changes, len_at_start) = (BTreeSet::new(), set.changes.total, set.len());
+        SetSearch(Box::new(State {
+            query,
+            search,
+            set_uid: set.uid,
+            limit,
+            changed,
+            seen_changes,
+            len_at_start,
+        }))
     }
 
     /// Continues the search for about `steps` budget steps, each of which takes roughly 10 ns. If evaluating
@@ -126,7 +142,13 @@ impl SetSearch {
         if set.uid != self.0.set_uid {
             return SearchStep::Outdated;
         }
-        let State { query, search, .. } = &mut *self.0;
+        let State { query, search, changed, seen_changes, .. } = &mut *self.0;
+        let Some(ids) = set.changes.since(*seen_changes) else { return SearchStep::Outdated };
+        changed.extend(ids);
+        *seen_changes = set.changes.total;
+        if query.origin.is_some_and(|id| changed.contains(&id)) {
+            return SearchStep::Outdated;
+        }
         if !search.step(&set.index, &mut Matches::new(set, query, budget), &mut (steps / STEPS_PER_WORK_UNIT))
         {
             return SearchStep::Pending(self);
@@ -138,18 +160,21 @@ impl SetSearch {
 impl State {
     /// Brings the results of the completed search up to date.
     fn finish(self, set: &VectorSet, budget: &Budget) -> SearchStep {
-        let Some(changed) = set.changes.since(self.changes_at_start) else { return SearchStep::Outdated };
-        let mut neighbors = self.search.into_neighbors();
-        if neighbors.iter().any(|neighbor| changed.contains(&neighbor.id)) {
-            // That result may have displaced an element that belongs in the results now.
-            return SearchStep::Outdated;
+        let (mut neighbors, mut changed) = (self.search.into_neighbors(), self.changed);
+        let is_full = neighbors.len() >= self.limit;
+        neighbors.retain(|neighbor| !changed.contains(&neighbor.id));
+        if is_full && neighbors.len() < self.query.count {
+            // A changed result may have displaced an element that belongs in the results now.
+            return SearchStep::Displaced;
         }
+        neighbors.truncate(self.query.count);
         // A removal records both the ID that it reuses and the ID that it frees.
         debug_assert!(neighbors.iter().all(|neighbor| neighbor.id.index() < set.len()));
+        changed.extend((self.len_at_start..set.len()).map(|id| NodeId::new(id as u32)));
         if !changed.is_empty() {
             // The unchanged elements have lost against these results, so only a changed one can beat them.
-            let candidates = neighbors.iter().map(|neighbor| neighbor.id).chain(changed).collect();
-            neighbors = self.query.rank(set, budget, candidates);
+            changed.extend(neighbors.iter().map(|neighbor| neighbor.id));
+            neighbors = self.query.rank(set, budget, changed.into_iter().collect());
         }
         if let Some(epsilon) = self.query.epsilon {
             neighbors.retain(|neighbor| score(neighbor.distance) >= 1.0 - epsilon);

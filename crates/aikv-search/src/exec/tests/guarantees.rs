@@ -3,7 +3,7 @@
 use aikv_sys::util::rng::{Rng, test_seed};
 
 use super::*;
-use crate::index::{CorruptGraph, SavedGraph};
+use crate::index::{CorruptGraph, IndexingError, Rules, SavedGraph};
 
 const VECTORS: FieldId = FieldId(0);
 
@@ -151,12 +151,6 @@ fn expired_documents_are_neither_counted_nor_returned() {
     let request = |db: &Db| Request { limit: 2, expiry_cutoff_ms: 1, ..db.request("word") };
     assert_eq!((db.run(request(&db)).total(), db.ranked(request(&db)).as_str()), (3, "2 3"));
 
-    let mut execution = Execution::new(&db.index, request(&db)).unwrap();
-    assert_eq!(execution.step(&db.index, &db, &Budget::with_steps(50)), Ok(Progress::Pending));
-    execution.set_expiry_cutoff(2);
-    assert_eq!(execution.step(&db.index, &db, &Budget::unlimited()), Ok(Progress::Done));
-    assert_eq!(db.keys(&execution.finish(&db.index)), ["3", "4"]);
-
     assert_eq!(db.set(0, &[("t", "word")]), Change::Unchanged);
     assert_eq!(db.ranked(request(&db)), "0 2");
 }
@@ -263,35 +257,79 @@ fn results_keep_deleted_documents_readable_until_dropped() {
 }
 
 #[test]
-fn documents_that_change_during_a_query_stay_in_its_result() {
-    let mut db = Db::new(vec![text("t"), numeric("n")]);
-    for key in 0..3 {
-        db.set(key, &[("t", "word"), ("n", "1")]);
-    }
-    let mut execution = Execution::new(&db.index, db.request("word @n:[0 5]")).unwrap();
-    assert_eq!(execution.step(&db.index, &db, &Budget::with_steps(1)), Ok(Progress::Pending));
-    db.set(0, &[("t", "word"), ("n", "2")]);
-    db.set(1, &[("t", "word"), ("n", "9")]);
-    assert_eq!(execution.step(&db.index, &db, &Budget::unlimited()), Ok(Progress::Done));
-    let results = execution.finish(&db.index);
-    assert_eq!((results.total(), db.keys(&results).join(" ").as_str()), (2, "2 0"));
-}
-
-#[test]
-fn neighbor_beyond_the_limit_is_replaced_if_it_changes_during_the_query() {
+fn neighbors_are_those_at_the_start_of_the_query() {
     let at = |position: usize| Doc::default().with("v", vec![string(blob(&[position as f32]))]);
-    for steps in 1.. {
+    for steps in 0.. {
         let mut db = Db::new(vec![vector("v", VectorAlgorithm::Flat, 1)]);
         for key in 0..5 {
             db.put(key, at(key));
         }
-        let request = Request { limit: 1, ..db.request_with("*=>[KNN 3 @v $p]", &blob(&[0.0])) };
-        let mut execution = Execution::new(&db.index, request).unwrap();
-        if (0..steps).any(|_| execution.step(&db.index, &db, &Budget::with_steps(1)) == Ok(Progress::Done)) {
+        let request = db.request_with("*=>[KNN 3 @v $p]", &blob(&[0.0]));
+        let (mut execution, view) = (Execution::new(&db.index, request).unwrap(), db.docs.clone());
+        if (0..steps).any(|_| execution.step(&db.index, &view, &Budget::with_steps(1)) == Ok(Progress::Done))
+        {
             return assert!(steps > 1);
         }
-        db.put(2, Doc::default());
-        assert_eq!(execution.step(&db.index, &db, &Budget::unlimited()), Ok(Progress::Done));
-        assert_eq!(execution.finish(&db.index).total(), 3, "after {steps} steps");
+        db.delete(0);
+        db.put(2, at(9));
+        db.put(4, at(0));
+        assert_eq!(execution.step(&db.index, &view, &Budget::unlimited()), Ok(Progress::Done));
+        assert_eq!(db.keys(&execution.finish()), ["0", "1", "2"], "after {steps} steps");
     }
+}
+
+#[test]
+fn wildcard_of_a_split_word_can_stand_for_a_stop_word() {
+    let mut db = Db::new(vec![text("t"), text("u")]);
+    for word in ["d’or", "d’orange", "d’accord", "or’d"] {
+        db.set(word, &[("t", &format!("palme {word}"))]);
+    }
+    for (queries, expected) in [
+        ("d’or* D’o* *d’or* w'd’o*' @t:d’or*", "d’or d’orange"),
+        ("w'd’?r'", "d’or"),
+        ("d’ora*", "d’orange"),
+        ("*r’d", "or’d"),
+        ("d’the* @u:d’or*", ""),
+    ] {
+        for query in queries.split(' ') {
+            assert_eq!(db.find(query), expected, "{query}");
+        }
+    }
+}
+
+#[test]
+fn float64_neighbors_and_distances_have_double_precision() {
+    const START: f64 = 1.8e9;
+    for (algorithm, dimensions) in
+        [(VectorAlgorithm::Flat, 2), (VectorAlgorithm::Flat, 32), (VectorAlgorithm::Hnsw, 2)]
+    {
+        let at = |first: f64| {
+            let components = std::iter::once(first).chain(std::iter::repeat_n(1.0, dimensions - 1));
+            Vec::from_iter(components.flat_map(f64::to_le_bytes))
+        };
+        let options = VectorOptions::new(algorithm, VectorType::Float64, dimensions, DistanceMetric::L2);
+        let mut db = Db::new(vec![Field::new(b"v", FieldKind::Vector(options))]);
+        for key in (0..200).rev() {
+            db.put(key, Doc::default().with("v", vec![string(at(START + f64::from(key)))]));
+        }
+        db.maintain();
+        let results = db.run(db.request_with("*=>[KNN 3 @v $p]", &at(START + 64.25)));
+        assert_eq!(db.keys(&results), ["64", "65", "63"]);
+        assert_eq!(results.distance(0, results.hits()[0].id), Some(0.0625));
+        if algorithm == VectorAlgorithm::Flat {
+            assert_eq!(db.ranked(db.request_with("@v:[VECTOR_RANGE 1 $p]", &at(START + 64.0))), "65 64 63");
+            assert_eq!(db.ranked(db.request_with("*=>[KNN 2 @v $p]", &at(0.0))), "0 1");
+        }
+    }
+}
+
+#[test]
+fn limit_of_a_document_grows_with_its_size_from_version_6() {
+    let words = Vec::from_iter((0..260_000).map(|number| format!("id{number:09}"))).join(" ");
+    let (mut db, doc) = (Db::new(vec![text("t")]), Doc::new(&[("t", &words)]));
+    db.index.replace_rules(Rules::V5);
+    assert_eq!(db.index.update(b"a", &&doc, &Budget::unlimited()), Err(IndexingError::TooMuchWork));
+    db.index.replace_rules(Rules::V6);
+    db.put("a", doc);
+    assert_eq!((db.find("id000259999").as_str(), db.index.failures().count), ("a", 1));
 }

@@ -4,6 +4,7 @@ mod features;
 mod guarantees;
 mod model;
 mod pauses;
+mod sphere;
 
 use std::collections::BTreeMap;
 
@@ -19,7 +20,7 @@ use crate::schema::*;
 fn search(index: &Index, source: &dyn DocumentSource, request: Request) -> Result<Results, ExecError> {
     let mut execution = Execution::new(index, request)?;
     while execution.step(index, source, &Budget::unlimited())? == Progress::Pending {}
-    Ok(execution.finish(index))
+    Ok(execution.finish())
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -42,6 +43,11 @@ impl Doc {
 impl Document for &Doc {
     fn values(&self, _: Attribute, path: &[u8], _: &Budget) -> Result<Vec<Value<'_>>, Exceeded> {
         Ok(self.values.get(path).cloned().unwrap_or_default())
+    }
+
+    fn content_bytes(&self, _: &Budget) -> usize {
+        let len = |value: &Value<'_>| if let Value::String(text) = value { text.len() } else { 0 };
+        self.values.values().flatten().map(len).sum()
     }
 
     fn expire_ms(&self) -> Option<i64> {
@@ -79,9 +85,16 @@ struct Db {
     docs: BTreeMap<String, Doc>,
 }
 
+/// A copy of [`Db::docs`] serves as the view of a query.
+impl DocumentSource for BTreeMap<String, Doc> {
+    fn document(&self, key: &[u8]) -> Option<Box<dyn Document + '_>> {
+        Some(Box::new(self.get(str::from_utf8(key).unwrap())?))
+    }
+}
+
 impl DocumentSource for Db {
     fn document(&self, key: &[u8]) -> Option<Box<dyn Document + '_>> {
-        Some(Box::new(self.docs.get(str::from_utf8(key).unwrap())?))
+        self.docs.document(key)
     }
 }
 

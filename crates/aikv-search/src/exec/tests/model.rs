@@ -242,9 +242,9 @@ impl World {
         ranked.collect()
     }
 
-    /// Returns the results and the number of writes during the query.
-    fn run_in_steps(&mut self, request: Request) -> (Results, u64) {
-        let mut execution = Execution::new(&self.db.index, request).unwrap();
+    /// Runs a query, with writes between its steps.
+    fn run_in_steps(&mut self, request: Request) -> Results {
+        let (mut execution, view) = (Execution::new(&self.db.index, request).unwrap(), self.db.docs.clone());
         let steps_per_write = pick(&mut self.rng, &[10, 100, u64::MAX]);
         let mut writes = 0;
         loop {
@@ -253,8 +253,8 @@ impl World {
                 let _ = self.db.index.maintain(&Budget::with_steps(1));
                 writes += 1;
             }
-            if execution.step(&self.db.index, &self.db, &Budget::with_steps(1)).unwrap() == Progress::Done {
-                return (execution.finish(&self.db.index), writes);
+            if execution.step(&self.db.index, &view, &Budget::with_steps(1)).unwrap() == Progress::Done {
+                return execution.finish();
             }
         }
     }
@@ -286,14 +286,8 @@ impl World {
             Request { limit, scorer, with_scores, order: order.clone(), ..Request::new(query.clone()) };
         let case = Case { query, order, limit };
         let before = self.expected(&case);
-        let (results, writes) = self.run_in_steps(Request { expiry_cutoff_ms: CUTOFF_MS, ..request });
-        assert!(results.hits().iter().all(|hit| self.db.index.is_live(hit.id)), "{case:?}");
-        if case.agrees(&results, &before, true) {
-            return;
-        }
-        // Writes change the statistics that scores depend on. The order by score is therefore not checked
-        // against the data at the end of the query.
-        assert!(writes > 0 && case.agrees(&results, &self.expected(&case), !case.is_by_score()), "{case:?}");
+        let results = self.run_in_steps(Request { expiry_cutoff_ms: CUTOFF_MS, ..request });
+        assert!(case.agrees(&results, &before), "{case:?}");
     }
 }
 
@@ -310,13 +304,13 @@ impl Case {
     }
 
     /// `expected` has the rank of each match. A lower rank comes first.
-    fn agrees(&self, results: &Results, expected: &BTreeMap<DocId, f64>, checks_order: bool) -> bool {
+    fn agrees(&self, results: &Results, expected: &BTreeMap<DocId, f64>) -> bool {
         let mut ranks: Vec<f64> = expected.values().copied().collect();
         ranks.sort_by(f64::total_cmp);
         ranks.truncate(self.query.knn.as_ref().map_or(usize::MAX, |knn| knn.k));
         let mut unseen = expected.clone();
         let mut is_right = |hit: &Hit, wanted: f64| {
-            let is_close = |rank: f64| !checks_order || (rank - wanted).abs() < 1e-9;
+            let is_close = |rank: f64| (rank - wanted).abs() < 1e-9;
             unseen.remove(&hit.id).is_some_and(is_close)
                 && (!self.is_by_score() || is_close(-hit.score))
                 && (self.query.knn.is_none() || results.distance(0, hit.id) == Some(wanted))

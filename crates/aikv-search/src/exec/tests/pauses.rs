@@ -11,7 +11,7 @@ fn pause_limit(max_pause_work: usize) -> Limits {
 
 fn finish_in_steps(db: &Db, mut execution: Execution, step_work: usize) -> Result<Results, ExecError> {
     while execution.step(&db.index, db, &Budget::with_steps(step_work))? == Progress::Pending {}
-    Ok(execution.finish(&db.index))
+    Ok(execution.finish())
 }
 
 #[test]
@@ -79,40 +79,18 @@ fn query_fails_if_planning_or_one_document_needs_too_much_work() {
     assert_eq!(db.error(request(&phrase(20), Scorer::Bm25Std)), ExecError::TooMuchWork);
 }
 
-/// Runs a query over 500 documents. After the query has begun, the first `changed` documents get a new
-/// number.
-fn run_with_writes(db: &mut Db, request: Request, changed: usize) -> Result<Results, ExecError> {
+#[test]
+fn writes_during_a_query_add_no_work_that_cannot_pause() {
+    let mut db = Db::new(vec![numeric("n")]);
     for key in 0..500 {
         db.set(key, &[("n", &key.to_string())]);
     }
+    let order = Order::Field { field: FieldId(0), direction: Direction::Descending };
+    let request = Request { order, limit: 500, limits: pause_limit(400), ..db.request("*") };
     let execution = Execution::new(&db.index, request).unwrap();
-    for key in 0..changed {
-        db.set(key, &[("n", "2.5")]);
+    for key in 0..400 {
+        db.set(key, &[("n", "1000")]);
     }
-    finish_in_steps(db, execution, 100)
-}
-
-#[test]
-fn catching_up_with_writes_ranks_only_the_changed_documents() {
-    let mut db = Db::new(vec![numeric("n")]);
-    let request = |db: &Db| {
-        let order = Order::Field { field: FieldId(0), direction: Direction::Ascending };
-        Request { order, limit: 500, with_scores: true, limits: pause_limit(400), ..db.request("*") }
-    };
-    let first = request(&db);
-    let results = run_with_writes(&mut db, first, 1).unwrap();
-    assert_eq!((results.total(), results.hits().len()), (500, 500));
-    assert_eq!(db.keys(&results)[..4], ["1", "2", "0", "3"]);
-    assert_eq!(results.sort_key(2), Some(&SortKey::Number(2.5)));
-    let second = request(&db);
-    assert_eq!(run_with_writes(&mut db, second, 400).err(), Some(ExecError::TooMuchWork));
-}
-
-#[test]
-fn query_that_keeps_changed_hits_does_not_catch_up() {
-    let mut db = Db::new(vec![numeric("n")]);
-    let request =
-        Request { limit: 500, keeps_changed_hits: true, limits: pause_limit(400), ..db.request("*") };
-    let results = run_with_writes(&mut db, request, 400).unwrap();
-    assert_eq!(results.hits().iter().filter(|hit| !db.index.is_live(hit.id)).count(), 400);
+    let results = finish_in_steps(&db, execution, 100).unwrap();
+    assert!(db.keys(&results).into_iter().eq((0..500).rev().map(|key| key.to_string())));
 }
