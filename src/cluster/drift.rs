@@ -10,7 +10,7 @@ use aikv_cluster::health::{DefaultUser, SettingDigests, node_name};
 use aikv_cluster::ids::NodeId;
 use aikv_cluster::message::ClusterMessage;
 use aikv_cluster::multi_raft::ClusterRequest;
-use aikv_config::{Config, OPTIONS, OptionSpec, Section, lookup};
+use aikv_config::{ClusterVersion, Config, OPTIONS, OptionSpec, Section, lookup};
 use aikv_sys::clock::MonoMs;
 use aikv_sys::log;
 use aikv_sys::util::checksum::{Crc64, crc64};
@@ -52,11 +52,10 @@ pub(super) struct SettingDrift {
 }
 
 /// Returns the options that decide how a leader serves clients. Only the server log depends on the others.
-fn option_digests(config: &Config) -> SettingDigests {
-    let defaults = Config::default();
+fn option_digests(config: &Config, defaults: &Config) -> SettingDigests {
     let changed = |option: &OptionSpec| {
         let value = option.value(config).text();
-        (value != option.value(&defaults).text()).then(|| (option.name.to_owned(), crc64(value.as_bytes())))
+        (value != option.value(defaults).text()).then(|| (option.name.to_owned(), crc64(value.as_bytes())))
     };
     let is_compared = |option: &&OptionSpec| {
         (option.is_replicated() && option.section != Section::Logging)
@@ -142,7 +141,11 @@ impl ClusterState {
     }
 
     fn digests(&self, ctx: &ClusterCtx<'_>) -> SettingDigests {
-        let mut digests = option_digests(ctx.config);
+        // Nodes of version 5 have the opposite default, and list this option exactly if it was set to `yes`.
+        let cluster_consistent_reads = self.topology().cluster_version() >= ClusterVersion::V6
+            || !self.has_explicit_consistent_reads(ctx.config);
+        let defaults = Config { cluster_consistent_reads, ..Config::default() };
+        let mut digests = option_digests(ctx.config, &defaults);
         digests.insert(USERS.to_owned(), users_digest(ctx.acl));
         digests.insert(FUNCTIONS.to_owned(), functions_digest(ctx.functions));
         digests.insert(RENAMED_COMMANDS.to_owned(), renamed_commands_digest(ctx.config));

@@ -266,7 +266,7 @@ impl Cluster {
         let relay_drops = self.service.relay_status().drops.load(Ordering::Relaxed);
         node.raft_status.relay_drops.store(relay_drops, Ordering::Relaxed);
         node.raft_status.is_loading.store(is_loading, Ordering::Relaxed);
-        node.limit_received_messages(ctx.config);
+        node.limit_queued_messages(ctx.config);
         node.raft_status.set_priority(ctx.config.replica_priority);
         node.raft_status.vitals.set_disk_reserve(ctx.config.cluster_disk_reserve);
         node.raft_status.vitals.set_stuck_timeout(ctx.config.cluster_stuck_timeout * 1000);

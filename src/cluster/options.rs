@@ -105,6 +105,7 @@ impl ClusterOptions {
     pub(crate) fn without_overrides(&self, config: &Config) -> Result<Config, SetError> {
         let mut saved = config.clone();
         saved.set(&Vec::from_iter(self.configured_values(self.overridden()).iter()))?;
+        saved.sources.clone_from(&config.sources);
         Ok(saved)
     }
 

@@ -155,6 +155,13 @@ impl ClusterState {
         self.routing.has_full_coverage() || !config.cluster_require_full_coverage
     }
 
+    /// Returns true if `cluster-consistent-reads` is set on this node or for the cluster. Only then does a
+    /// replica turn away the reads that no round can confirm.
+    pub(super) fn has_explicit_consistent_reads(&self, config: &Config) -> bool {
+        config.sources.is_consistent_reads_explicit
+            || self.topology().settings.options().any(|(name, _)| name == b"cluster-consistent-reads")
+    }
+
     /// Returns the error for a blocked client whose slot is no longer served here.
     pub(crate) fn reroute_blocked(&self, config: &Config, client: &Client) -> Option<RouteError<'_>> {
         let BlockReason::Keys(waiting) = client.blocked.as_deref()? else { return None };
@@ -340,7 +347,7 @@ impl Router<'_> {
         }
         let mut result =
             self.check_cluster_state(access).and_then(|()| self.check_slot_owner(request, slot, access));
-        if result.is_ok() && self.needs_read_round(request) {
+        if result.is_ok() && self.needs_read_round(request) && !self.serves_reads_while_cut_off() {
             let (client, rounds) = (request.client, self.read_rounds);
             if self.node.is_moving_away(slot)
                 || self.config.cluster_write_acks == WriteAcks::Local
@@ -368,6 +375,15 @@ impl Router<'_> {
             && request.client.flags.readonly
             && !self.node.is_primary()
             && !has_shard_channels(request.command.spec)
+            && (self.config.cluster_write_acks == WriteAcks::Quorum
+                || self.node.has_explicit_consistent_reads(self.config))
+    }
+
+    /// Returns true if `cluster-allow-reads-when-down` applies. A replica that only lags is not cut off.
+    fn serves_reads_while_cut_off(&self) -> bool {
+        let has_lost_leader =
+            || self.read_rounds.has_timed_out() && self.node.raft_status.leader_id().is_none();
+        self.config.cluster_allow_reads_when_down && (self.node.is_stale() || has_lost_leader())
     }
 
     /// Returns true if the request may write to a key whose writers a slot export is delaying.
@@ -616,7 +632,9 @@ impl Router<'_> {
         // A script cannot wait, so only the slot with which it was admitted is confirmed.
         let is_confirmed = || self.scripts.run.as_ref().is_some_and(|run| run.slot == Some(slot));
         if self.node.routing.is_slot_paused(slot)
-            || (self.needs_read_round(request) && !is_confirmed())
+            || (self.needs_read_round(request)
+                && !is_confirmed()
+                && self.node.has_explicit_consistent_reads(self.config))
             || !(self.node.serves_stable_slot(slot) || self.check_slot_owner(request, slot, access).is_ok())
         {
             return Err(RouteError::NotLocalInScript);

@@ -62,6 +62,7 @@ const JOBS: &[CronJob] = &[
     (1000, |_| aikv_sys::logging::rate_limit::tick()),
     (1000, Server::record_relay_refusals),
     (1000, Server::service_cron),
+    (1000, |server| server.if_node(|node, _| node.repeat_message_counts())),
     (1000, Server::observers_cron),
     (200, |server| server.memory.big_keys.schedule(&server.config, server.time.now.mono_ms())),
     (100, Server::compact_tables),

@@ -68,6 +68,9 @@ impl Server {
             }
         } else {
             self.search.restart_idle_timers();
+            if let Some(node) = self.cluster.node_mut().filter(|_| self.config.is_ha_mode()) {
+                node.report_used_indexes(self.search.take_used_temporary_indexes());
+            }
         }
     }
 

@@ -109,6 +109,31 @@ def compare_indexes(cluster, node):
     cluster.wait_for(search, lambda: log_in(node.client_port)(*search)[1:] == expected)
 
 
+def list_vocabulary(cluster, node):
+    """A new node of shards refuses these commands until every node can take part."""
+    name, client = next(names), log_in(node.client_port)
+    create = ["FT.CREATE", name, "PREFIX", 1, name, "SCHEMA", "tag", "TAG", "text", "TEXT"]
+    client(*create)
+    cluster.call("HSET", f"{name}:1", "tag", "red", "text", "chair")
+    for command, expected in [(["FT.TAGVALS", name, "tag"], [b"red"]), (["FT.SPELLCHECK", name, "chair"], [])]:
+        try:
+            assert client(*command) == expected, command
+        except ErrorReply as error:
+            assert any(other.binary == OLD for other in cluster.nodes), f"{command}: {error}"
+            assert node.binary == OLD or "needs cluster version" in str(error), f"{command}: {error}"
+    client("FT.DROPINDEX", name)
+
+
+def publish(cluster, node):
+    """An old node ignores a message that it cannot decode."""
+    subscribers = [log_in(other.port) for other in cluster.nodes]
+    for subscriber in subscribers:
+        subscriber("SUBSCRIBE", "news")
+    for text in (b"first", b"second"):
+        node("PUBLISH", "news", text)
+        assert all(subscriber.read() == [b"message", b"news", text] for subscriber in subscribers)
+
+
 def slot_ranges(node):
     """Returns the first slot, the last slot and the primary's port of each range, as `node` sees them."""
     return [(first, last, primary[1]) for first, last, primary, *_ in node("CLUSTER", "SLOTS")]
@@ -238,6 +263,8 @@ def use(cluster, node):
     change_options(cluster, node)
     change_definitions(cluster, node)
     compare_indexes(cluster, node)
+    list_vocabulary(cluster, node)
+    publish(cluster, node)
     if not cluster.is_ha:
         take_slots(cluster, node)
     cluster.wait_until_well()

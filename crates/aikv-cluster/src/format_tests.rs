@@ -5,7 +5,9 @@ use crate::byte_string::ByteString;
 use crate::fan_out::{Body, FanOutMessage, OpenSlot, Pacing, Refusal, Request, RequestId, Scope};
 use crate::ids::{GatherId, Revision};
 use crate::ids::{GroupId, LogIndex, MemberId, MergeId, MigrationId, NodeId, ShardId, SlotRange, Term};
-use crate::message::{ClusterMessage, MessageBatch, MetaPosition, PublishedMessage, StreamPosition};
+use crate::message::{
+    ClusterMessage, LinkPosition, MessageBatch, MetaPosition, PublishedMessage, StreamPosition,
+};
 use crate::raft_group::{LogId, MessageBody, RaftMessage, SenderStatus};
 use crate::topology::merge::{MergeRank, NodeContact, NodeSecret, PendingMerge};
 use crate::topology::slot_migration::{Cutover, MigrationChunk, MigrationState, SlotMigration};
@@ -324,11 +326,14 @@ fn published_message_encoding_is_stable() {
         previous_count: Some(7),
         is_final: false,
     });
-    let batch = MessageBatch { is_sharded: true, position, count: 1, bytes: bytes.into() };
+    let batch = MessageBatch { is_sharded: true, position, link: None, count: 1, bytes: bytes.into() };
     assert_message(
         ClusterMessage::Publish(batch),
         &[b"p\x01\x01\x01\x00", &u64s(&[3, 5, 9, 7, 1, 1]), b"c", &u64s(&[4]), b"text"],
     );
+    let link = Some(LinkPosition { started_us: 2, earlier_count: 3, quiet_ms: 4 });
+    let counted = ClusterMessage::Publish(MessageBatch { link, ..MessageBatch::default() });
+    assert_message(counted, &[b"P", &u64s(&[2, 3, 4]), b"\x00\x00", &u64s(&[0])]);
 }
 
 #[test]
@@ -349,6 +354,7 @@ fn cluster_message_encodings_are_stable() {
     assert_message(ClusterMessage::TransferFailed(3), &[b"T3"]);
     assert_message(ClusterMessage::HandoverStarted(Term(3)), &[b"H3"]);
     assert_message(ClusterMessage::Settings([("users".to_owned(), 3)].into()), &[br#"S{"users":3}"#]);
+    assert_message(ClusterMessage::IndexesUsed(vec![(2, b"i"[..].into())]), &[br#"I[[2,"i"]]"#]);
     let position = MetaPosition { group_id: GroupId(2), term: Term(3), index: LogIndex(4) };
     assert_message(ClusterMessage::TakeoverIntent(position), &[b"o", &u64s(&[2, 3, 4])]);
     let offer = ClusterMessage::TopologyOffer { position, topology: "{}".to_owned() };

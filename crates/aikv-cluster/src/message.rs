@@ -1,10 +1,14 @@
 //! Wire format of node-to-node messages. The transport authenticates the sender and frames each message.
 //! Decoding still treats the bytes as untrusted and rejects malformed input.
 
+mod link_count;
 mod pubsub;
 
+pub(crate) use link_count::SentCounts;
+pub use link_count::{LinkPosition, MissedMessages, ReceivedCounts};
 pub use pubsub::{MessageBatch, PublishedMessage, StreamPosition};
 
+use crate::byte_string::ByteString;
 use crate::fan_out::FanOutMessage;
 use crate::health::{NodeReport, SettingDigests};
 use crate::ids::{GroupId, LogIndex, MemberId, MergeId, MigrationId, NodeId, ShardId, Term};
@@ -122,6 +126,9 @@ pub enum ClusterMessage {
     },
     /// A request to all shards, or a response to such a request.
     FanOut(FanOutMessage),
+    /// The TEMPORARY search indexes that clients of an HA follower have just used, each with its database.
+    /// Needs cluster version 6.
+    IndexesUsed(Vec<(usize, ByteString)>),
 }
 
 /// The end of a metadata log. A greater position has the newer topology. A takeover replaces the metadata
@@ -209,6 +216,7 @@ impl ClusterMessage {
             | ClusterMessage::TransferLeadership { .. }
             | ClusterMessage::TransferFailed(_)
             | ClusterMessage::HandoverStarted(_)
+            | ClusterMessage::IndexesUsed(_)
             | ClusterMessage::Settings(_) => false,
             ClusterMessage::TakeoverIntent(_)
             | ClusterMessage::TopologyOffer { .. }
@@ -381,6 +389,7 @@ impl ClusterMessage {
             ClusterMessage::Ping(sent) => push_json(bytes, b'e', &sent.as_ms()),
             ClusterMessage::Pong(sent) => push_json(bytes, b'E', &sent.as_ms()),
             ClusterMessage::FanOut(message) => encode_fan_out(message, encoded),
+            ClusterMessage::IndexesUsed(indexes) => push_json(bytes, b'I', indexes),
         }
     }
 
@@ -418,6 +427,7 @@ impl ClusterMessage {
             b'J' => ClusterMessage::MergeRequest(serde_json::from_slice(reader.0).ok()?),
             b'N' => ClusterMessage::MergeRejected(serde_json::from_slice(reader.0).ok()?),
             b'p' => ClusterMessage::Publish(MessageBatch::decode(&mut reader, bytes)?),
+            b'P' => ClusterMessage::Publish(MessageBatch::decode_counted(&mut reader, bytes)?),
             b'c' => ClusterMessage::MigrationChunk(decode_chunk(&mut reader, bytes)?),
             b'd' => ClusterMessage::MigrationAck {
                 migration_id: MigrationId(reader.read_u64()?),
@@ -431,6 +441,7 @@ impl ClusterMessage {
             b'e' => ClusterMessage::Ping(MonoMs::from_ms(serde_json::from_slice(reader.0).ok()?)),
             b'E' => ClusterMessage::Pong(MonoMs::from_ms(serde_json::from_slice(reader.0).ok()?)),
             b'f' => ClusterMessage::FanOut(decode_fan_out(&mut reader, bytes)?),
+            b'I' => ClusterMessage::IndexesUsed(serde_json::from_slice(reader.0).ok()?),
             _ => return None,
         };
         Some(message)

@@ -184,10 +184,10 @@ impl Config {
         self.reader_port != 0 || self.reader_tls_port != 0
     }
 
-    /// Returns true if `cluster-consistent-reads` is set, and has an effect in this mode.
+    /// Returns true if `cluster-consistent-reads` is on, and has an effect in this mode.
     #[inline]
     pub fn has_consistent_reads(&self) -> bool {
-        self.cluster_consistent_reads && !self.is_ha_mode()
+        self.cluster_consistent_reads && self.uses_slots()
     }
 
     /// Returns true if a follower confirms some reads with its leader.

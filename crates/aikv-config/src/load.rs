@@ -80,6 +80,8 @@ pub struct OptionSources {
     pub is_dir_explicit: bool,
     /// True if `history-max-size` was given, at startup or by CONFIG SET. Only then does 0 delete a history.
     pub is_history_size_explicit: bool,
+    /// True if `cluster-consistent-reads` was given for this node, at startup or by CONFIG SET.
+    pub is_consistent_reads_explicit: bool,
     /// True if `appendonly` was given, at startup or by CONFIG SET.
     pub is_appendonly_explicit: bool,
     /// True if the engine was not given at startup.
@@ -89,6 +91,7 @@ pub struct OptionSources {
 impl OptionSources {
     pub(super) fn record(&mut self, option: &OptionSpec) {
         self.is_history_size_explicit |= option.name == "history-max-size";
+        self.is_consistent_reads_explicit |= option.name == "cluster-consistent-reads";
         self.is_appendonly_explicit |= option.name == "appendonly";
     }
 }
@@ -548,6 +551,11 @@ mod tests {
             let values = ["storage-engine", "appendonly", "appendfsync"].map(|name| show(&config, name));
             assert_eq!(values.join(" "), expected, "{line}");
         }
+        for (line, expected) in [("aikv", "fail yes"), ("redis-server", "return yes")] {
+            let config = load_as(directory.path(), line);
+            let values = ["search-on-timeout", "cluster-consistent-reads"].map(|name| show(&config, name));
+            assert_eq!(values.join(" "), expected, "{line}");
+        }
     }
 
     #[test]
@@ -662,6 +670,7 @@ mod tests {
         (other.start_dir, other.sources) = (one.start_dir.clone(), one.sources.clone());
         (other.defaults, other.appendfsync) = (one.defaults, one.appendfsync);
         other.hide_user_data_from_log = one.hide_user_data_from_log;
+        other.search_on_timeout = one.search_on_timeout;
         assert_eq!(one, other);
     }
 

@@ -855,12 +855,14 @@ options_with_ignored! {
             apply: ApplyHook::Cluster, scope: Scope::Cluster;
         /// In a sharded cluster, make each READONLY read of a key see all writes that were acknowledged
         /// before it. The replica then needs a round trip to its primary, and redirects the read if that
-        /// fails.
-        "cluster-consistent-reads" cluster_consistent_reads: bool = false, YesNo, MODIFIABLE,
+        /// fails. Unless you set this option, it covers neither a script's undeclared keys nor a cluster with
+        /// `cluster-write-acks local`.
+        "cluster-consistent-reads" cluster_consistent_reads: bool = true, YesNo, MODIFIABLE,
             scope: Scope::Cluster;
         /// Reject all commands while any hash slot is not served.
         "cluster-require-full-coverage" cluster_require_full_coverage: bool = true, YesNo, MODIFIABLE;
         /// Serve reads while the cluster is down.
+        /// A replica that is cut off from its primary then returns data of any age.
         "cluster-allow-reads-when-down" cluster_allow_reads_when_down: bool = false, YesNo, MODIFIABLE;
         /// Serve sharded Pub/Sub while the cluster is down.
         "cluster-allow-pubsubshard-when-down" cluster_allow_pubsubshard_when_down: bool = true, YesNo,

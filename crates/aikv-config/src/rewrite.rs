@@ -408,6 +408,14 @@ include other.conf
     }
 
     #[test]
+    fn explicit_consistent_reads_stay_explicit() {
+        let mut config = read("", ConfigSyntax::RedisConf);
+        config.set(&[(b"cluster-consistent-reads", b"yes")]).unwrap();
+        let conf = config.rewrite_text("", ConfigSyntax::RedisConf, RewriteScope::Changed).unwrap();
+        assert!(read(&conf, ConfigSyntax::RedisConf).sources.is_consistent_reads_explicit, "{conf}");
+    }
+
+    #[test]
     fn toml_rewrite_preserves_comments() {
         let old = "# Mine\n[server]\nport = 7000 # the port\n# and\nbind = [\"::1\"]\n\n[memory]\n\
                    max-memory-samples = 5\n";

@@ -1,6 +1,7 @@
 //! Spelling correction for FT.SPELLCHECK, and the custom dictionaries of FT.DICTADD.
 
 use crate::analysis::{fold_case, is_within_distance};
+use crate::exec::KeyFilter;
 use crate::index::{Index, Vocabulary};
 use crate::query::Query;
 use crate::schema::FieldId;
@@ -61,7 +62,7 @@ impl Dictionaries {
 }
 
 /// The options of FT.SPELLCHECK.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct SpellCheckOptions {
     /// The maximum Levenshtein distance of a correction.
     pub distance: usize,
@@ -69,16 +70,19 @@ pub struct SpellCheckOptions {
     pub include: Vec<Vec<u8>>,
     /// The names of dictionaries with words that need no correction.
     pub exclude: Vec<Vec<u8>>,
+    /// The documents that count. `None` means all.
+    pub key_filter: Option<KeyFilter>,
 }
 
 /// A word of the query that occurs in no document.
 #[derive(Debug)]
 pub struct Misspelling {
-    word: Vec<u8>,
-    /// The fields in which the query looks for the word. `None` means all.
-    fields: Option<Rc<[FieldId]>>,
-    /// The score of each correction.
-    scores: BTreeMap<Vec<u8>, f64>,
+    /// The number of words before this one in the query.
+    pub position: usize,
+    /// The query word that needs a correction.
+    pub word: Vec<u8>,
+    /// For each correction, the number of documents that have it.
+    pub document_counts: BTreeMap<Vec<u8>, u64>,
 }
 
 /// A replacement for a misspelled word.
@@ -91,22 +95,14 @@ pub struct Correction<'a> {
 }
 
 impl Misspelling {
-    /// Returns the query word that needs a correction.
-    pub fn word(&self) -> &[u8] {
-        &self.word
-    }
-
-    /// Returns the corrections, best first.
-    pub fn corrections(&self) -> Vec<Correction<'_>> {
-        let mut corrections: Vec<_> =
-            self.scores.iter().map(|(word, score)| Correction { word, score: *score }).collect();
+    /// Returns the corrections, best first. `documents` is the size of the index.
+    pub fn corrections(&self, documents: u64) -> Vec<Correction<'_>> {
+        let score = |count: u64| count as f64 / documents.max(1) as f64;
+        let counts = self.document_counts.iter();
+        let mut corrections =
+            Vec::from_iter(counts.map(|(word, count)| Correction { word, score: score(*count) }));
         corrections.sort_by(|a, b| b.score.total_cmp(&a.score));
         corrections
-    }
-
-    fn score(&self, index: &Index, vocabulary: &Vocabulary, correction: &[u8], work: &Budget) -> f64 {
-        let documents = index.term_document_count(correction, self.fields.as_deref(), vocabulary, work);
-        documents as f64 / vocabulary.document_count().max(1) as f64
     }
 }
 
@@ -115,6 +111,8 @@ impl Misspelling {
 pub struct SpellCheck {
     options: SpellCheckOptions,
     vocabulary: Vocabulary,
+    /// For each word of the query, the fields in which the query looks for it. `None` means all.
+    fields: Vec<Option<Rc<[FieldId]>>>,
     /// The words of the query that have yet to be looked up.
     unchecked: std::vec::IntoIter<Misspelling>,
     misspellings: Vec<Misspelling>,
@@ -131,17 +129,19 @@ impl SpellCheck {
             names.sort();
             names.dedup();
         }
-        let mut words = Vec::new();
+        let (mut words, mut fields_of_words) = (Vec::new(), Vec::new());
         for TextClause { kind, fields, .. } in text_clauses(query, index.schema()) {
-            words.extend(kind.words().iter().filter(|word| !word.is_empty()).map(|word| Misspelling {
-                word: word.clone().into_bytes(),
-                fields: fields.clone(),
-                scores: BTreeMap::new(),
-            }));
+            for word in kind.words().iter().filter(|word| !word.is_empty()) {
+                let (position, word) = (words.len(), word.clone().into_bytes());
+                words.push(Misspelling { position, word, document_counts: BTreeMap::new() });
+                fields_of_words.push(fields.clone());
+            }
         }
+        let vocabulary = index.vocabulary(options.key_filter.clone());
         SpellCheck {
             options,
-            vocabulary: index.vocabulary(),
+            vocabulary,
+            fields: fields_of_words,
             unchecked: words.into_iter(),
             misspellings: Vec::new(),
             scans: 0,
@@ -153,6 +153,11 @@ impl SpellCheck {
     /// `Progress::Done`.
     pub fn misspellings(&self) -> &[Misspelling] {
         &self.misspellings
+    }
+
+    /// Returns the number of documents that the search covers.
+    pub fn document_count(&self, index: &Index) -> u64 {
+        index.vocabulary_len(&self.vocabulary)
     }
 
     /// Continues the search for corrections until it ends or `work` runs out.
@@ -185,9 +190,10 @@ impl SpellCheck {
             for candidate in candidates {
                 work.spend(COMPARISON_WORK_PER_BYTE * misspelling.word.len() + candidate.len());
                 if is_within_distance(&misspelling.word, &fold_case(candidate), self.options.distance) {
-                    let score = misspelling.score(index, &self.vocabulary, candidate, work);
-                    if score > 0.0 || dictionary.is_some() {
-                        misspelling.scores.insert(candidate.to_vec(), score);
+                    let fields = self.fields[misspelling.position].as_deref();
+                    let count = index.term_document_count(candidate, fields, &self.vocabulary, work);
+                    if count > 0 || dictionary.is_some() {
+                        misspelling.document_counts.insert(candidate.to_vec(), count);
                     }
                 }
                 if work.is_exhausted() {

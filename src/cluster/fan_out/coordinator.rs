@@ -8,6 +8,7 @@ use aikv_cluster::ids::GatherId;
 use aikv_db::budget::TemporaryMemory;
 use aikv_db::client_id::ClientId;
 use aikv_db::command::cluster_scope::{ClusterScope, Distributed};
+use aikv_db::command::error::check_cluster_version;
 use aikv_db::command::table::Command;
 use aikv_db::command::task::{Progress, Task};
 use aikv_db::command::{CmdError, Ctx, Outcome};
@@ -31,6 +32,12 @@ pub(super) enum Continuation {
     Merge(&'static Distributed),
     /// Propose the change to the index definitions. The shards have finished the work that must precede it.
     Define,
+    /// Drop the index that the command creates, if all shards have flushed it. Then run the command.
+    DropFlushed {
+        conflicts: u32,
+    },
+    /// Run the command. The nodes have dropped its flushed index, so none takes that for the new one.
+    Create,
     /// Send this reply. The change of the topology is committed, so the reply is sent even if some node of
     /// the audience has not confirmed the change.
     Reply(Audience, Vec<u8>),
@@ -110,6 +117,9 @@ impl Cluster {
         let ClusterScope::Shards(distributed) = call.command.spec.cluster_scope else {
             return self.start_definition_change(ctx, call);
         };
+        if let Err(error) = check_cluster_version(self.version(), distributed.since, call.command.spec.name) {
+            return Some(Completion::Error(error));
+        }
         self.start_gather(ctx, call, Continuation::Merge(distributed));
         None
     }
@@ -122,17 +132,14 @@ impl Cluster {
     ) -> &mut Gather {
         let (id, max_bytes) = (GatherId(self.expect_node().random_id()), ctx.budget.memory_limit());
         let timing = self.expect_node().raft_status.timing();
-        let gather = if let Continuation::Reply(audience, _) = continuation {
-            Gather::new(id, audience, Bytes::new(), max_bytes, timing)
-        } else {
-            Gather::new(
-                id,
-                Audience::Shards,
-                encode_list(call.args.as_args().iter()).into(),
-                max_bytes,
-                timing,
-            )
+        let (audience, payload) = match continuation {
+            Continuation::Reply(audience, _) => (audience, Bytes::new()),
+            Continuation::Create => (Audience::Nodes, Bytes::new()),
+            Continuation::Merge(_) | Continuation::Define | Continuation::DropFlushed { .. } => {
+                (Audience::Shards, encode_list(call.args.as_args().iter()).into())
+            }
         };
+        let gather = Gather::new(id, audience, payload, max_bytes, timing);
         let memory = TemporaryMemory::default();
         let coordination = Coordination { call, gather, continuation, memory };
         &mut self.fan_out.coordinations.entry(id).or_insert(coordination).gather
@@ -176,10 +183,16 @@ impl Cluster {
         let completion = match (continuation, ended.result) {
             (Continuation::Reply(Audience::Settings(_), reply), _) => Completion::Settings(reply),
             (Continuation::Reply(_, reply), _) => Completion::Reply(reply),
-            (_, Err(error)) => Completion::Error(error),
-            (Continuation::Define, Ok(_)) => {
+            (Continuation::DropFlushed { conflicts }, Ok(_)) => {
+                return self.expect_node().drop_flushed_index(ctx, call, conflicts);
+            }
+            (Continuation::Define, Ok(_)) | (Continuation::DropFlushed { .. } | Continuation::Create, _)
+                if self.node.is_some() =>
+            {
                 return self.expect_node().resume_definition_change(ctx, call, 0);
             }
+            (_, Err(error)) => Completion::Error(error),
+            (Continuation::Define | Continuation::Create, Ok(_)) => Completion::Error(LEFT_CLUSTER),
             (Continuation::Merge(distributed), Ok(parts)) => Completion::Merge(distributed, parts),
         };
         Some(FinishedCall { call, completion })

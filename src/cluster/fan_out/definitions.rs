@@ -7,6 +7,8 @@
 //! 3. The node proposes the change. If a concurrent change was committed first, the handler runs again.
 //! 4. The node waits until the other nodes have the change, so that the client can send its next command to
 //!    any node.
+//!
+//! If all shards have flushed the index that a command creates, steps 3 and 4 first drop that index.
 
 use super::coordinator::{ClusterCall, Completion, Continuation, FinishedCall};
 use super::shard::step_job;
@@ -19,13 +21,15 @@ use aikv_cluster::ids::ProposalId;
 use aikv_cluster::multi_raft::ClusterRequest;
 use aikv_cluster::topology::definitions::{DefinitionChange, DefinitionMap};
 use aikv_cluster::topology::{Topology, TopologyChange, TopologyError};
+use aikv_config::ClusterVersion;
 use aikv_db::budget::{Budget, request_limits};
+use aikv_db::command::cluster_scope::ClusterScope;
 use aikv_db::command::table::Handler;
 use aikv_db::command::task::Progress;
 use aikv_db::command::{CmdError, Ctx};
 use aikv_db::resp::Reply;
-use aikv_db::search::Catalog;
 use aikv_db::search::saved::SavedCatalog;
+use aikv_db::search::{Catalog, CatalogEntry};
 use aikv_sys::log;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -35,6 +39,10 @@ pub(super) const MAX_CONFLICTS: u32 = 100;
 
 const INVALID_ENTRY: &str = "The topology has an index definition that this release cannot read";
 const TEMPORARY: CmdError = CmdError::new("ERR TEMPORARY indexes are not supported in a sharded cluster");
+/// Each node scans its keys when it learns of an index, and slots bring their keys along.
+const SKIP_INITIAL_SCAN: CmdError = CmdError::new(
+    "ERR SKIPINITIALSCAN is not supported in a sharded cluster, where an index also covers the existing keys",
+);
 
 /// The effect that a command would have.
 struct Draft {
@@ -45,8 +53,15 @@ struct Draft {
 
 struct ProposedChange {
     call: ClusterCall,
-    reply: Vec<u8>,
+    step: Step,
     conflicts: u32,
+}
+
+/// The purpose of a proposal.
+enum Step {
+    /// The change of the command itself, with its reply.
+    Command(Vec<u8>),
+    DropFlushed,
 }
 
 /// The definition changes that this node has started, and the definitions that its catalog currently has.
@@ -66,15 +81,24 @@ impl Cluster {
         call: ClusterCall,
     ) -> Option<Completion> {
         let node = self.expect_node();
-        match node.draft_change(ctx, &call) {
+        if node.may_be_flushed(ctx, &call) {
+            self.start_gather(ctx, call, Continuation::DropFlushed { conflicts: 0 });
+            return None;
+        }
+        let needs_preparation = match call.command.spec.cluster_scope {
+            ClusterScope::Definitions { prepare } => prepare(&call.args.as_args()).is_some(),
+            _ => false,
+        };
+        match node.draft_change(ctx, &call, node.topology().definitions.entries()) {
             Err(error) => return Some(Completion::Error(error)),
             Ok(Draft { reply, change: None }) => return Some(Completion::Reply(reply)),
-            Ok(_) if call.command.spec.cluster_scope.shard_handler(&call.args.as_args()).is_some() => {
+            Ok(_) if needs_preparation => {
                 self.start_gather(ctx, call, Continuation::Define);
             }
-            Ok(Draft { reply, change: Some(change) }) => {
-                node.propose_definitions(ProposedChange { call, reply, conflicts: 0 }, change)
-            }
+            Ok(Draft { reply, change: Some(change) }) => node.propose_definitions(
+                ProposedChange { call, step: Step::Command(reply), conflicts: 0 },
+                change,
+            ),
         }
         None
     }
@@ -88,23 +112,58 @@ impl Cluster {
         result: &Result<(), TopologyError>,
     ) -> Option<FinishedCall> {
         let node = self.expect_node();
-        let ProposedChange { call, reply, conflicts } = node.definitions.proposed.remove(&proposal_id)?;
+        let ProposedChange { call, step, conflicts } = node.definitions.proposed.remove(&proposal_id)?;
         node.proposals.take(proposal_id);
-        let completion = match result {
-            Ok(()) => {
-                self.start_gather(ctx, call, Continuation::Reply(Audience::Nodes, reply));
-                return None;
-            }
-            Err(TopologyError::DefinitionsChanged) if conflicts < MAX_CONFLICTS => {
+        let may_retry = *result == Err(TopologyError::DefinitionsChanged) && conflicts < MAX_CONFLICTS;
+        let continuation = match (result, step) {
+            (Ok(()), Step::Command(reply)) => Continuation::Reply(Audience::Nodes, reply),
+            (Ok(()), Step::DropFlushed) => Continuation::Create,
+            (Err(_), Step::Command(_)) if may_retry => {
                 return node.resume_definition_change(ctx, call, conflicts + 1);
             }
-            Err(error) => Completion::Error(topology_error(error.clone())),
+            (Err(_), Step::DropFlushed) if may_retry => {
+                Continuation::DropFlushed { conflicts: conflicts + 1 }
+            }
+            (Err(error), _) => {
+                return Some(FinishedCall {
+                    call,
+                    completion: Completion::Error(topology_error(error.clone())),
+                });
+            }
         };
-        Some(FinishedCall { call, completion })
+        self.start_gather(ctx, call, continuation);
+        None
     }
 }
 
 impl ClusterState {
+    /// Returns true if the command creates an index that exists, and that all shards may have flushed.
+    fn may_be_flushed(&self, ctx: &ClusterCtx<'_>, call: &ClusterCall) -> bool {
+        let has_keys = self.is_primary() && self.shard_id().is_some_and(|id| self.topology().has_slots(id));
+        created_index(call, ctx.search).is_some_and(|entry| entry.is_flushed() || !has_keys)
+            && self.topology().cluster_version() >= ClusterVersion::V6
+    }
+
+    /// Proposes to drop the index that the command creates. Returns the call if the command would then fail.
+    pub(super) fn drop_flushed_index(
+        &mut self,
+        ctx: &ClusterCtx<'_>,
+        call: ClusterCall,
+        conflicts: u32,
+    ) -> Option<FinishedCall> {
+        let definitions = &self.topology().definitions;
+        let mut others = definitions.entries().clone();
+        others.remove(&ByteString(SavedCatalog::index_entry_name(call.args.as_args().get(1))));
+        let draft = self.draft_change(ctx, &call, &others);
+        match draft.and_then(|_| definitions.change_to(others).map_err(topology_error)) {
+            Ok(change) => {
+                self.propose_definitions(ProposedChange { call, step: Step::DropFlushed, conflicts }, change);
+                None
+            }
+            Err(error) => Some(FinishedCall { call, completion: Completion::Error(error) }),
+        }
+    }
+
     /// Runs the command of a blocked client again on the newest definitions, and proposes the resulting
     /// change. Returns the call if there is nothing to propose.
     pub(super) fn resume_definition_change(
@@ -113,24 +172,32 @@ impl ClusterState {
         call: ClusterCall,
         conflicts: u32,
     ) -> Option<FinishedCall> {
-        let completion = match self.draft_change(ctx, &call) {
+        let completion = match self.draft_change(ctx, &call, self.topology().definitions.entries()) {
             Err(error) => Completion::Error(error),
             Ok(Draft { reply, change: None }) => Completion::Reply(reply),
             Ok(Draft { reply, change: Some(change) }) => {
-                self.propose_definitions(ProposedChange { call, reply, conflicts }, change);
+                self.propose_definitions(
+                    ProposedChange { call, step: Step::Command(reply), conflicts },
+                    change,
+                );
                 return None;
             }
         };
         Some(FinishedCall { call, completion })
     }
 
-    /// Runs the handler of a command on a copy of the definitions, in an empty keyspace.
-    fn draft_change(&self, ctx: &ClusterCtx<'_>, call: &ClusterCall) -> Result<Draft, CmdError> {
+    /// Runs the handler of a command on a copy of `entries`, in an empty keyspace.
+    fn draft_change(
+        &self,
+        ctx: &ClusterCtx<'_>,
+        call: &ClusterCall,
+        entries: &DefinitionMap,
+    ) -> Result<Draft, CmdError> {
         let Handler::Data(handler) = call.command.handler else { return Err(DISABLED) };
         let definitions = &self.topology().definitions;
         let (mut keyspace, mut catalog) =
             (ctx.keyspace.new_temp(ctx.config, ctx.time.now.wall_ms), Catalog::default());
-        let before = decode_catalog(definitions.entries()).ok_or_else(|| INVALID_ENTRY.to_owned());
+        let before = decode_catalog(entries).ok_or_else(|| INVALID_ENTRY.to_owned());
         before
             .and_then(|before| {
                 before.install(&mut catalog, &mut keyspace, ctx.config).map_err(|error| error.to_string())
@@ -146,10 +213,13 @@ impl ClusterState {
             return Err(TEMPORARY);
         }
         let after = encode_catalog(&SavedCatalog::definitions_of(&catalog));
-        let change = (after != *definitions.entries())
-            .then(|| definitions.change_to(after))
-            .transpose()
-            .map_err(topology_error)?;
+        // An import must go on. Its source, too, would cover the older keys after a restart.
+        let skips_scan = created_index(call, &catalog).is_some_and(CatalogEntry::skips_initial_scan);
+        if skips_scan && after != *entries && !ctx.config.import_mode {
+            return Err(SKIP_INITIAL_SCAN);
+        }
+        let change =
+            (after != *entries).then(|| definitions.change_to(after)).transpose().map_err(topology_error)?;
         Ok(Draft { reply: reply.take(), change })
     }
 
@@ -185,6 +255,12 @@ impl ClusterState {
             log::error!("{error}. Queries fail on this node; check that all nodes run the same release");
         }
     }
+}
+
+/// Returns the index that has the name of the one that the command creates.
+fn created_index<'a>(call: &ClusterCall, catalog: &'a Catalog) -> Option<&'a CatalogEntry> {
+    let ClusterScope::NewIndex { .. } = call.command.spec.cluster_scope else { return None };
+    catalog.get(catalog.find_name(0, call.args.as_args().get(1))?)
 }
 
 fn encode_catalog(catalog: &SavedCatalog) -> DefinitionMap {

@@ -120,6 +120,6 @@ pub(crate) fn check_cluster_scope(
         _ if config.is_ha_mode() => Ok(()),
         ClusterScope::Unsupported => Err(UNSUPPORTED),
         _ if client.multi.is_some() || client.role == ClientRole::Script => Err(CANNOT_WAIT),
-        ClusterScope::Shards(_) | ClusterScope::Definitions { .. } => Ok(()),
+        ClusterScope::Shards(_) | ClusterScope::Definitions { .. } | ClusterScope::NewIndex { .. } => Ok(()),
     }
 }

@@ -7,10 +7,12 @@
 use crate::cluster::state::ClusterState;
 use crate::lifecycle::Lifecycle;
 use aikv_clients::client::{Client, Clients};
+use aikv_cluster::byte_string::ByteString;
+use aikv_cluster::message::ClusterMessage;
 use aikv_cluster::multi_raft::ClusterRequest;
 use aikv_cluster::raft_group::ReadIndex;
 use aikv_cluster::raft_group::safety_rules::{SafetyRule, SafetyRules};
-use aikv_config::{Config, Scope};
+use aikv_config::{ClusterVersion, Config, Scope};
 use aikv_db::command::CmdError;
 use aikv_db::command::spec::{Flags, OnReaderPort};
 use aikv_db::command::table::Command;
@@ -22,7 +24,7 @@ use std::fmt;
 const ROUND_TIMEOUT_MS: u64 = 2_000;
 /// The request of a round is repeated at this interval, because messages between nodes can be lost.
 const REPEAT_INTERVAL_MS: u64 = 100;
-/// An idle follower starts rounds at this interval, so that it notices when it could not read.
+/// An idle follower with a reader port starts rounds at this interval, and so notices when it could not read.
 const IDLE_INTERVAL_MS: u64 = 500;
 
 const READ_ONLY: CmdError =
@@ -87,6 +89,11 @@ impl ReadRounds {
         self.running.is_some()
     }
 
+    /// Returns true if no round has started in this role.
+    pub(crate) fn is_unused(&self) -> bool {
+        self.running.is_none() && self.ended.is_none()
+    }
+
     pub(crate) fn has_timed_out(&self) -> bool {
         self.running.as_ref().is_some_and(|round| round.has_timed_out)
     }
@@ -126,10 +133,14 @@ impl ReadRounds {
         Some(result.leader.time.as_ms().saturating_add_unsigned(now.ms_since(*ended_at)))
     }
 
-    /// Starts or repeats a round if that is due.
-    pub(crate) fn advance(&mut self, node: &mut ClusterState, has_waiting_requests: bool, now: MonoMs) {
-        let is_old = |round: &EndedRound| now.ms_since(round.ended_at) >= IDLE_INTERVAL_MS;
-        if !self.is_running() && (has_waiting_requests || self.ended.as_ref().is_none_or(is_old)) {
+    /// Returns true if no round has lately shown that this node can read.
+    pub(crate) fn is_check_due(&self, now: MonoMs) -> bool {
+        self.ended.as_ref().is_none_or(|round| now.ms_since(round.ended_at) >= IDLE_INTERVAL_MS)
+    }
+
+    /// Starts a round if one is needed, or repeats the running one if that is due.
+    pub(crate) fn advance(&mut self, node: &mut ClusterState, needs_round: bool, now: MonoMs) {
+        if !self.is_running() && needs_round {
             self.started += 1;
             self.running = Some(RunningRound { started_at: now, repeat_at: now, has_timed_out: false });
         }
@@ -172,6 +183,17 @@ impl ClusterState {
         self.shard.has_committed_state()
             && self.shard.applied_index() >= Some(result.index)
             && !lifecycle.is_loading()
+    }
+
+    /// Keeps the leader from expiring the TEMPORARY indexes that the clients of this follower use.
+    pub(crate) fn report_used_indexes(&mut self, indexes: Vec<(usize, Vec<u8>)>) {
+        if !indexes.is_empty()
+            && self.topology().cluster_version() >= ClusterVersion::V6
+            && let Some(to) = self.recorded_primary().filter(|id| *id != self.my_id()).cloned()
+        {
+            let indexes = indexes.into_iter().map(|(db, name)| (db, ByteString(name))).collect();
+            self.send(ClusterRequest::Send { to, message: ClusterMessage::IndexesUsed(indexes) });
+        }
     }
 }
 

@@ -1,17 +1,20 @@
-//! Published messages between the nodes. They travel outside the Raft log, and can be lost. The leader of an
-//! HA cluster numbers its messages, so that a follower notices when its subscribers may have missed one. See
+//! Published messages between the nodes. They travel outside the Raft log, and can be lost. So each link
+//! counts its messages, and the receiver closes its subscribers at a gap. The leader of an HA cluster also
+//! numbers the messages of its term, which shows the reader port what a change of the leader has lost. See
 //! "The reader port" in `docs/design/high-availability.md`.
 
 use super::ClusterState;
 use crate::cluster::ClusterCtx;
 use aikv_clients::pubsub::SubscriptionKind;
-use aikv_cluster::ids::Term;
-use aikv_cluster::message::{MessageBatch, PublishedMessage, StreamPosition};
+use aikv_cluster::ids::{NodeId, Term};
+use aikv_cluster::message::{MessageBatch, PublishedMessage, ReceivedCounts, StreamPosition};
 use aikv_cluster::multi_raft::ClusterRequest;
+use aikv_cluster::topology::Topology;
 use aikv_config::Config;
 use aikv_db::budget::scale_buffer;
 use aikv_db::propagation::ReplOffset;
 use aikv_sys::alloc::ledger::{Buffer, BufferMemory};
+use aikv_sys::clock::MonoMs;
 use bytes::Bytes;
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
@@ -20,8 +23,10 @@ use std::sync::atomic::Ordering;
 const BATCH_BYTES: usize = 64 << 10;
 /// After this many bytes, publishers wait until the Raft thread has taken them.
 const MAX_UNCONFIRMED_BYTES: usize = 4 << 20;
-/// The limit for received messages that wait for the main thread, on a node with plenty of memory.
-const MAX_RECEIVED_BYTES: usize = 256 << 20;
+/// The limit for the messages that wait for one connection or for the main thread, with plenty of memory.
+const MAX_QUEUED_BYTES: usize = 256 << 20;
+/// The clock of the Raft thread advances in ticks, so the age of a message can be too high by up to this.
+const AGE_ERROR_MS: u64 = 20;
 
 /// The messages that this node is sending, and its position in those of the leader.
 #[derive(Default)]
@@ -40,6 +45,9 @@ pub(super) struct MessageState {
     is_confirmation_requested: bool,
     /// The end of the last batch that a leader has sent, be it this node or another one.
     position: Option<StreamPosition>,
+    /// Whether the links have counts to repeat.
+    has_published: bool,
+    received: ReceivedCounts,
 }
 
 struct HeldBatch {
@@ -61,6 +69,11 @@ pub(crate) enum Continuity {
 }
 
 impl MessageState {
+    /// A new node can publish before this node's topology has it, so only a removal ends a count.
+    pub(super) fn forget_removed_nodes(&mut self, old: &Topology, new: &Topology) {
+        self.received.retain(|node_id| new.nodes.contains_key(node_id) || !old.nodes.contains_key(node_id));
+    }
+
     /// Moves to the end of a batch with `count` messages.
     fn advance(&mut self, end: StreamPosition, count: u64) -> Continuity {
         self.position.take_if(|last| last.shard_id != end.shard_id);
@@ -115,7 +128,9 @@ impl ClusterState {
         });
         let bytes = Bytes::from(std::mem::take(&mut self.messages.open_batch));
         let bytes = BufferMemory::share(bytes, MessageBatch::OVERHEAD_BYTES);
-        self.submit_batch(MessageBatch { is_sharded: self.messages.is_sharded, position, count, bytes });
+        let is_sharded = self.messages.is_sharded;
+        self.messages.has_published = true;
+        self.submit_batch(MessageBatch { is_sharded, position, link: None, count, bytes });
     }
 
     fn submit_batch(&mut self, batch: MessageBatch) {
@@ -204,7 +219,27 @@ impl ClusterState {
         self.submit_batch(batch);
     }
 
+    /// Repeats the counts of the links, so that a receiver also notices the loss of the last batch.
+    pub(crate) fn repeat_message_counts(&mut self) {
+        // An HA leader repeats them with its position.
+        if self.messages.has_published && self.own_position().is_none() {
+            self.send(ClusterRequest::Publish(MessageBatch::default()));
+        }
+    }
+
     // ---- receiving ----
+
+    /// If messages are missing before `batch`, returns the latest time at which the last one was sent.
+    pub(crate) fn find_link_gap(
+        &mut self,
+        from: NodeId,
+        batch: &MessageBatch,
+        now: MonoMs,
+    ) -> Option<MonoMs> {
+        let missed = self.messages.received.advance(from, batch.link?, batch.count)?;
+        self.raft_status.dropped_messages.fetch_add(missed.count.unwrap_or(0), Ordering::Relaxed);
+        Some(MonoMs::from_ms(now.plus_ms(AGE_ERROR_MS).as_ms().saturating_sub(missed.age_ms)))
+    }
 
     /// Returns false until this node knows where the leader's messages stand. The first batch can be a gap.
     pub(crate) fn has_message_position(&self) -> bool {
@@ -220,9 +255,9 @@ impl ClusterState {
         }
     }
 
-    pub(in crate::cluster) fn limit_received_messages(&self, config: &Config) {
-        let max_bytes = scale_buffer(config, MAX_RECEIVED_BYTES);
-        self.raft_status.max_received_message_bytes.store(max_bytes, Ordering::Relaxed);
+    pub(in crate::cluster) fn limit_queued_messages(&self, config: &Config) {
+        let max_bytes = scale_buffer(config, MAX_QUEUED_BYTES);
+        self.raft_status.max_queued_message_bytes.store(max_bytes, Ordering::Relaxed);
     }
 }
 

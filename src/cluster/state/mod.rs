@@ -235,6 +235,7 @@ impl ClusterState {
             // Another node is primary, so requests can be redirected instead of postponed.
             self.shard.clear_leaderless();
         }
+        self.messages.forget_removed_nodes(&self.topology, &topology);
         self.shard_id = shard_id;
         self.routing.rebuild(&topology, shard_id);
         if let Some(myself) = topology.nodes.get(&self.my_id).filter(|node| !node.address.host.is_empty()) {

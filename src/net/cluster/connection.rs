@@ -120,6 +120,8 @@ pub(crate) struct NodeConn {
     /// The log entries in the last queued message, or `None` if it had none. Used to avoid queuing the same
     /// entries twice.
     pub last_span: Option<EntrySpan>,
+    /// An upper bound of the published messages in the send queue, in bytes.
+    pub published_bytes: usize,
 }
 
 /// One side's contribution to the node handshake.
@@ -196,6 +198,7 @@ impl NodeConn {
             listen_address: None,
             unexpected_node: None,
             last_span: None,
+            published_bytes: 0,
         }
     }
 
@@ -245,6 +248,7 @@ impl NodeConn {
     /// state.
     pub(crate) fn take_queue_from(&mut self, other: &mut NodeConn) {
         self.output.append(&mut other.output);
+        self.published_bytes += std::mem::take(&mut other.published_bytes);
         self.last_span = None;
     }
 

@@ -432,7 +432,9 @@ impl RaftThread {
             // Sending fails only if the main thread has exited.
             for event in output.events.drain(..) {
                 let event = match event {
-                    ClusterEvent::Publish(batch) => self.admit_messages(batch).map(ClusterEvent::Publish),
+                    ClusterEvent::Publish { from, batch } => {
+                        self.admit_messages(batch).map(|batch| ClusterEvent::Publish { from, batch })
+                    }
                     event => Some(event),
                 };
                 drop(event.map(|event| self.event_tx.send(event)));

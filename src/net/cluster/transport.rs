@@ -33,7 +33,8 @@ const HANDSHAKE_TIMEOUT_US: u64 = 2_000_000;
 pub(super) const UNAUTHENTICATED_MAX: usize = 256;
 /// How long sent data may remain unacknowledged before the kernel closes the connection.
 const TCP_USER_TIMEOUT: Duration = Duration::from_millis(1500);
-/// Send queue size in bytes above which messages are dropped. Raft retransmits what it needs.
+/// Send queue size in bytes above which messages are dropped. Raft retransmits what it needs. Published
+/// messages can have a higher limit and do not count toward this one, so that they cannot shut out Raft.
 const SEND_QUEUE_MAX: usize = 64 << 20;
 
 impl RaftThread {
@@ -198,40 +199,43 @@ impl RaftThread {
             // heartbeat until they are acknowledged.
             return;
         }
-        if conn.queued_bytes() < SEND_QUEUE_MAX {
+        let (queued_bytes, is_published) =
+            (conn.queued_bytes(), matches!(message, ClusterMessage::Publish(_)));
+        conn.published_bytes = conn.published_bytes.min(queued_bytes);
+        let max_bytes = if is_published {
+            self.raft_status.max_queued_message_bytes.load(Ordering::Relaxed).max(SEND_QUEUE_MAX)
+        } else {
+            SEND_QUEUE_MAX + conn.published_bytes
+        };
+        if queued_bytes < max_bytes {
             conn.last_span = span;
             message.encode_into(&mut self.encoded);
             conn.push_frame(FRAME_MESSAGE, &self.encoded);
+            if is_published {
+                conn.published_bytes += conn.queued_bytes() - queued_bytes;
+            }
             self.encoded.bytes.clear();
             self.encoded.bytes.shrink_to(IDLE_CAPACITY_MAX);
             self.encoded.large_payloads.clear();
             self.flush_soon(id);
         } else if let ClusterMessage::Publish(batch) = &message {
-            self.record_dropped(batch, format_args!("the link to node {node_id} is too slow"));
+            self.raft_status.dropped_messages.fetch_add(batch.count, Ordering::Relaxed);
+            log_dropped(batch, format_args!("the link to node {node_id} is too slow"));
         }
     }
 
     /// Keeps received messages out of `maxmemory`. Returns `None` if too many are waiting already.
     pub(super) fn admit_messages(&self, batch: MessageBatch) -> Option<MessageBatch> {
-        if MessageMemory::total_bytes() > self.raft_status.max_received_message_bytes.load(Ordering::Relaxed)
-        {
-            self.record_dropped(&batch, format_args!("this node is too busy to deliver them"));
+        if MessageMemory::total_bytes() > self.raft_status.max_queued_message_bytes.load(Ordering::Relaxed) {
+            // With a position, the main thread counts these messages when it sees the gap.
+            if batch.link.is_none() {
+                self.raft_status.dropped_messages.fetch_add(batch.count, Ordering::Relaxed);
+            }
+            log_dropped(&batch, format_args!("this node is too busy to deliver them"));
             return None;
         }
         let heap_bytes = batch.bytes.len() + MessageBatch::OVERHEAD_BYTES;
         Some(MessageBatch { bytes: MessageMemory::share(batch.bytes, heap_bytes), ..batch })
-    }
-
-    fn record_dropped(&self, batch: &MessageBatch, reason: fmt::Arguments<'_>) {
-        if batch.count > 0 {
-            self.raft_status.dropped_messages.fetch_add(batch.count, Ordering::Relaxed);
-            log::limited!(
-                Warn,
-                "dropped messages",
-                "Dropping published messages, because {reason}. Publish less at once. \
-                 total_cluster_links_buffer_limit_exceeded in CLUSTER INFO counts them"
-            );
-        }
     }
 
     pub(super) fn flush_soon(&mut self, id: usize) {
@@ -421,5 +425,16 @@ impl RaftThread {
             }
         }
         Ok(())
+    }
+}
+
+fn log_dropped(batch: &MessageBatch, reason: fmt::Arguments<'_>) {
+    if batch.count > 0 {
+        log::limited!(
+            Warn,
+            "dropped messages",
+            "Dropping published messages, because {reason}. Publish less at once. \
+             total_cluster_links_buffer_limit_exceeded in CLUSTER INFO counts them"
+        );
     }
 }

@@ -4,10 +4,13 @@ use crate::cluster::route_error::RouteError;
 use crate::cluster::routing::Router;
 use crate::cluster::session_move::CloseReason;
 use crate::server::Server;
+use aikv_clients::client::push::INVALIDATE_CHANNEL;
 use aikv_clients::client::{BlockReason, Client, CloseMode, PortKind};
+use aikv_clients::pubsub::{SubscriptionKind, Subscriptions};
 use aikv_db::client_id::ClientId;
 use aikv_db::command::CmdError;
 use aikv_persistence::manager::Persistence;
+use aikv_sys::log;
 
 impl Server {
     /// Returns the request router, or `None` on a standalone server.
@@ -56,6 +59,23 @@ impl Server {
             self.unblock(id, Some(&RouteError::ClusterDown.into()));
         }
         for index in trackers {
+            self.with_sessions(|sessions| sessions.close_with_redirect_target(index, CloseMode::AfterReply));
+        }
+    }
+
+    /// Disconnects the subscribers that may have missed a message. Invalidations follow from the log, so a
+    /// subscriber of those alone has missed nothing.
+    pub(in crate::server) fn close_subscribers(&mut self, is_affected: impl Fn(&Client) -> bool) {
+        let has_messages = |subscriptions: &Subscriptions| {
+            subscriptions.iter(SubscriptionKind::Channel).any(|name| **name != *INVALIDATE_CHANNEL)
+                || subscriptions.len(SubscriptionKind::Pattern) + subscriptions.len(SubscriptionKind::Shard)
+                    > 0
+        };
+        let must_close = |client: &&Client| {
+            client.subscriptions.as_deref().is_some_and(has_messages) && is_affected(client)
+        };
+        for index in Vec::from_iter(self.clients.iter().filter(must_close).map(|client| client.index)) {
+            log::limited!(Info, "closed subscribers", "Closing a subscriber that may have missed a message");
             self.with_sessions(|sessions| sessions.close_with_redirect_target(index, CloseMode::AfterReply));
         }
     }

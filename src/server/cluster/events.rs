@@ -10,7 +10,7 @@ use crate::server::Server;
 use aikv_clients::client::waiting::WaitCause;
 use aikv_clients::client::{BlockReason, Client};
 use aikv_clients::pubsub::SubscriptionKind;
-use aikv_cluster::ids::{MemberId, ProposalId};
+use aikv_cluster::ids::{MemberId, NodeId, ProposalId};
 use aikv_cluster::message::MessageBatch;
 use aikv_cluster::multi_raft::ClusterEvent;
 use aikv_cluster::raft_group::ApplyTask;
@@ -40,7 +40,12 @@ impl Server {
             ClusterEvent::FallbackHost(host) => {
                 self.with_node(|node, ctx| node.announce_first_host(ctx, host))
             }
-            ClusterEvent::Publish(batch) => self.on_message_batch(&batch),
+            ClusterEvent::Publish { from, batch } => self.on_message_batch(from, &batch),
+            ClusterEvent::IndexesUsed(indexes) => {
+                for (db, name) in indexes {
+                    self.search.restart_idle_timer(db, &name.0);
+                }
+            }
             ClusterEvent::MessagesForwarded => {
                 node.on_messages_forwarded();
                 self.waits().wake(WaitCause::Throttle);
@@ -77,7 +82,12 @@ impl Server {
         }
     }
 
-    fn on_message_batch(&mut self, batch: &MessageBatch) {
+    fn on_message_batch(&mut self, from: NodeId, batch: &MessageBatch) {
+        // The cached time can precede the arrival of the batch.
+        let now = MonoMs::from_ms(self.time.clock.mono_ns() / 1_000_000);
+        if let Some(sent_at) = self.cluster.expect_node().find_link_gap(from, batch, now) {
+            self.close_subscribers(|client| client.info.created_at <= sent_at);
+        }
         if self.cluster.expect_node().on_message_batch(batch) == Continuity::Gap {
             self.close_reader_subscribers();
         }

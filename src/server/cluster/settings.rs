@@ -80,14 +80,18 @@ pub(super) fn put_into_effect(server: &mut Server, values: &OptionValues) {
         lookup(name).is_some_and(|option| option.value(&server.config).text().as_bytes() != *value)
     };
     let pairs = Vec::from_iter(values.iter().filter(differs));
-    if pairs.len() > 1 && set_options(server, &pairs, caller).is_ok() {
-        return;
-    }
-    for pair in pairs {
-        if let Err(error) = set_options(server, &[pair], caller) {
-            log::warn!("This node cannot use the cluster's value of an option, and keeps its own: {error}");
+    // The end of an override must not turn a default into a setting of this node.
+    let is_explicit = server.config.sources.is_consistent_reads_explicit;
+    if pairs.len() <= 1 || set_options(server, &pairs, caller).is_err() {
+        for pair in pairs {
+            if let Err(error) = set_options(server, &[pair], caller) {
+                log::warn!(
+                    "This node cannot use the cluster's value of an option, and keeps its own: {error}"
+                );
+            }
         }
     }
+    server.config.sources.is_consistent_reads_explicit = is_explicit;
 }
 
 /// Returns the aux fields of a Raft snapshot: the replicated state that is not part of the dataset.

@@ -9,10 +9,8 @@ use crate::rejection::Rejection;
 use crate::server::Server;
 use crate::server::scheduler::Due;
 use aikv_clients::acl::StoredUsers;
-use aikv_clients::client::push::INVALIDATE_CHANNEL;
 use aikv_clients::client::waiting::WaitCause;
 use aikv_clients::client::{BlockReason, Client, CloseMode};
-use aikv_clients::pubsub::{SubscriptionKind, Subscriptions};
 use aikv_cluster::raft_group::ReadIndex;
 use aikv_db::command::CmdError;
 use aikv_db::command::spec::OnReaderPort;
@@ -83,11 +81,10 @@ impl Server {
     #[inline]
     pub(in crate::server) fn read_rounds_due(&self) -> Due {
         let has_waiting_requests = self.blocked.waiting().has(WaitCause::ReadIndex);
-        if !self.config.uses_read_rounds() {
-            // `cluster-consistent-reads` may just have been turned off.
+        let rounds = &self.cluster.service().reader.rounds;
+        if rounds.is_unused() && !self.config.has_reader_port() {
             return Due::now_if(has_waiting_requests, Due::Never);
         }
-        let rounds = &self.cluster.service().reader.rounds;
         Due::now_if(rounds.is_due(has_waiting_requests, self.time.now.mono()), Due::POLLED)
     }
 
@@ -99,7 +96,9 @@ impl Server {
         match self.cluster.node_and_read_rounds() {
             Some((node, rounds)) if config.uses_read_rounds() && !node.serves_clients(config) => {
                 rounds.check_timeout(node, polled_at);
-                rounds.advance(node, has_waiting_requests, self.time.now.mono());
+                let now = self.time.now.mono();
+                let is_check_due = config.has_reader_port() && rounds.is_check_due(now);
+                rounds.advance(node, has_waiting_requests || is_check_due, now);
             }
             _ => self.cluster.service_mut().reader.rounds.reset(),
         }
@@ -156,24 +155,9 @@ impl Server {
         }
     }
 
-    /// Disconnects the subscribers of the reader port, which may have missed a message. Invalidations follow
-    /// from the log, so a subscriber of those alone has missed nothing.
+    /// Disconnects the subscribers of the reader port, which may have missed a message of a leader.
     pub(in crate::server) fn close_reader_subscribers(&mut self) {
-        let has_messages = |subscriptions: &Subscriptions| {
-            subscriptions.iter(SubscriptionKind::Channel).any(|name| **name != *INVALIDATE_CHANNEL)
-                || subscriptions.len(SubscriptionKind::Pattern) + subscriptions.len(SubscriptionKind::Shard)
-                    > 0
-        };
-        let subscribers = reader_clients(&self.clients)
-            .filter(|client| client.subscriptions.as_deref().is_some_and(has_messages));
-        for index in Vec::from_iter(subscribers.map(|client| client.index)) {
-            log::limited!(
-                Info,
-                "reader subscribers",
-                "Closing a subscriber of the reader port that may have missed a message"
-            );
-            self.with_sessions(|sessions| sessions.close_with_redirect_target(index, CloseMode::AfterReply));
-        }
+        self.close_subscribers(|client| client.conn.is_reader());
     }
 
     /// Disconnects the readers that take silence to mean that nothing has changed: those that wait for keys,

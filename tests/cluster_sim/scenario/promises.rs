@@ -3,7 +3,8 @@
 use super::disasters::{layout, wait_for_placement};
 use super::liveness::sleep_ms;
 use super::operator::{
-    Conn, NO_REPLY, call, make_cluster, node_id_of, owner_of, send_command, shard_primary_of, wait_for_reply,
+    CLOSED, Conn, NO_REPLY, call, make_cluster, node_id_of, owner_of, send_command, shard_primary_of,
+    wait_for_reply,
 };
 use super::{ScenarioConfig, run_in_ha_cluster, run_in_world};
 use crate::client::RespReply;
@@ -225,6 +226,57 @@ fn publish_that_precedes_an_spublish_reaches_another_shard() {
         subscriber.ask("SUBSCRIBE news");
         Conn::open(1, PortKind::Node).ask("PUBLISH news hello\r\nSPUBLISH key other");
         assert!(subscriber.reply().contains("message"));
+        Ok(())
+    });
+}
+
+fn subscribe(idx: usize) -> Conn {
+    let conn = Conn::open(idx, PortKind::Node);
+    assert!(conn.ask("SUBSCRIBE news").contains("subscribe"));
+    conn
+}
+
+#[test]
+fn lost_message_closes_the_subscribers_that_were_owed_it() {
+    run_in_two_shards(|| {
+        world(World::keep_messages_in_order);
+        for has_later_message in [true, false] {
+            let [cut_off, other] = [3, 2].map(subscribe);
+            world(|world| world.isolate(3, Direction::Both));
+            call(0, &["PUBLISH", "news", "missed"])?;
+            sleep_ms(100);
+            let newcomer = subscribe(3);
+            world(World::heal);
+            if has_later_message {
+                call(0, &["PUBLISH", "news", "later"])?;
+            }
+            assert!(cut_off.reply() == CLOSED && other.reply().contains("missed"));
+            assert!(!other.is_closed() && !newcomer.is_closed());
+        }
+        assert!(call(3, &["CLUSTER", "INFO"])?.text().contains("buffer_limit_exceeded:1"));
+        Ok(())
+    });
+}
+
+#[test]
+fn neither_a_restart_nor_a_shard_channel_is_a_gap_in_the_messages() {
+    run_in_two_shards(|| {
+        world(World::keep_messages_in_order);
+        let stayer = subscribe(0);
+        for restarted in [2, 3] {
+            call(3, &["SPUBLISH", "key", "other"])?;
+            call(3, &["PUBLISH", "news", "before"])?;
+            assert!(stayer.reply().contains("before"));
+            sleep_ms(100);
+            world(|world| {
+                world.kill(restarted);
+                world.boot(restarted);
+            });
+            let conn = subscribe(2);
+            sleep_ms(3_000);
+            call(3, &["PUBLISH", "news", "after"])?;
+            assert!(conn.reply().contains("after") && stayer.reply().contains("after"));
+        }
         Ok(())
     });
 }

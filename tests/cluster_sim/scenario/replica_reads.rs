@@ -107,12 +107,14 @@ fn slot_that_is_moving_away_is_read_on_the_primary() {
 
 #[test]
 fn unconfirmed_read_is_redirected_and_closes_nothing() {
-    run(&[CONSISTENT, ("cluster-allow-reads-when-down", "yes")], || {
+    run(&[], || {
         let conn = reader(REPLICA);
         world(|world| world.isolate(REPLICA, Direction::Both));
         assert_eq!(ask(PRIMARY, "SET key new"), "OK");
+        assert!(is_redirect(&conn.ask("GET key"), "ASK", PRIMARY));
+        assert_eq!(ask(REPLICA, "CONFIG SET cluster-allow-reads-when-down yes"), "OK");
         for _ in 0..3 {
-            assert!(is_redirect(&conn.ask("GET key"), "ASK", PRIMARY));
+            assert_eq!(conn.ask("GET key"), "old");
             sleep_ms(3_000);
         }
         world(World::heal);
@@ -127,6 +129,22 @@ fn unconfirmed_read_is_redirected_and_closes_nothing() {
         assert!(
             is_redirect(&conn.ask("GET key"), "ASK", PRIMARY) && world(|world| world.now) < sent_us + 100_000
         );
+    });
+}
+
+#[test]
+fn only_an_explicit_option_turns_away_reads_that_no_round_confirms() {
+    run(&[("cluster-wide-settings", "yes")], || {
+        let (conn, script) = (reader(REPLICA), "EVAL_RO \"return redis.call('get', 'key')\" 0");
+        assert_eq!(conn.ask(script), "old");
+        assert_eq!(ask(REPLICA, "CONFIG SET cluster-consistent-reads yes"), "OK");
+        assert!(conn.ask(script).contains("non local key"));
+        for change in ["SET cluster-consistent-reads no", "UNSET cluster-consistent-reads"] {
+            assert_eq!(ask(REPLICA, &format!("CONFIG {change}")), "OK");
+        }
+        assert_eq!(conn.ask(script), "old");
+        assert_eq!(ask(REPLICA, "CONFIG SET cluster-write-acks local"), "OK");
+        assert_eq!(conn.ask("GET key"), "old");
     });
 }
 
@@ -148,7 +166,7 @@ fn consistent_reads_cover_expiry_transactions_and_scripts() {
 
 #[test]
 fn replica_with_readers_learns_of_each_commit_at_once() {
-    run(&[], || {
+    run(&[("cluster-consistent-reads", "no")], || {
         let (conn, writer) = (reader(REPLICA), Conn::open(PRIMARY, PortKind::Node));
         sleep_ms(1_000);
         for number in 0..50 {

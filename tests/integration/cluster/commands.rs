@@ -61,6 +61,22 @@ fn published_messages_keep_their_order_when_they_change_connections() {
 }
 
 #[test]
+fn burst_of_100_mb_arrives_whole() {
+    let cluster = Cluster::start(2, &["--cluster-enabled", "yes"]);
+    cluster.meet();
+    cluster.assign_slots(2);
+    let mut subscriber = cluster.nodes[1].connect();
+    subscriber.line("SUBSCRIBE quiet");
+    let burst = b"local text = string.rep('x', 1e6) \
+        for n = 1, 100 do redis.call('publish', 'loud', text) redis.call('publish', 'quiet', n) end";
+    cluster.nodes[0].connect().call(&[b"EVAL", burst, b"0"]);
+    for number in 1..=100 {
+        let Some(Reply::Array(message)) = subscriber.read() else { panic!("expected message {number}") };
+        assert_eq!(message[2], Reply::Text(number.to_string()));
+    }
+}
+
+#[test]
 fn cluster_node_writes_rdb_only_on_request() {
     let mut cluster = Cluster::start(1, &["--cluster-enabled", "yes", "--save", "1 1"]);
     let snapshot = cluster.dirs[0].path().join("dump.rdb");

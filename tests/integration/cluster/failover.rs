@@ -225,7 +225,6 @@ fn takeover_recovers_shard_without_quorum() {
     wait_until("the replica read", || reader.line("GET key") == Reply::Text("value".into()));
     cluster.nodes[0].kill();
     // Without contact to a leader, the replica's data may be stale.
-    assert_eq!(reader.line("GET key"), Reply::Text("value".into()));
     let down = |reply: Reply| matches!(reply, Reply::Error(error) if error.starts_with("CLUSTERDOWN"));
     wait_until("reads to be rejected", || down(reader.line("GET key")));
     assert_eq!(reader.line("CONFIG SET cluster-allow-reads-when-down yes"), Reply::Text("OK".into()));

@@ -1,7 +1,7 @@
 //! Published messages on their way to other nodes. The publisher's main thread encodes them once, and all
 //! queues and connections share those bytes.
 
-use super::{EncodedMessage, Reader, ZERO_COPY_MIN_BYTES, push_bytes, push_u64s};
+use super::{EncodedMessage, LinkPosition, Reader, ZERO_COPY_MIN_BYTES, push_bytes, push_u64s};
 use crate::ids::{GroupId, ShardId, Term};
 use bytes::Bytes;
 
@@ -12,7 +12,9 @@ pub struct MessageBatch {
     pub is_sharded: bool,
     /// `None` unless the sender is the leader of an HA cluster.
     pub position: Option<StreamPosition>,
-    /// The number of messages. A batch without any only repeats the position.
+    /// Set by the Raft thread for each receiver. `None` before cluster version 6.
+    pub link: Option<LinkPosition>,
+    /// The number of messages. A batch without any only repeats the positions.
     pub count: u64,
     /// The messages, as written by [`PublishedMessage::encode`].
     pub bytes: Bytes,
@@ -70,7 +72,11 @@ impl MessageBatch {
     }
 
     pub(super) fn encode(&self, encoded: &mut EncodedMessage) {
-        encoded.bytes.extend([b'p', u8::from(self.is_sharded), u8::from(self.position.is_some())]);
+        encoded.bytes.push(if self.link.is_some() { b'P' } else { b'p' });
+        if let Some(LinkPosition { started_us, earlier_count, quiet_ms }) = self.link {
+            push_u64s(&mut encoded.bytes, &[started_us, earlier_count, quiet_ms]);
+        }
+        encoded.bytes.extend([u8::from(self.is_sharded), u8::from(self.position.is_some())]);
         if let Some(position) = self.position {
             encoded.bytes.extend([position.previous_count.is_some(), position.is_final].map(u8::from));
             push_u64s(&mut encoded.bytes, &[position.shard_id.get(), position.term.0, position.count]);
@@ -78,6 +84,12 @@ impl MessageBatch {
         }
         push_u64s(&mut encoded.bytes, &[self.count]);
         encoded.push_payload(&self.bytes);
+    }
+
+    pub(super) fn decode_counted(reader: &mut Reader<'_>, frame: &Bytes) -> Option<MessageBatch> {
+        let (started_us, earlier_count) = (reader.read_u64()?, reader.read_u64()?);
+        let link = Some(LinkPosition { started_us, earlier_count, quiet_ms: reader.read_u64()? });
+        Some(MessageBatch { link, ..MessageBatch::decode(reader, frame)? })
     }
 
     /// A small batch is copied, because it would keep the whole receive buffer alive.
@@ -93,6 +105,6 @@ impl MessageBatch {
         let count = reader.read_u64()?;
         let is_large = reader.0.len() >= ZERO_COPY_MIN_BYTES;
         let bytes = if is_large { frame.slice_ref(reader.0) } else { Bytes::copy_from_slice(reader.0) };
-        Some(MessageBatch { is_sharded, position, count, bytes })
+        Some(MessageBatch { is_sharded, position, link: None, count, bytes })
     }
 }

@@ -1,6 +1,7 @@
 //! The interface between [`MultiRaft`](super::MultiRaft) and the server: requests from the main thread,
 //! events for the main thread, the work for the Raft thread, and the status that both threads share.
 
+use crate::byte_string::ByteString;
 use crate::fan_out::FanOutMessage;
 use crate::health::{ClusterHealth, DefaultUser, SettingDigests};
 use crate::ids::{ClusterVersion, GroupId, MemberId, MigrationId, NodeId, ProposalId};
@@ -160,7 +161,14 @@ pub enum ClusterEvent {
     /// Another node reached this node at the given host. This node announces the host only if it has none.
     FallbackHost(String),
     /// Pub/Sub messages from another node.
-    Publish(MessageBatch),
+    Publish {
+        /// The sending node.
+        from: NodeId,
+        /// The messages.
+        batch: MessageBatch,
+    },
+    /// The contents of a [`ClusterMessage::IndexesUsed`].
+    IndexesUsed(Vec<(usize, ByteString)>),
     /// The messages before a [`ClusterRequest::ConfirmMessages`] have left the Raft thread's inbox.
     MessagesForwarded,
     /// Data of a slot migration to this shard.
@@ -321,9 +329,10 @@ pub struct SharedRaftStatus {
     /// No client of this node has read from a replica lately, so the node may apply the log up to two ticks
     /// late. Written by the main thread.
     pub is_unobserved: AtomicBool,
-    /// The limit for received Pub/Sub messages that wait for the main thread. Written by that thread.
-    pub max_received_message_bytes: AtomicUsize,
-    /// The Pub/Sub messages that were dropped at that limit, or at the limit of a send queue.
+    /// The limit for the Pub/Sub messages that wait for one connection, or for the main thread. Written by
+    /// that thread.
+    pub max_queued_message_bytes: AtomicUsize,
+    /// The Pub/Sub messages that were dropped at the limit of a queue, or that this node has missed.
     pub dropped_messages: AtomicU64,
     /// The address of the metrics port, for the node's report. Set by the main thread if the port is open.
     pub metrics_address: OnceLock<SocketAddr>,

@@ -44,8 +44,8 @@ mod upgrade;
 mod vitals;
 
 use crate::address_book::host_of;
-use crate::ids::{GroupId, LogIndex, MemberId, NodeId, ProposalId, Term};
-use crate::message::ClusterMessage;
+use crate::ids::{ClusterVersion, GroupId, LogIndex, MemberId, NodeId, ProposalId, Term};
+use crate::message::{ClusterMessage, MessageBatch, SentCounts};
 use crate::raft_group::safety_rules::SafetyRules;
 use crate::raft_group::{
     ApplyResult, GroupEvent, GroupParams, GroupReady, InvalidMessage, LeaderView, MemberKind, MemberLog,
@@ -168,6 +168,7 @@ pub struct MultiRaft {
     pending_takeover: Option<PendingTakeover>,
     /// The term of the last [`ClusterMessage::HandoverStarted`], and when that message arrived.
     announced_handover: Option<(Term, u64)>,
+    sent_messages: SentCounts,
     /// The node started from a copy of its directory, such as a backup. The copy lacks any members that the
     /// node created after the copy was taken.
     is_restored: bool,
@@ -242,6 +243,7 @@ impl MultiRaft {
             pending_leader_change: None,
             pending_takeover: None,
             announced_handover: None,
+            sent_messages: SentCounts::default(),
             is_restored,
             meta_replacement_us: None,
             last_cron_us: 0,
@@ -449,7 +451,10 @@ impl MultiRaft {
                 ready.events.extend(own.map(|(_, address)| ClusterEvent::FallbackHost(host_of(*address))));
             }
             ClusterMessage::ObservedAddress(host) => ready.events.push(ClusterEvent::ObservedAddress(host)),
-            ClusterMessage::Publish(batch) => ready.events.push(ClusterEvent::Publish(batch)),
+            ClusterMessage::Publish(batch) => {
+                ready.events.push(ClusterEvent::Publish { from: from.clone(), batch })
+            }
+            ClusterMessage::IndexesUsed(indexes) => ready.events.push(ClusterEvent::IndexesUsed(indexes)),
             ClusterMessage::MigrationChunk(chunk) => {
                 ready.events.push(ClusterEvent::MigrationChunk { from: from.clone(), chunk })
             }
@@ -559,13 +564,24 @@ impl MultiRaft {
             ClusterRequest::TakeSnapshot => self.groups.data_mut().schedule_snapshot(),
             ClusterRequest::RepairFollowers => self.groups.data_mut().repair_halted_members(),
             ClusterRequest::ConfirmMessages => ready.events.push(ClusterEvent::MessagesForwarded),
-            ClusterRequest::Publish(batch) => {
-                let is_recipient =
-                    |node: &ClusterNode| !batch.is_sharded || node.shard_id == self.groups.shard_id();
-                let nodes = self.topology().nodes.iter();
-                let to = nodes.filter(|(node_id, node)| **node_id != self.node_id && is_recipient(node));
-                let publish = ClusterMessage::Publish(batch.clone());
-                ready.messages.extend(to.map(|(node_id, _)| (node_id.clone(), publish.clone())));
+            ClusterRequest::Publish(batch) => self.forward_messages(&batch, ready),
+        }
+    }
+
+    /// An empty batch goes only to the nodes for which it has a position to repeat.
+    fn forward_messages(&mut self, batch: &MessageBatch, ready: &mut MultiRaftReady) {
+        let topology = self.groups.meta().topology();
+        let is_counted = topology.cluster_version() >= ClusterVersion::V6;
+        if batch.count == 0 {
+            self.sent_messages.retain(|node_id| topology.nodes.contains_key(node_id));
+        }
+        let is_recipient = |node: &ClusterNode| !batch.is_sharded || node.shard_id == self.groups.shard_id();
+        for (to, _) in topology.nodes.iter().filter(|(id, node)| **id != self.node_id && is_recipient(node)) {
+            let link =
+                if is_counted { self.sent_messages.advance(to, batch.count, self.now_us) } else { None };
+            if batch.count > 0 || batch.position.is_some() || link.is_some() {
+                let message = ClusterMessage::Publish(MessageBatch { link, ..batch.clone() });
+                ready.messages.push((to.clone(), message));
             }
         }
     }
@@ -804,6 +820,7 @@ fn is_sign_of_life(message: &ClusterMessage) -> bool {
     match message {
         ClusterMessage::Raft { envelope, .. } => !envelope.is_from_stalled_disk(),
         ClusterMessage::NodeReport(_) | ClusterMessage::Pong(_) | ClusterMessage::Settings(_) => false,
+        ClusterMessage::Publish(batch) => batch.count > 0 || batch.position.is_some(),
         _ => true,
     }
 }

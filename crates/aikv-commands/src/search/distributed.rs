@@ -18,7 +18,7 @@ use aikv_search::exec::{Direction, Explanation, SortKey, compare_sort_keys};
 use aikv_search::query::Knn;
 use bytes::Bytes;
 
-pub(super) const SEARCH: Distributed = Distributed { part, merge };
+pub(super) const SEARCH: Distributed = Distributed::new(part, merge);
 const FOR_COORDINATOR: PageFormat = PageFormat { write_row, write_page };
 
 fn knn_clause(ctx: &Ctx<'_>, id: IndexId, request: &SearchRequest) -> Result<Option<Knn>, CmdError> {

@@ -12,8 +12,8 @@ use aikv_db::command::{CmdError, CmdResult, Ctx};
 use aikv_search::aggregate::{Value, decode_row, encode_rows};
 use bytes::Bytes;
 
-pub(super) const AGGREGATE: Distributed = Distributed { part: aggregate_part, merge: merge_aggregate };
-pub(super) const HYBRID: Distributed = Distributed { part: hybrid_part, merge: merge_hybrid };
+pub(super) const AGGREGATE: Distributed = Distributed::new(aggregate_part, merge_aggregate);
+pub(super) const HYBRID: Distributed = Distributed::new(hybrid_part, merge_hybrid);
 
 fn aggregate_part(ctx: &mut Ctx<'_>) -> CmdResult {
     let call = AggregateCall::parse(ctx)?;

@@ -25,7 +25,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[(
         summary: "Returns the definition and the statistics of an index.",
         complexity: "O(N) where N is the number of fields.",
         usage: "index",
-        cluster_scope: ClusterScope::Shards(&Distributed { part, merge }),
+        cluster_scope: ClusterScope::Shards(&Distributed::new(part, merge)),
         ..READS_INDEX
     },
     info,

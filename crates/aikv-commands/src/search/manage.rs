@@ -15,7 +15,7 @@ use aikv_db::command::spec::{Acl, Deprecated, Flags, Scope, Spec};
 use aikv_db::command::task::{Progress, Task, continue_with};
 use aikv_db::command::{CmdError, CmdResult, Ctx, DataFn, Outcome, Propagate};
 use aikv_db::resp::{Args, OwnedArgs};
-use aikv_db::search::{Definition, Goal, IndexId, Readiness, definition, delete_keys};
+use aikv_db::search::{Definition, Goal, IndexId, Readiness, SearchError, definition, delete_keys};
 use aikv_search::args::{Arguments, Code, quoted};
 use aikv_search::schema::{Field, FieldKind, IndexFlags, KeyType};
 use aikv_sys::util::hash_slot::key_slot;
@@ -31,6 +31,7 @@ const CREATE: Spec = Spec {
         [LANGUAGE_FIELD field] [SCORE score] [SCORE_FIELD field] [PAYLOAD_FIELD field] [MAXTEXTFIELDS] \
         [TEMPORARY seconds] [NOOFFSETS] [NOHL] [NOFIELDS] [NOFREQS] [STOPWORDS count [word [word ...]]] \
         [SKIPINITIALSCAN] SCHEMA field definition [definition ...]",
+    cluster_scope: ClusterScope::NewIndex { check_flushed },
     ..WRITES
 };
 const ALTER: Spec = Spec {
@@ -39,6 +40,7 @@ const ALTER: Spec = Spec {
     flags: WRITES_INDEX.flags.with(Flags::DENYOOM),
     summary: "Adds fields to an index.",
     usage: "index [SKIPINITIALSCAN] SCHEMA ADD field definition [definition ...]",
+    cluster_scope: WRITES.cluster_scope,
     ..CREATE
 };
 const DROP_INDEX: Spec = Spec {
@@ -185,6 +187,13 @@ fn create(ctx: &mut Ctx<'_>) -> CmdResult {
         return finish_change(ctx);
     }
     await_scan(ctx, id)
+}
+
+fn check_flushed(ctx: &mut Ctx<'_>) -> CmdResult {
+    ctx.search.sync(ctx.ks);
+    let entry = ctx.search.find_name(ctx.db, ctx.args.get(1)).and_then(|id| ctx.search.get(id));
+    entry.filter(|entry| entry.is_flushed()).ok_or(SearchError::IndexExists)?;
+    Ok(Outcome::Done)
 }
 
 fn check_fields(ctx: &Ctx<'_>, key_type: KeyType, fields: &[Field]) -> Result<(), CmdError> {

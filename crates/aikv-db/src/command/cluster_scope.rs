@@ -2,6 +2,7 @@
 
 use super::{CmdResult, Ctx, DataFn};
 use crate::resp::Args;
+use aikv_config::ClusterVersion;
 use bytes::Bytes;
 use std::rc::Rc;
 
@@ -24,6 +25,12 @@ pub enum ClusterScope {
         /// preparation is needed. The handler produces no result to merge.
         prepare: fn(&Args<'_>) -> Option<DataFn>,
     },
+    /// Like `Definitions`, for a command that creates the index that its first argument names. The flush of
+    /// one shard cannot drop an index, so this command first drops one that all shards have flushed.
+    NewIndex {
+        /// Runs on every shard if the index exists, and fails unless a flush has emptied it there.
+        check_flushed: DataFn,
+    },
 }
 
 /// The two handlers of a command that runs on all shards: `part` computes a partial result on each shard, and
@@ -37,6 +44,15 @@ pub struct Distributed {
     /// Writes the reply from all partial results. A shard can contribute several partial results, but each
     /// key is covered by only one partial result.
     pub merge: fn(&mut Ctx<'_>, &[Bytes]) -> CmdResult,
+    /// The cluster version from which every shard has `part`.
+    pub since: ClusterVersion,
+}
+
+impl Distributed {
+    /// Returns the handlers of a command that all supported releases can run on shards.
+    pub const fn new(part: DataFn, merge: fn(&mut Ctx<'_>, &[Bytes]) -> CmdResult) -> Distributed {
+        Distributed { part, merge, since: ClusterVersion::ANY }
+    }
 }
 
 impl ClusterScope {
@@ -46,6 +62,7 @@ impl ClusterScope {
             ClusterScope::Node | ClusterScope::Unsupported => None,
             ClusterScope::Shards(distributed) => Some(distributed.part),
             ClusterScope::Definitions { prepare } => prepare(args),
+            ClusterScope::NewIndex { check_flushed } => Some(check_flushed),
         }
     }
 }

@@ -701,6 +701,19 @@ impl Catalog {
         }
     }
 
+    /// Restarts the timer of a TEMPORARY index that another node has used.
+    pub fn restart_idle_timer(&mut self, db: usize, name: &[u8]) {
+        if let Some(entry) = self.find_name(db, name).and_then(|id| self.get_mut(id)) {
+            entry.restart_idle_timer();
+        }
+    }
+
+    /// Returns the database and the name of each TEMPORARY index that was used since the last call.
+    pub fn take_used_temporary_indexes(&mut self) -> Vec<(usize, Vec<u8>)> {
+        let used = |entry: &mut CatalogEntry| entry.take_new_use().then(|| (entry.db, entry.name().to_vec()));
+        self.entries.values_mut().filter_map(used).collect()
+    }
+
     /// Closes the cursors of the index that keeps the most memory in old versions of documents. Writes make
     /// that memory grow, and a write must not fail because of a cursor.
     pub fn release_retired_documents(&mut self) {

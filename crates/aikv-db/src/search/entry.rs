@@ -41,6 +41,8 @@ pub struct CatalogEntry {
     pub(super) backlog: Backlog,
     field_expiry: FieldExpiry,
     usage: IndexUsage,
+    /// A flush has kept the definition, and no document has been added since.
+    is_flushed: bool,
     /// The old versions of documents that the index keeps for queries and cursors.
     retired: TemporaryMemory,
 }
@@ -54,6 +56,8 @@ struct IndexUsage {
     background_ns: u64,
     /// The time of the first cron run after the last use of the index. `None` until that run.
     idle_since: Option<MonoMs>,
+    /// The value of `commands` at the last [`CatalogEntry::take_new_use`].
+    reported_commands: u64,
 }
 
 impl CatalogEntry {
@@ -80,9 +84,10 @@ impl CatalogEntry {
             backlog: Backlog::default(),
             field_expiry: FieldExpiry::default(),
             usage: IndexUsage::default(),
+            is_flushed: false,
             retired: TemporaryMemory::default(),
         };
-        if !entry.schema().flags.contains(IndexFlags::SKIP_INITIAL_SCAN) {
+        if !entry.skips_initial_scan() {
             entry.backlog.start_scan(ScanReason::Incomplete);
         }
         Ok(entry)
@@ -185,7 +190,18 @@ impl CatalogEntry {
         }
         self.field_expiry = FieldExpiry::default();
         self.left_out.clear();
+        self.is_flushed = true;
         std::mem::replace(&mut self.index, empty)
+    }
+
+    /// Returns true if a flush has emptied the index of a shard, and it has stayed empty.
+    pub fn is_flushed(&self) -> bool {
+        self.is_flushed
+    }
+
+    /// Returns true if the index was created with SKIPINITIALSCAN.
+    pub fn skips_initial_scan(&self) -> bool {
+        self.schema().flags.contains(IndexFlags::SKIP_INITIAL_SCAN)
     }
 
     /// Call this after documents were changed or purged.
@@ -259,6 +275,7 @@ impl CatalogEntry {
         let error = match document.as_ref().map(|it| (it, self.passes_filter(key, it, work))) {
             Some((document, Ok(true))) => {
                 self.usage.idle_since = None;
+                self.is_flushed = false;
                 self.index.update(key, document, work).err()
             }
             Some((_, Err(limit))) => {
@@ -449,6 +466,12 @@ impl CatalogEntry {
     /// Returns the time that background tasks have spent on the index.
     pub fn background_ns(&self) -> u64 {
         self.usage.background_ns
+    }
+
+    /// Returns true if this is a TEMPORARY index that a command has used since the last call.
+    pub(super) fn take_new_use(&mut self) -> bool {
+        let reported = std::mem::replace(&mut self.usage.reported_commands, self.usage.commands);
+        reported != self.usage.commands && self.schema().idle_timeout_s.is_some()
     }
 
     pub(super) fn restart_idle_timer(&mut self) {

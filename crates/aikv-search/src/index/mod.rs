@@ -35,6 +35,7 @@ use self::postings::Posting;
 use self::text::TextIndex;
 use self::update::Garbage;
 use crate::analysis::{Language, StopWords, Synonyms};
+use crate::exec::KeyFilter;
 use crate::schema::{Field, FieldId, Schema};
 use crate::work::Progress;
 
@@ -110,13 +111,8 @@ pub enum ColumnValue<'a> {
 pub struct Vocabulary {
     snapshot: Snapshot,
     expiry_cutoff_ms: i64,
-}
-
-impl Vocabulary {
-    /// Returns the number of documents.
-    pub fn document_count(&self) -> u64 {
-        self.snapshot.live.len()
-    }
+    /// `None` accepts all keys.
+    keys: Option<KeyFilter>,
 }
 
 /// The documents of one FT.CREATE, with the structures that find them by text, value and vector.
@@ -242,14 +238,25 @@ impl Index {
         self.expiry_cutoff_ms = expiry_cutoff_ms;
     }
 
-    /// Returns the documents that are visible now. The index keeps them readable while the result exists.
-    pub fn vocabulary(&self) -> Vocabulary {
-        Vocabulary { snapshot: self.documents.snapshot(), expiry_cutoff_ms: self.expiry_cutoff_ms }
+    /// Returns the documents that are visible now and pass `keys`. The index keeps them readable while the
+    /// result exists.
+    pub fn vocabulary(&self, keys: Option<KeyFilter>) -> Vocabulary {
+        Vocabulary { snapshot: self.documents.snapshot(), expiry_cutoff_ms: self.expiry_cutoff_ms, keys }
     }
 
     fn is_in_vocabulary(&self, id: u32, vocabulary: &Vocabulary) -> bool {
         vocabulary.snapshot.live.contains(id)
             && self.documents.expire_ms(DocId(id)).is_none_or(|at_ms| at_ms > vocabulary.expiry_cutoff_ms)
+            && vocabulary.keys.as_ref().is_none_or(|accepts| accepts(self.key(DocId(id))))
+    }
+
+    /// Returns the number of documents in `vocabulary`. A key filter takes a visit to each.
+    pub(crate) fn vocabulary_len(&self, vocabulary: &Vocabulary) -> u64 {
+        let live = &vocabulary.snapshot.live;
+        match vocabulary.keys {
+            None => live.len(),
+            Some(_) => live.range(0..).filter(|id| self.is_in_vocabulary(*id, vocabulary)).count() as u64,
+        }
     }
 
     /// Returns the live document with the lowest ID above `after`.

@@ -43,7 +43,6 @@ fn cluster_grows_shrinks_and_rotates_as_written() {
     assert_output("Start from seeds", &start_from_seeds(machines));
 
     machines.run(1, step("Change users and options"));
-    machines.run(1, step("Read from replicas"));
     assert!(machines.reports(NODES[5], "CONFIG GET cluster-consistent-reads", "yes"));
 
     let mut application = Application::new(machines, &NODES);

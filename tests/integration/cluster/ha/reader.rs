@@ -96,6 +96,30 @@ fn every_node_acts_as_a_replica_with_current_data_and_drains_when_it_stops() {
 }
 
 #[test]
+fn reads_on_a_follower_keep_only_their_temporary_index_alive() {
+    let ports = [(); 3].map(|()| free_port());
+    let service = ServiceCluster::start_with(|index| vec!["--reader-port".into(), ports[index].to_string()]);
+    let (leader, mut writer) = (service.leader(&[0, 1, 2]), service.connect(0));
+    let port = ports[(leader + 1) % 3];
+    wait_until("the reader port", || ServerProcess::try_connect(port).is_some());
+    let mut reader = ServerProcess::try_connect(port).expect("the port stays open");
+    // Without the reads, the first index would expire before the second.
+    for name in ["read", "idle"] {
+        assert_eq!(
+            writer.line(&format!("FT.CREATE {name} PREFIX 1 {name}: TEMPORARY 3 SCHEMA t TEXT")),
+            ok()
+        );
+        writer.line(&format!("HSET {name}:1 t hello"));
+    }
+    wait_until("the expiry of the idle index", || {
+        assert_contains(&mut reader, "FT.SEARCH read hello", "read:1");
+        writer.line("EXISTS idle:1") == Reply::Int(0)
+    });
+    assert_eq!(writer.line("EXISTS read:1"), Reply::Int(1));
+    wait_until("the expiry after the last read", || writer.line("EXISTS read:1") == Reply::Int(0));
+}
+
+#[test]
 fn burst_of_messages_evicts_no_key_and_a_busy_follower_drops_the_excess() {
     let options = "--maxmemory 16mb --maxmemory-policy allkeys-lru --enable-debug-command yes --cluster-stuck-timeout 0";
     let service = ServiceCluster::start_with(|_| options.split(' ').map(str::to_owned).collect());

@@ -27,6 +27,9 @@ const QUERIES: &[&str] = &[
     "FT.AGGREGATE,idx,*=>[KNN 7 @v $v],FILTER,@n>1,GROUPBY,0,REDUCE,SUM,1,@n,PARAMS,2,v,aa!A,DIALECT,2",
     "FT.SEARCH,idx,@n:[oops",
     "FT.SEARCH,missing,*",
+    "FT.TAGVALS,idx,tag",
+    "FT.TAGVALS,idx,n",
+    "FT.SPELLCHECK,idx,wort only7 only99 word,DISTANCE,1",
 ];
 
 const HYBRID: &str = "FT.HYBRID,idx,SEARCH,word,SCORER,DISMAX,VSIM,@v,$v,KNN,2,K,3,\
@@ -56,6 +59,7 @@ fn fill(cluster: &Cluster) -> ServerProcess {
     for n in 0..DOCUMENTS {
         // The vectors are four printable bytes, and grow with `n`. No two documents have the same score.
         let (vector, body) = (format!("aa{}A", char::from(b'-' + n as u8)), "word ".repeat(n + 1));
+        let body = format!("{body}only{n}");
         let line = format!("HSET,{},n,{n},tag,t{},v,{vector},body,{body}", key(n), n % 4);
         assert!(clients.iter_mut().any(|client| query(client, &line) == Reply::Int(4)), "{line}");
         query(&mut standalone, &line);
@@ -134,7 +138,7 @@ fn every_node_queries_all_shards() {
     let [_, Reply::Int(cursor)] = first[..] else { panic!("{first:?}") };
     let Reply::Array(rest) = client.line(&format!("FT.CURSOR READ idx {cursor}")) else { panic!("a cursor") };
     assert!(matches!(&rest[..], [Reply::Array(rows), _] if rows.len() == 1 + DOCUMENTS - 50), "{rest:?}");
-    client.line("FT.TAGVALS idx tag").assert_error("not supported in a sharded cluster");
+    client.line("FT.PROFILE idx SEARCH QUERY *").assert_error("not supported in a sharded cluster");
     client.line("FT.CREATE other TEMPORARY 5 SCHEMA n NUMERIC").assert_error("not supported");
     let script = b"return redis.call('FT.SEARCH', 'idx', '*')";
     client.call(&[b"EVAL", script, b"0"]).assert_error("inside a transaction or script");
@@ -184,6 +188,53 @@ fn definitions_belong_to_the_whole_cluster() {
     }
     assert_eq!(cluster.run(0, "FT.SEARCH notes *"), none);
     assert_eq!(cluster.run(1, "FT.DICTDUMP words"), Reply::Array(vec![Reply::Text("alpha".into())]));
+}
+
+#[test]
+fn skipinitialscan_is_refused_except_in_an_import() {
+    let cluster = start_cluster(1, 1);
+    let create = "FT.CREATE late SKIPINITIALSCAN SCHEMA n NUMERIC";
+    cluster.run(0, create).assert_error("SKIPINITIALSCAN is not supported");
+    for line in ["CONFIG SET import-mode yes", create, "CONFIG SET import-mode no"] {
+        cluster.run_ok(0, line);
+    }
+    cluster.run_ok(0, "FT._CREATEIFNX late SKIPINITIALSCAN SCHEMA n NUMERIC");
+    cluster.run_ok(0, "FT.ALTER late SCHEMA ADD t TAG");
+    cluster.run_ok(0, "FT.CREATE other PREFIX 1 SKIPINITIALSCAN SCHEMA n NUMERIC");
+}
+
+#[test]
+fn create_replaces_only_an_index_that_all_shards_have_flushed() {
+    let cluster = start_cluster(2, 3);
+    let exists = |node, line: &str| cluster.run(node, line).assert_error("Index already exists");
+    let flush = |node| cluster.run_ok(node, "FLUSHALL");
+    let lines = ["FT.CREATE a SCHEMA old TAG", "FT.CREATE b SCHEMA old TAG"];
+    for line in lines {
+        cluster.run_ok(0, line);
+    }
+    flush(0);
+    for node in 0..3 {
+        exists(node, lines[0]);
+    }
+    flush(1);
+    cluster.run(0, "FT.CREATE a SCHEMA new NOTYPE").assert_error("Invalid field type");
+    assert_eq!(cluster.run(0, "FT.TAGVALS a old"), Reply::Array(Vec::new()));
+
+    // Both changes succeed, whichever comes first, and an equal definition also ends the flushed state.
+    let mut clients = [1, 2].map(|node| cluster.nodes[node].connect());
+    clients[0].send(&[b"FT.CREATE", b"a", b"SCHEMA", b"new", b"TAG"]);
+    clients[1].send(&[b"FT.CREATE", b"b", b"SCHEMA", b"old", b"TAG"]);
+    for (client, line) in clients.iter_mut().zip(lines) {
+        assert_eq!(client.read(), Some(Reply::Text("OK".into())));
+        exists(0, line);
+    }
+    cluster.run(0, "FT.TAGVALS a old").assert_error("No such field");
+
+    flush(0);
+    flush(1);
+    assert_eq!(cluster.run(0, "HSET bar new red"), Reply::Int(1));
+    exists(1, lines[0]);
+    assert_eq!(cluster.run(1, "FT.TAGVALS a new"), Reply::Array(vec![Reply::Text("red".into())]));
 }
 
 #[test]

@@ -2,16 +2,21 @@
 
 use crate::search::options::QueryOptions;
 use crate::search::{OldError, READS_INDEX, UNKNOWN_INDEX, find_index, prepare_index};
+use aikv_config::ClusterVersion;
 use aikv_db::command::args::is_keyword;
+use aikv_db::command::cluster_scope::{ClusterScope, Distributed, INVALID_PART};
 use aikv_db::command::error::{CmdError, CmdResult};
 use aikv_db::command::spec::Spec;
 use aikv_db::command::task::{self, Progress, Task};
-use aikv_db::command::{Ctx, DataFn};
+use aikv_db::command::{Ctx, DataFn, Outcome};
+use aikv_db::resp::byte_list::{decode_list, encode_list};
 use aikv_db::resp::{Proto, Reply};
 use aikv_db::search::{IndexId, Readiness};
 use aikv_search::args::{Arguments, parse_count, quoted};
 use aikv_search::query::Query;
 use aikv_search::spelling::{Dictionaries, Misspelling, SpellCheck, SpellCheckOptions};
+use bytes::Bytes;
+use std::collections::BTreeMap;
 
 pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[(
     Spec {
@@ -21,9 +26,14 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[(
         summary: "Returns corrections for the misspelled words of a query.",
         complexity: "O(N) for each misspelled word, where N is the number of distinct words in the index",
         usage: "index query [DISTANCE distance] [TERMS <INCLUDE | EXCLUDE> dictionary] [DIALECT dialect]",
+        cluster_scope: ClusterScope::Shards(&Distributed {
+            part: |ctx| spellcheck(ctx, write_part),
+            merge,
+            since: ClusterVersion::V6,
+        }),
         ..READS_INDEX
     },
-    spellcheck,
+    |ctx| spellcheck(ctx, write_reply),
 )];
 
 const MAX_DISTANCE: usize = 4;
@@ -33,9 +43,13 @@ const BAD_DISTANCE: CmdError =
 const NO_TERMS: CmdError = CmdError::new("TERM arg is given but no TERM params comes after");
 const BAD_TERMS: CmdError = CmdError::new("bad format, exclude/include operation was not given");
 
-fn spellcheck(ctx: &mut Ctx<'_>) -> CmdResult {
+/// Writes the misspellings, given the number of documents.
+type Writer = fn(&mut Reply, &[Misspelling], u64);
+
+fn spellcheck(ctx: &mut Ctx<'_>, write: Writer) -> CmdResult {
     let id = find_index(ctx, ctx.args.get(1), OldError::Other)?;
-    let mut options = SpellCheckOptions { distance: 1, include: Vec::new(), exclude: Vec::new() };
+    let key_filter = ctx.key_filter.cloned();
+    let mut options = SpellCheckOptions { distance: 1, include: Vec::new(), exclude: Vec::new(), key_filter };
     let mut query_options = QueryOptions::for_query(ctx.args.get(2));
     let args: Vec<_> = ctx.args.skip(3).iter().collect();
     let mut cursor = Arguments::new(&args);
@@ -52,7 +66,7 @@ fn spellcheck(ctx: &mut Ctx<'_>) -> CmdResult {
     }
     let index = ctx.search.get(id).ok_or(UNKNOWN_INDEX)?.index();
     let query = query_options.parse_query(ctx.args.get(2), index, ctx.config)?;
-    task::continue_with(SpellCheckTask { id, query, options, check: None })
+    task::continue_with(SpellCheckTask { id, query, options, check: None, write })
 }
 
 fn parse_terms(
@@ -79,6 +93,7 @@ struct SpellCheckTask {
     options: SpellCheckOptions,
     /// `None` until the index has scanned the existing keys.
     check: Option<SpellCheck>,
+    write: Writer,
 }
 
 impl Task for SpellCheckTask {
@@ -92,22 +107,70 @@ impl Task for SpellCheckTask {
         let check = self.check.get_or_insert_with(start);
         let progress = check.step(index, dictionaries, &ctx.search.work());
         if progress == Progress::Done {
-            match ctx.reply.proto {
-                Proto::Resp2 => write_resp2(ctx.reply, check.misspellings()),
-                Proto::Resp3 => write_resp3(ctx.reply, check.misspellings()),
-            }
+            (self.write)(ctx.reply, check.misspellings(), check.document_count(index));
         }
         Ok(progress)
     }
 }
 
-fn write_resp2(reply: &mut Reply, misspellings: &[Misspelling]) {
+/// A shard's part is a list of its number of documents and its misspellings. Each of those is a list of the
+/// position, the word, and each correction with its number of documents.
+fn write_part(reply: &mut Reply, misspellings: &[Misspelling], documents: u64) {
+    reply.raw(&encode_list([documents.to_le_bytes()]));
+    for Misspelling { position, word, document_counts } in misspellings {
+        let mut row = encode_list([&(*position as u64).to_le_bytes()[..], word]);
+        for (correction, count) in document_counts {
+            row.extend(encode_list([correction.as_slice(), &count.to_le_bytes()]));
+        }
+        reply.raw(&encode_list([row]));
+    }
+}
+
+fn merge(ctx: &mut Ctx<'_>, parts: &[Bytes]) -> CmdResult {
+    let (misspellings, documents) = combine_parts(parts).ok_or(INVALID_PART)?;
+    write_reply(ctx.reply, &misspellings, documents);
+    Ok(Outcome::Done)
+}
+
+/// Returns the words that no shard has, and the number of documents. Returns `None` for a malformed part.
+fn combine_parts(parts: &[Bytes]) -> Option<(Vec<Misspelling>, u64)> {
+    let number = |bytes: &[u8]| bytes.try_into().ok().map(u64::from_le_bytes);
+    // Each misspelling has the number of parts that list it.
+    let (mut by_position, mut documents) = (BTreeMap::<usize, (Misspelling, usize)>::new(), 0);
+    for part in parts {
+        let items = decode_list(part)?;
+        let (count, rows) = items.split_first()?;
+        documents += number(count)?;
+        for row in rows {
+            let row = decode_list(row)?;
+            let ([position, word], corrections) = row.split_first_chunk()?;
+            let position = number(position)? as usize;
+            let new = Misspelling { position, word: word.to_vec(), document_counts: BTreeMap::new() };
+            let (misspelling, listed) = by_position.entry(position).or_insert((new, 0));
+            *listed += 1;
+            for [correction, count] in corrections.as_chunks().0 {
+                *misspelling.document_counts.entry(correction.to_vec()).or_default() += number(count)?;
+            }
+        }
+    }
+    let in_all_parts = by_position.into_values().filter(|(_, listed)| *listed == parts.len());
+    Some((in_all_parts.map(|(misspelling, _)| misspelling).collect(), documents))
+}
+
+fn write_reply(reply: &mut Reply, misspellings: &[Misspelling], documents: u64) {
+    match reply.proto {
+        Proto::Resp2 => write_resp2(reply, misspellings, documents),
+        Proto::Resp3 => write_resp3(reply, misspellings, documents),
+    }
+}
+
+fn write_resp2(reply: &mut Reply, misspellings: &[Misspelling], documents: u64) {
     reply.array(misspellings.len());
     for misspelling in misspellings {
         reply.array(3);
         reply.simple("TERM");
-        reply.bulk(misspelling.word());
-        let corrections = misspelling.corrections();
+        reply.bulk(&misspelling.word);
+        let corrections = misspelling.corrections(documents);
         reply.array(corrections.len());
         for correction in corrections {
             reply.array(2);
@@ -117,13 +180,13 @@ fn write_resp2(reply: &mut Reply, misspellings: &[Misspelling]) {
     }
 }
 
-fn write_resp3(reply: &mut Reply, misspellings: &[Misspelling]) {
+fn write_resp3(reply: &mut Reply, misspellings: &[Misspelling], documents: u64) {
     reply.map(1);
     reply.simple("results");
     reply.map(misspellings.len());
     for misspelling in misspellings {
-        reply.bulk(misspelling.word());
-        let corrections = misspelling.corrections();
+        reply.bulk(&misspelling.word);
+        let corrections = misspelling.corrections(documents);
         reply.array(corrections.len());
         for correction in corrections {
             reply.map(1);

@@ -1,19 +1,23 @@
 //! The commands for the vocabulary of an index: FT.TAGVALS, FT.SYNUPDATE and FT.SYNDUMP.
 
+use crate::search::merge::merge_rows;
 use crate::search::rows::EncodedRows;
 use crate::search::{
     OldError, READ_ACL, READS_INDEX, UNKNOWN_INDEX, WRITES_INDEX, find_index, index_entry, prepare_index,
 };
+use aikv_config::ClusterVersion;
 use aikv_db::budget::{BYTES_PER_STEP, Estimate};
-use aikv_db::command::cluster_scope::ClusterScope;
+use aikv_db::command::cluster_scope::{ClusterScope, Distributed};
 use aikv_db::command::error::{CmdError, CmdResult};
 use aikv_db::command::spec::{Acl, Flags, Spec};
 use aikv_db::command::task::{self, Progress, Task};
 use aikv_db::command::{Ctx, DataFn, Outcome};
+use aikv_db::resp::byte_list::{encode_list, take_item};
 use aikv_db::search::{IndexId, Readiness};
 use aikv_search::args::Arguments;
 use aikv_search::index::Vocabulary;
 use aikv_search::schema::{FieldId, FieldKind};
+use bytes::Bytes;
 
 /// Each word stores the ID of its synonym group. This leaves room to save and to dump those IDs too.
 const COPIES_OF_A_GROUP_ID: usize = 4;
@@ -27,9 +31,14 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
             summary: "Returns the distinct values of a tag field.",
             complexity: "O(N) where N is the number of distinct values",
             usage: "index field",
+            cluster_scope: ClusterScope::Shards(&Distributed {
+                part: |ctx| tagvals(ctx, Recipient::Coordinator),
+                merge: merge_tags,
+                since: ClusterVersion::V6,
+            }),
             ..READS_INDEX
         },
-        tagvals,
+        |ctx| tagvals(ctx, Recipient::Client),
     ),
     (
         Spec {
@@ -59,19 +68,35 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
     ),
 ];
 
-fn tagvals(ctx: &mut Ctx<'_>) -> CmdResult {
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Recipient {
+    Client,
+    /// Gets the tags of one shard as a list of byte strings.
+    Coordinator,
+}
+
+fn tagvals(ctx: &mut Ctx<'_>, recipient: Recipient) -> CmdResult {
     let id = find_index(ctx, ctx.args.get(1), OldError::Other)?;
     let schema = ctx.search.get(id).ok_or(UNKNOWN_INDEX)?.schema();
     let field = schema.field_id(ctx.args.get(2)).ok_or(CmdError::new("SEARCH_ATTR_BAD No such field"))?;
     if !matches!(schema.field(field).kind, FieldKind::Tag(_)) {
         return Err(CmdError::new("SEARCH_ATTR_BAD Not a tag field"));
     }
-    task::continue_with(TagValues {
-        id,
-        field,
-        vocabulary: None,
-        from: Vec::new(),
-        rows: EncodedRows::new(ctx),
+    let rows = EncodedRows::new(ctx);
+    task::continue_with(TagValues { id, field, vocabulary: None, from: Vec::new(), rows, recipient })
+}
+
+fn merge_tags(_: &mut Ctx<'_>, parts: &[Bytes]) -> CmdResult {
+    let decode = |rest: &mut &[u8]| take_item(rest).map(<[u8]>::to_vec);
+    merge_rows(parts.to_vec(), decode, |ctx, mut tags| {
+        // Each part is sorted, and the stable sort only merges such runs.
+        tags.sort();
+        tags.dedup();
+        ctx.reply.set(tags.len());
+        for tag in &tags {
+            ctx.reply.bulk(tag);
+        }
+        Ok(Outcome::Done)
     })
 }
 
@@ -84,6 +109,7 @@ struct TagValues {
     /// The next tag to list.
     from: Vec<u8>,
     rows: EncodedRows,
+    recipient: Recipient,
 }
 
 impl Task for TagValues {
@@ -93,15 +119,20 @@ impl Task for TagValues {
         }
         let index = ctx.search.get(self.id).ok_or(UNKNOWN_INDEX)?.index();
         let (from, work) = (std::mem::take(&mut self.from), ctx.search.work());
-        let vocabulary = self.vocabulary.get_or_insert_with(|| index.vocabulary());
+        let vocabulary = self.vocabulary.get_or_insert_with(|| index.vocabulary(ctx.key_filter.cloned()));
         for value in index.tag_values(self.field, &from, vocabulary) {
             if work.is_exhausted() {
                 self.from = value.to_vec();
                 return Ok(Progress::Pending);
             }
-            self.rows.push(ctx.budget, &work, |reply| reply.bulk(value))?;
+            self.rows.push(ctx.budget, &work, |reply| match self.recipient {
+                Recipient::Client => reply.bulk(value),
+                Recipient::Coordinator => reply.raw(&encode_list([value])),
+            })?;
         }
-        ctx.reply.set(self.rows.len());
+        if self.recipient == Recipient::Client {
+            ctx.reply.set(self.rows.len());
+        }
         self.rows.write(ctx.reply);
         Ok(Progress::Done)
     }

@@ -197,5 +197,5 @@ fn merge<S: Syntax>(ctx: &mut Ctx<'_>, parts: &[Bytes]) -> CmdResult {
 }
 
 pub(super) const fn scope<S: Syntax>() -> ClusterScope {
-    ClusterScope::Shards(const { &Distributed { part: part::<S>, merge: merge::<S> } })
+    ClusterScope::Shards(const { &Distributed::new(part::<S>, merge::<S>) })
 }

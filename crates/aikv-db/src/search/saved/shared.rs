@@ -12,6 +12,11 @@ const INDEX_PREFIX: &[u8] = b"index:";
 const DICTIONARY_PREFIX: &[u8] = b"dictionary:";
 
 impl SavedCatalog {
+    /// Returns the name of the entry that holds an index with its aliases and synonyms.
+    pub fn index_entry_name(index: &[u8]) -> Vec<u8> {
+        [INDEX_PREFIX, index].concat()
+    }
+
     /// Returns the name and the contents of each entry.
     pub fn to_entries(&self) -> impl Iterator<Item = (Vec<u8>, Vec<u8>)> {
         let entry = |prefix: &[u8], name: &[u8], contents| ([prefix, name].concat(), contents);

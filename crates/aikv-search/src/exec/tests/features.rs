@@ -82,7 +82,7 @@ fn words_expand_to_stems_sounds_and_synonyms() {
         [0, 1].map(|field| db.index.term_document_count(
             b"boy",
             Some(&[FieldId(field)]),
-            &db.index.vocabulary(),
+            &db.index.vocabulary(None),
             &Budget::unlimited()
         )),
         [1, 0]
