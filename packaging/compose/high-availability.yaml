@@ -29,10 +29,11 @@ x-node: &node
     # Disk space for undoing mistakes, such as HISTORY_MAX_SIZE=10gb in .env. See docs/guides/undo.md.
     AIKV_HISTORY_MAX_SIZE: ${HISTORY_MAX_SIZE:-1gb}
     AIKV_REQUIREPASS_FILE: /run/secrets/password
+    AIKV_SECOND_PASSWORD_FILE: /run/secrets/second-password
     AIKV_METRICS_PASSWORD_FILE: /run/secrets/metrics-password
     # For commands such as `aikv status` in this container.
     REDISCLI_AUTH_FILE: /run/secrets/password
-  secrets: [cluster-secret, password, metrics-password]
+  secrets: [cluster-secret, password, second-password, metrics-password]
   networks:
     default:
       aliases: [aikv]
@@ -91,6 +92,9 @@ secrets:
     file: secrets/cluster-secret
   password:
     file: secrets/password
+  # Differs from the password only during a rotation. See docs/guides/containers.md.
+  second-password:
+    file: ${SECOND_PASSWORD_FILE:-secrets/password}
   metrics-password:
     file: secrets/metrics-password
 

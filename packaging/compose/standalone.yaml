@@ -19,10 +19,11 @@ services:
       # Disk space for undoing mistakes, such as HISTORY_MAX_SIZE=10gb in .env. See docs/guides/undo.md.
       AIKV_HISTORY_MAX_SIZE: ${HISTORY_MAX_SIZE:-1gb}
       AIKV_REQUIREPASS_FILE: /run/secrets/password
+      AIKV_SECOND_PASSWORD_FILE: /run/secrets/second-password
       AIKV_METRICS_PASSWORD_FILE: /run/secrets/metrics-password
       # For commands such as `aikv status` in this container.
       REDISCLI_AUTH_FILE: /run/secrets/password
-    secrets: [password, metrics-password]
+    secrets: [password, second-password, metrics-password]
     ports: ["${PUBLISH_ON:-127.0.0.1}:6379:6379", "${PUBLISH_ON:-127.0.0.1}:8379:8379"]
     volumes: ["data:/data"]
 
@@ -51,6 +52,9 @@ services:
 secrets:
   password:
     file: secrets/password
+  # Differs from the password only during a rotation. See docs/guides/containers.md.
+  second-password:
+    file: ${SECOND_PASSWORD_FILE:-secrets/password}
   metrics-password:
     file: secrets/metrics-password
 

@@ -5,9 +5,22 @@ OLD_IMAGE selects the image that the rolling upgrade starts from. The default is
 
 import itertools
 import os
+import re
 import threading
 
-from harness import IMAGE, NODE_PORTS, Client, ComposeTest, ErrorReply, docker, wait_until
+from harness import (
+    HOST,
+    IMAGE,
+    NODE_PORTS,
+    ROOT,
+    Client,
+    ComposeTest,
+    ErrorReply,
+    compose_command,
+    docker,
+    run,
+    wait_until,
+)
 
 
 class Writer(threading.Thread):
@@ -131,6 +144,27 @@ class Failover(ComposeTest):
         self.occupy_addresses(1)
         self.up()
         self.assert_no_write_is_lost()
+
+    def test_password_is_rotated_as_the_guide_says(self):
+        self.start_cluster()
+        guide = (ROOT / "docs/guides/containers.md").read_text()
+        section = guide.split("### Rotate the password")[1].split("\n#")[0]
+        section = section.replace("docker compose", " ".join(compose_command()))
+        add, remove = re.findall("```sh\n(.*?)```", section, re.DOTALL)
+        project = {"COMPOSE_PROJECT_NAME": self.project, "COMPOSE_FILE": ":".join(self.files)}
+        shell = {"cwd": self.directory, "env": {**os.environ, **project, "PUBLISH_ON": HOST}}
+        self.assertIn("second-password", self.container("aikv-1").cli("CONFIG SET requirepass other"))
+
+        run("sh", "-c", add, **shell)
+        self.wait_for_writes()
+        old, self.password = self.password, (self.directory / "secrets/second-password").read_text().strip()
+        for writer in self.writers:
+            writer.password = self.password
+        run("sh", "-c", remove, **shell)
+        self.assert_no_write_is_lost()
+        for port in NODE_PORTS.values():
+            with Client(port) as client:
+                self.assertRaisesRegex(ErrorReply, "WRONGPASS", client, f"AUTH {old}")
 
     def test_rolling_upgrade(self):
         self.start_cluster(os.environ.get("OLD_IMAGE", IMAGE))

@@ -272,8 +272,8 @@ impl Config {
     }
 
     /// Returns true if `requirepass` comes from the environment. That password overrides the passwords that
-    /// files declare for the default user, and those that were replicated before the start. CONFIG REWRITE
-    /// never saves it, not even as a hash.
+    /// files declare for the default user, and those that a cluster has stored. CONFIG REWRITE never saves
+    /// it, not even as a hash.
     pub fn has_external_password(&self) -> bool {
         super::lookup(b"requirepass").is_some_and(|option| self.is_external(option))
     }

@@ -668,9 +668,8 @@ mod tests {
         assert_eq!(one.renamed_commands, [("FLUSHALL".to_owned(), String::new())]);
         (one.config_file, other.config_file) = (None, None);
         (other.start_dir, other.sources) = (one.start_dir.clone(), one.sources.clone());
-        (other.defaults, other.appendfsync) = (one.defaults, one.appendfsync);
-        other.hide_user_data_from_log = one.hide_user_data_from_log;
-        other.search_on_timeout = one.search_on_timeout;
+        other.defaults = one.defaults;
+        other.apply_defaults(|name| name == "storage-engine");
         assert_eq!(one, other);
     }
 

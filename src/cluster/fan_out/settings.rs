@@ -22,12 +22,16 @@ use aikv_cluster::topology::{Topology, TopologyChange, TopologyError};
 use aikv_db::client_id::ClientId;
 use aikv_db::command::CmdError;
 use aikv_db::resp::{Args, Reply};
+use aikv_sys::clock::MonoMs;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 /// How long a change of options waits for a silent node. Frameworks set options at their start, and give up
 /// after two seconds. A change of users waits longer, because it may revoke an access.
 const OPTIONS_SILENCE_TIMEOUT_MS: u64 = 750;
+
+/// How long requests wait for a node that has just started to learn its cluster's users.
+const USERS_WAIT_MS: u64 = 2_000;
 
 /// How to change one node while the cluster has no quorum.
 const EMERGENCY_STEPS: &str = "To change only this node, first run CONFIG SET cluster-wide-settings no \
@@ -59,8 +63,9 @@ pub(crate) struct Draft {
     pub command_digest: String,
     /// `None` unsets the option.
     pub options: BTreeMap<&'static str, Option<Vec<u8>>>,
-    /// The new `requirepass`, by which this node admits other nodes.
-    pub requirepass: Option<Vec<u8>>,
+    /// The options that only this node sets, after the commit: those of one node, and `requirepass`, by which
+    /// it admits other nodes.
+    pub own_options: Vec<(&'static str, Vec<u8>)>,
     /// The reply of ACL DELUSER. `None` stands for OK.
     pub deleted_count: Option<usize>,
 }
@@ -124,11 +129,27 @@ pub(crate) struct SettingsState {
     /// Until this is set, the node keeps the settings with which it has started, because the replay of the
     /// metadata log passes through older ones.
     is_following: bool,
+    /// When a request first found that this node does not know its users, in either cluster mode.
+    users_awaited_since: Option<MonoMs>,
 }
 
 impl ClusterState {
     pub(crate) fn on_topology_caught_up(&mut self) {
         self.settings.is_caught_up = true;
+    }
+
+    pub(crate) fn has_caught_up_with_settings(&self) -> bool {
+        self.settings.is_caught_up
+    }
+
+    /// Returns true for [`USERS_WAIT_MS`] from the first call. An HA node outside the shard that holds the
+    /// data has no users to wait for.
+    pub(crate) fn should_wait_for_users(&mut self, now: MonoMs) -> bool {
+        if self.settings.is_caught_up && !self.is_in_data_shard() {
+            return false;
+        }
+        let since = *self.settings.users_awaited_since.get_or_insert(now);
+        now < since.plus_ms(self.raft_status.timing().scale(USERS_WAIT_MS))
     }
 
     pub(crate) fn is_following_settings(&self) -> bool {
@@ -263,7 +284,7 @@ impl Cluster {
         draft.write_reply(&mut reply);
         let audience = Audience::Settings(self.expect_node().topology().settings.revision());
         let gather = self.start_gather(ctx, call, Continuation::Reply(audience, reply.take()));
-        if !draft.options.is_empty() && draft.users.records.is_empty() && draft.requirepass.is_none() {
+        if !draft.options.is_empty() && draft.users.records.is_empty() {
             gather.set_silence_timeout(OPTIONS_SILENCE_TIMEOUT_MS);
         }
     }

@@ -100,7 +100,6 @@ impl Server {
 
     /// Disconnects the clients that this node can no longer serve or reach. Called once per second.
     pub(crate) fn service_cron(&mut self) {
-        self.with_users(|users| users.update_stored_users());
         let Some(node) = self.cluster.node_mut().filter(|_| self.config.is_ha_mode()) else { return };
         node.send_message_position();
         let health = node.raft_status.health();

@@ -128,8 +128,12 @@ impl Server {
     }
 
     fn on_topology_caught_up(&mut self) {
+        let knew_users = self.knows_users();
         self.cluster.expect_node().on_topology_caught_up();
         self.follow_settings();
+        if !knew_users {
+            self.waits().resume_postponed_clients();
+        }
     }
 
     fn on_proposal_result(&mut self, proposal_id: ProposalId, result: &Result<(), TopologyError>) {

@@ -6,8 +6,8 @@
 //!
 //! A node accepts clients on its node port before it has loaded its snapshot and applied its log. The
 //! node therefore stores a copy of the replicated users in its directory. After a restart, the node uses that
-//! copy until it has caught up with the log. The copy also has the digests by which the node notices that an
-//! edit of its files loses to an override.
+//! copy until it has caught up with the log, and `exec::unknown_users` limits what its clients may do. The
+//! copy also has the digests by which the node notices that an edit of its files loses to an override.
 //!
 //! A sharded cluster takes its replicated users from the topology instead; see `shared_settings`. The rest of
 //! this file serves both modes.
@@ -17,8 +17,10 @@ use crate::server::users::{UserAdmin, read_acl_file, read_file_user};
 use aikv_clients::acl::{
     Acl, CommandCounts, DEFAULT_USER, ReplicatedUsers, StoredUsers, User, UserChange, UserRecord, Users,
 };
+use aikv_clients::client::info::quoted_name;
 use aikv_clients::client::{Client, CloseMode};
 use aikv_cluster::node_file::USERS_FILE;
+use aikv_config::ClusterVersion;
 use aikv_db::client_id::ClientIndex;
 use aikv_db::resp::OwnedArgs;
 use aikv_sys::{file, log};
@@ -134,6 +136,13 @@ impl UserAdmin<'_> {
         let is_affected = |name: &&Vec<u8>| *name == DEFAULT_USER || old.get(*name) != new.get(*name);
         for name in BTreeSet::from_iter(old.keys().chain(new.keys()).filter(is_affected)) {
             self.follow_record(name);
+        }
+    }
+
+    /// From cluster version 6 on, a password from the environment wins over every replicated one.
+    pub(super) fn follow_cluster_version(&mut self) {
+        if self.acl.set_has_old_nodes(self.cluster.version() < ClusterVersion::V6) {
+            self.follow_record(DEFAULT_USER);
         }
     }
 
@@ -253,6 +262,7 @@ impl UserAdmin<'_> {
         let path = node.dir().join(USERS_FILE);
         if matches!(self.acl.stored, StoredUsers::Recovering(_)) {
             self.change_records(Acl::on_caught_up);
+            self.effects.refresh_derived_state();
         }
         self.follow_loads();
         let lines = [self.acl.update_stored_copy(), self.cluster.options_mut().update_stored_copy()];
@@ -272,14 +282,18 @@ fn store_copy(path: &Path, text: &str) {
     }
 }
 
+/// Lists users in a message.
+pub(crate) fn quote_names(names: &[Vec<u8>]) -> String {
+    Vec::from_iter(names.iter().take(MAX_LOGGED_NAMES).map(|name| quoted_name(name))).join(", ")
+}
+
 fn log_overridden_users(acl: &Acl) {
-    let names = acl.names_that_differ_from_files().take(MAX_LOGGED_NAMES);
-    let names = Vec::from_iter(names.map(|name| format!("'{}'", name.escape_ascii())));
+    let names = acl.names_that_resist_load(acl.file_users());
     if !names.is_empty() {
         log::warn!(
             "ACL LOAD has left these users as they are, because cluster-wide commands override the file: {}. \
              To return a user to the file, run ACL UNSET",
-            names.join(", ")
+            quote_names(&names)
         );
     }
 }

@@ -6,11 +6,13 @@ use super::settings::put_into_effect;
 use crate::cluster::fan_out::coordinator::ClusterCall;
 use crate::cluster::fan_out::settings::{Decision, Draft, Drafter};
 use crate::cluster::options::OptionValues;
+use crate::server::commands::config::set_options;
 use crate::server::{Server, ServerCtx};
 use aikv_clients::acl::{CommandCounts, ReplicatedUsers, UserRecord};
 use aikv_clients::client::{BlockReason, Client};
 use aikv_cluster::topology::TopologyError;
 use aikv_cluster::topology::settings::SharedSettings;
+use aikv_config::{ApplyHook, ConfigCaller};
 use aikv_db::client_id::ClientId;
 use aikv_db::command::Outcome;
 use aikv_db::command::error::{CmdError, CmdResult};
@@ -81,13 +83,14 @@ fn replicated_users(settings: &SharedSettings) -> ReplicatedUsers {
 }
 
 impl Server {
-    /// Puts the changed users and options of the topology into effect. Does nothing in HA mode.
+    /// Puts the changed users and options of the topology into effect. In HA mode, the topology decides only
+    /// the cluster version, and whether this node's shard is the one that has the users.
     pub(super) fn follow_settings(&mut self) {
-        if self.config.is_ha_mode() {
-            return;
-        }
+        self.with_users(|admin| admin.follow_cluster_version());
         let node = self.cluster.expect_node();
-        if let Some(previous) = node.take_settings_update() {
+        if !self.config.is_ha_mode()
+            && let Some(previous) = node.take_settings_update()
+        {
             let topology = Arc::clone(node.topology());
             let (old, new) = (&previous.settings, &topology.settings);
             if previous.nodes.len() == 1 && topology.nodes.len() > 1 {
@@ -118,16 +121,33 @@ impl Server {
         match decision {
             Decision::Failed(client_id, error) => self.reply_to_settings_change(client_id, Err(error)),
             Decision::Committed(call, draft) => {
-                self.with_cluster(|cluster, ctx| cluster.confirm_settings(ctx, call, &draft));
+                match self.set_own_options(&draft) {
+                    Ok(()) => self.with_cluster(|cluster, ctx| cluster.confirm_settings(ctx, call, &draft)),
+                    Err(error) => self.reply_to_settings_change(call.client_id, Err(error)),
+                }
                 self.apply_local_effect(*draft);
             }
         }
     }
 
-    fn apply_local_effect(&mut self, draft: Draft) {
-        if let Some(password) = draft.requirepass {
-            self.config.set(&[(b"requirepass", &password)]).expect("the draft has checked the password");
+    /// The command has checked the caller and the values, but a step such as opening a port can still fail.
+    fn set_own_options(&mut self, draft: &Draft) -> Result<(), CmdError> {
+        if draft.own_options.is_empty() {
+            return Ok(());
         }
+        let pairs =
+            Vec::from_iter(draft.own_options.iter().map(|(name, value)| (name.as_bytes(), &value[..])));
+        let hooks =
+            set_options(self, &pairs, ConfigCaller { local: true, loading: false }).map_err(|error| {
+                CmdError::text(format!("ERR {error}. Only the cluster-wide options have been set"))
+            })?;
+        if hooks.iter().any(|hook| hook.apply == ApplyHook::ReplicatedAcl) {
+            self.with_users(|admin| admin.resume_following());
+        }
+        Ok(())
+    }
+
+    fn apply_local_effect(&mut self, draft: Draft) {
         self.with_users(|admin| admin.apply_own_change(draft.users));
         let (replicated, names) = (self.cluster.options().replicated().clone(), draft.options.into_keys());
         let options = self.cluster.options_mut().update(replicated, &Vec::from_iter(names));

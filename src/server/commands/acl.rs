@@ -2,7 +2,7 @@
 
 use crate::cluster::ClusterCtx;
 use crate::cluster::fan_out::settings::{Draft, Drafter};
-use crate::server::cluster::replicated_acl::MAX_LOGGED_NAMES;
+use crate::server::cluster::replicated_acl::{MAX_LOGGED_NAMES, quote_names};
 use crate::server::exec::auth::{DenialDetail, denial_message};
 use crate::server::search::IndexAccess;
 use crate::server::users::{read_acl_file, read_file_user};
@@ -248,6 +248,21 @@ pub(super) fn check_local_change(
     )))
 }
 
+/// Checks that a cluster-wide command may give `user` its passwords.
+///
+/// # Errors
+/// Fails if the next restart would undo that.
+pub(super) fn check_new_passwords(acl: &aikv_clients::acl::Acl, user: &User) -> Result<(), CmdError> {
+    if !acl.contradicts_environment(user) {
+        return Ok(());
+    }
+    Err(CmdError::new(
+        "ERR The password of the user 'default' comes from the environment, so a restart would undo this \
+         change. To rotate it, restart each node with the new password as second-password, switch the \
+         clients, and then restart each node with only the new password",
+    ))
+}
+
 fn setuser(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let name = ctx.args.get(2);
     if has_spaces(name) {
@@ -280,7 +295,11 @@ fn draft_setuser(ctx: &ClusterCtx<'_>, settings: &SharedSettings, args: Args<'_>
             ctx.acl.apply_rules(name, base.as_ref(), &rules, all_channels).map_err(rules_error)?
         }
     };
-    ctx.acl.add_to_change(&mut draft.users, user, rules.iter().any(|rule| User::is_password_rule(rule)));
+    let sets_password = rules.iter().any(|rule| User::is_password_rule(rule));
+    if sets_password {
+        check_new_passwords(ctx.acl, &user)?;
+    }
+    ctx.acl.add_to_change(&mut draft.users, user, sets_password);
     Ok(draft)
 }
 
@@ -453,6 +472,9 @@ fn load(ctx: &mut ServerCtx<'_>) -> CmdResult {
         return ctx.change_cluster_settings(draft_load, &[]);
     }
     let users = read_acl_file(&ctx.server.acl, &ctx.server.config).map_err(load_error)?;
+    if !ctx.server.config.cluster_ignore_replicated_acl {
+        check_complete_load(&ctx.server.acl.names_that_resist_load(&users))?;
+    }
     ctx.log_change(&[]);
     ctx.server.with_users(|admin| {
         admin.load_file_users(users);
@@ -467,9 +489,25 @@ fn load_error(error: String) -> CmdError {
     CmdError::text(format!("ERR {error}"))
 }
 
+/// Fails if a load would leave the users `names` different from the file.
+fn check_complete_load(names: &[Vec<u8>]) -> Result<(), CmdError> {
+    if names.is_empty() {
+        return Ok(());
+    }
+    Err(CmdError::text(format!(
+        "ERR Nothing was loaded, because cluster-wide commands have made these users differ from the file: \
+         {}. To return a user to the file, run ACL UNSET. To keep it, make the file agree with ACL LIST",
+        quote_names(names)
+    )))
+}
+
 fn draft_load(ctx: &ClusterCtx<'_>, _: &SharedSettings, _: Args<'_>) -> Result<Draft, CmdError> {
     let users = read_acl_file(ctx.acl, ctx.config).map_err(load_error)?;
-    Ok(Draft { users: ctx.acl.change_for_load(users), ..Draft::default() })
+    let mut names = ctx.acl.names_that_resist_load(&users);
+    let change = ctx.acl.change_for_load(users);
+    names.retain(|name| !change.records.contains_key(name));
+    check_complete_load(&names)?;
+    Ok(Draft { users: change, ..Draft::default() })
 }
 
 fn save(ctx: &mut ServerCtx<'_>) -> CmdResult {

@@ -18,7 +18,7 @@ use aikv_sys::util::glob;
 const UNORDERED: &[&str] = &["nondeterministic_output_order"];
 const LOOKUP: &str = "O(N) where N is the number of commands to look up";
 const BASE_SPEC: Spec = Spec {
-    flags: Flags::LOADING.with(Flags::STALE),
+    flags: Flags::LOADING.with(Flags::STALE).with(Flags::WITHOUT_USERS),
     acl: Acl::CONNECTION,
     group: "server",
     since: "2.8.13",

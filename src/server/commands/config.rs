@@ -1,6 +1,6 @@
 //! CONFIG GET, SET, UNSET, REWRITE and RESETSTAT, and the hooks that put changed options into effect.
 
-use super::acl::check_local_change;
+use super::acl::{check_local_change, check_new_passwords};
 use crate::cluster::ClusterCtx;
 use crate::cluster::fan_out::settings::Draft;
 use crate::cluster::state::ClusterState;
@@ -69,7 +69,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
             name: "config|set",
             scope: Some(Scope::Cluster),
             arity: -4,
-            flags: ADMIN.with(Flags::SENSITIVE_OPTIONS),
+            flags: ADMIN.with(Flags::SENSITIVE_OPTIONS).with(Flags::WITHOUT_USERS),
             group: "server",
             since: "2.0.0",
             summary: "Sets configuration parameters atomically at runtime.",
@@ -182,17 +182,15 @@ fn config_set(ctx: &mut ServerCtx<'_>) -> CmdResult {
         return ctx.change_cluster_settings(draft_set, &names);
     }
     let password = pairs.iter().find(|(name, _)| is_keyword(name, REQUIREPASS));
-    if let Some(pair) = password.filter(|_| !ctx.client.conn.is_service()) {
-        check_local_password(ctx, *pair)?;
-    }
+    let change = password.map(|pair| plan_password(ctx, *pair)).transpose()?.flatten();
     let pending = set_options(ctx.server, &pairs, caller).map_err(|error| set_error(&error))?;
     ctx.log_change(&names);
     replicate_options(ctx, &options);
     let has_hook = |apply| pending.iter().any(|hook| hook.apply == apply);
     ctx.server.with_users(|users| {
         // The cluster's password may differ from this node's `requirepass`, so an unchanged value counts too.
-        if password.is_some() && ctx.client.conn.is_service() {
-            users.replicate_change(password_change(users.acl, users.config), ctx.client);
+        if let Some(change) = change {
+            users.replicate_change(change, ctx.client);
         } else if has_hook(ApplyHook::RequirePass) {
             users.apply_password(Some(ctx.client));
         }
@@ -205,22 +203,28 @@ fn config_set(ctx: &mut ServerCtx<'_>) -> CmdResult {
     Ok(Outcome::Done)
 }
 
-/// Checks that this node alone may set `requirepass`. As in Redis, setting the current value has no effect.
-fn check_local_password(ctx: &ServerCtx<'_>, pair: (&[u8], &[u8])) -> Result<(), CmdError> {
+/// Checks that the client may set `requirepass`, and returns the change to replicate, if any. As in Redis,
+/// setting the current value on one node has no effect.
+fn plan_password(ctx: &ServerCtx<'_>, pair: (&[u8], &[u8])) -> Result<Option<UserChange>, CmdError> {
     let (acl, mut config) = (&ctx.server.acl, ctx.server.config.clone());
     let is_changed = !config.set(&[pair]).map_err(|error| set_error(&error))?.pending.is_empty();
-    if !is_changed && acl.overriding_password(pair.1).is_none() {
-        return Ok(());
+    if ctx.client.conn.is_service() {
+        return password_change(acl, &config).map(Some);
     }
-    check_local_change(ctx, DEFAULT_USER, Some(&acl.default_with_password(&config)))
+    if is_changed || acl.overriding_password(pair.1).is_some() {
+        check_local_change(ctx, DEFAULT_USER, Some(&acl.default_with_password(&config)))?;
+    }
+    Ok(None)
 }
 
 /// Returns the cluster-wide change that gives the default user the `requirepass` of `config`.
-fn password_change(acl: &acl::Acl, config: &Config) -> UserChange {
+fn password_change(acl: &acl::Acl, config: &Config) -> Result<UserChange, CmdError> {
     let user = acl.user_to_change(DEFAULT_USER).expect("the default user always exists");
+    let user = acl.with_password(User::clone(&user), config);
+    check_new_passwords(acl, &user)?;
     let mut change = UserChange::default();
-    acl.add_to_change(&mut change, acl.with_password(User::clone(&user), config), true);
-    change
+    acl.add_to_change(&mut change, user, true);
+    Ok(change)
 }
 
 /// Checks a CONFIG SET for all nodes as far as this node can, and changes nothing.
@@ -229,18 +233,17 @@ fn check_cluster_wide(
     pairs: &[(&[u8], &[u8])],
     caller: ConfigCaller,
 ) -> Result<(), CmdError> {
+    if pairs.iter().any(|(name, _)| is_keyword(name, "cluster-wide-settings")) {
+        return Err(CmdError::new(
+            "ERR 'cluster-wide-settings' decides where the other options apply. Set them with separate \
+             commands",
+        ));
+    }
     let mut config = config.clone();
     for hook in config.set_for(pairs, caller).map_err(|error| set_error(&error))?.pending {
         check_hook(&config, hook.apply).map_err(|reason| set_error(&SetError::not_applied(hook, &reason)))?;
     }
-    match pairs.iter().filter_map(|(name, _)| lookup(name)).find(|option| !option.is_cluster_wide()) {
-        Some(option) => Err(CmdError::text(format!(
-            "ERR '{}' concerns only this node, and the other options concern the whole cluster \
-             (cluster-wide-settings). Set them with separate commands",
-            option.name
-        ))),
-        None => Ok(()),
-    }
+    Ok(())
 }
 
 /// `requirepass` becomes the password of the default user, because the topology holds no secret options.
@@ -248,13 +251,14 @@ fn draft_set(ctx: &ClusterCtx<'_>, _: &SharedSettings, args: Args<'_>) -> Result
     let (pairs, mut config) = (pairs_to_set(ctx.acl, ctx.config, args), ctx.config.clone());
     config.set(&pairs).map_err(|error| set_error(&error))?;
     let mut draft = Draft::default();
-    for option in pairs.iter().filter_map(|(name, _)| lookup(name)) {
-        if option.is_replicated() {
+    for (option, value) in pairs.iter().filter_map(|(name, value)| Some((lookup(name)?, value))) {
+        if option.name == REQUIREPASS {
+            draft.users = password_change(ctx.acl, &config)?;
+        }
+        if option.is_cluster_wide() && option.is_replicated() {
             draft.options.insert(option.name, Some(option.value(&config).text().into_bytes()));
         } else {
-            assert_eq!(option.name, REQUIREPASS, "no other secret is cluster-wide");
-            draft.users = password_change(ctx.acl, &config);
-            draft.requirepass = Some(config.requirepass.as_bytes().to_vec());
+            draft.own_options.push((option.name, value.to_vec()));
         }
     }
     Ok(draft)

@@ -9,8 +9,12 @@ use aikv_db::command::spec::{Acl, DbAccess, Deprecated, Flags, OnReaderPort, SPE
 use aikv_db::command::{Outcome, error::wrong_arity};
 use aikv_db::resp::Proto;
 
-const CONNECTION: Flags =
-    Flags::NOSCRIPT.with(Flags::LOADING).with(Flags::STALE).with(Flags::FAST).with(Flags::PAUSE_OK);
+const CONNECTION: Flags = Flags::NOSCRIPT
+    .with(Flags::LOADING)
+    .with(Flags::STALE)
+    .with(Flags::FAST)
+    .with(Flags::PAUSE_OK)
+    .with(Flags::WITHOUT_USERS);
 
 pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
@@ -18,7 +22,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
             name: "ping",
             on_reader_port: OnReaderPort::Immediate,
             arity: -1,
-            flags: Flags::FAST.with(Flags::PUBSUB_OK).with(Flags::HEALTH_CHECK),
+            flags: Flags::FAST.with(Flags::PUBSUB_OK).with(Flags::HEALTH_CHECK).with(Flags::WITHOUT_USERS),
             acl: Acl::CONNECTION,
             group: "connection",
             summary: "Returns PONG, or the message if one is passed.",
@@ -32,7 +36,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
         Spec {
             name: "echo",
             arity: 2,
-            flags: Flags::LOADING.with(Flags::STALE).with(Flags::FAST),
+            flags: Flags::LOADING.with(Flags::STALE).with(Flags::FAST).with(Flags::WITHOUT_USERS),
             acl: Acl::CONNECTION,
             group: "connection",
             summary: "Returns the message.",
@@ -73,7 +77,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
         Spec {
             name: "select",
             arity: 2,
-            flags: Flags::LOADING.with(Flags::STALE).with(Flags::FAST),
+            flags: Flags::LOADING.with(Flags::STALE).with(Flags::FAST).with(Flags::WITHOUT_USERS),
             acl: Acl::CONNECTION,
             group: "connection",
             summary: "Selects the database of the connection.",

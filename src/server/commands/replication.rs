@@ -92,7 +92,11 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
             on_reader_port: OnReaderPort::Immediate,
             scope: Some(Scope::Leader),
             arity: 1,
-            flags: Flags::NOSCRIPT.with(Flags::LOADING).with(Flags::STALE).with(Flags::FAST),
+            flags: Flags::NOSCRIPT
+                .with(Flags::LOADING)
+                .with(Flags::STALE)
+                .with(Flags::FAST)
+                .with(Flags::WITHOUT_USERS),
             acl: Acl::ADMIN.with(Acl::DANGEROUS),
             since: "2.8.12",
             summary: "Returns the replication role, the offset, and the primary or replicas.",

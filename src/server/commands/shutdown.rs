@@ -21,7 +21,8 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[(
             .with(Flags::STALE)
             .with(Flags::NO_MULTI)
             .with(Flags::ALLOW_BUSY)
-            .with(Flags::PAUSE_OK),
+            .with(Flags::PAUSE_OK)
+            .with(Flags::WITHOUT_USERS),
         group: "server",
         summary: "Saves the dataset if required, and shuts down the server.",
         complexity: "O(N) when saving, where N is the total number of keys in all databases when saving, \

@@ -5,6 +5,7 @@
 use super::auth;
 use super::limits::check_large_request;
 use super::reader_port::{CANNOT_READ, check_read_index};
+use super::unknown_users::check_users_are_known;
 use crate::cluster::fan_out::check_cluster_scope;
 use crate::cluster::service::reader::check_reader_command;
 use crate::lifecycle::{Accessor, STARTUP_WAIT_INPUT_BYTES};
@@ -45,6 +46,7 @@ const CHECKS: &[(AdmissionFlags, Check)] = &[
     (AdmissionFlags::STALE, check_stale),
     (AdmissionFlags::LOADING, check_loading),
     (AdmissionFlags::ASYNC_LOADING, check_async_loading),
+    (AdmissionFlags::USERS, check_users_are_known),
     (AdmissionFlags::BUSY, check_busy_script),
     (AdmissionFlags::MONITORS, check_monitor_or_replica),
     (AdmissionFlags::READERS, check_readers),
@@ -118,6 +120,7 @@ impl Server {
         }
         // The server's state was checked once for the whole transaction when EXEC was admitted.
         let checked_by_exec = AdmissionFlags::CLUSTER
+            | AdmissionFlags::USERS
             | AdmissionFlags::PAUSE
             | AdmissionFlags::READERS
             | AdmissionFlags::MEMORY

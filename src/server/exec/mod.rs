@@ -30,4 +30,5 @@ pub(crate) mod request;
 pub(crate) mod state;
 pub(crate) mod tasks;
 pub(crate) mod unit;
+mod unknown_users;
 mod waiting;

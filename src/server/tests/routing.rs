@@ -64,6 +64,7 @@ fn node_with(clock: Clock) -> TestServer {
     let mut topology = Topology::clone(cluster.topology());
     topology.slot_owners.fill(cluster.shard_id());
     cluster.set_topology(Arc::new(topology));
+    cluster.on_topology_caught_up();
     cluster.shard.become_primary(Term(1));
     server
 }

@@ -163,9 +163,10 @@ fn load_makes_each_node_read_its_own_file_and_overrides_nothing() {
 #[test]
 fn load_turns_only_an_edit_into_the_new_override() {
     run(|files| {
-        assert_eq!([ask_cluster("ACL DELUSER app"), ask_cluster("ACL LOAD")], ["Int(1)", "OK"]);
+        assert_eq!(ask_cluster("ACL DELUSER app"), "Int(1)");
+        assert!(ask_cluster("ACL LOAD").contains("'app'. To return a user to the file, run ACL UNSET"));
         assert_eq!(count_logins("app file"), 0);
-        // The second edit returns to the text that the first load has ignored.
+        // The second edit returns to the text that the first load has refused.
         for (users, credentials) in [("user app on >edited", "app edited"), (APP, "app file")] {
             files.write(NODES, users);
             assert_eq!(ask_cluster("ACL LOAD"), "OK");
@@ -177,6 +178,71 @@ fn load_turns_only_an_edit_into_the_new_override() {
         assert_eq!((count_logins("app file"), warning_nodes("ACL UNSET app")), (3, vec![other]));
         assert_eq!(ask_node(other, "ACL SAVE"), "OK");
         assert_eq!(warning_nodes("edit_overridden"), NO_NODES);
+    });
+}
+
+#[test]
+fn load_changes_nothing_unless_the_users_then_equal_the_file() {
+    run(|files| {
+        for line in ["ACL SETUSER visitor on >word", "ACL SETUSER blank", "CONFIG SET requirepass shared"] {
+            assert_eq!(ask_cluster(line), "OK");
+        }
+        files.write(NODES, "user app on >edited\nuser blank");
+        for reply in [ask_cluster("ACL LOAD"), ask_node(other_node(), "ACL LOAD")] {
+            assert!(
+                reply.contains("file: 'visitor'. To return a user to the file, run ACL UNSET"),
+                "{reply}"
+            );
+        }
+        assert_eq!(["app file", "visitor word"].map(count_logins), [3, 3]);
+        assert_eq!([ask_cluster("ACL UNSET visitor"), ask_cluster("ACL LOAD")], ["OK"; 2]);
+        assert_eq!(["app edited", "visitor word", "shared"].map(count_logins), [3, 0, 3]);
+    });
+}
+
+#[test]
+fn restarted_node_serves_no_data_until_it_knows_its_users_and_only_its_own_can_recover_it() {
+    const READS: [&str; 8] = [
+        "KEYS *",
+        "CLUSTER GETKEYSINSLOT 0 1",
+        "PSYNC ? -1",
+        "CONFIG GET requirepass",
+        "ACL LIST",
+        "SUBSCRIBE news",
+        "MONITOR",
+        "MULTI",
+    ];
+    const IGNORE: &str = "CONFIG SET cluster-ignore-replicated-acl yes";
+    run(|files| {
+        // The files have `app` with the same password and no permissions, and `default` without a password.
+        for user in ["leaver on >word", "app", "default >shared"] {
+            assert_eq!(ask_cluster(&format!("ACL SETUSER {user} allkeys allchannels +@all")), "OK");
+        }
+        let node = other_node();
+        world(|world| world.isolate(node, Direction::Both));
+        sleep_ms(3_000);
+        assert_eq!(ask_cluster("ACL DELUSER leaver"), "Int(1)");
+        files.restart(node, &[]);
+        let [leaver, app, default, admin] =
+            ["leaver word", "app file", "shared", "admin admin"].map(|login| {
+                let conn = Conn::open(node, PortKind::Node);
+                assert_eq!([conn.ask(&format!("AUTH {login}")), conn.ask("PING")], ["OK", "PONG"]);
+                conn
+            });
+        let is_refused = |conn: Conn, line: &str| conn.ask(line).contains("LOADING This node does not know");
+        for conn in [leaver, app, default, admin] {
+            assert_eq!(READS.into_iter().find(|line| !is_refused(conn, line)), None);
+            assert!(!conn.ask("INFO bigkeys").contains("Bigkeys"));
+        }
+        for conn in [leaver, app, default] {
+            assert!(is_refused(conn, IGNORE) && is_refused(conn, "CLUSTER FAILOVER TAKEOVER"));
+        }
+        assert_eq!(admin.ask(IGNORE), "OK");
+        assert!(!is_refused(admin, "ACL LIST") && is_refused(leaver, "ACL LIST"));
+        assert_eq!(admin.ask("CONFIG SET cluster-ignore-replicated-acl no"), "OK");
+        world(World::heal);
+        expect_within(10_000, "the users", || !is_refused(app, "ACL LIST")).unwrap();
+        assert!(leaver.is_closed() && !can_log_in(node, "leaver word"));
     });
 }
 
@@ -238,10 +304,13 @@ fn undo_of_writes_neither_ends_a_warning_nor_repeats_a_load() {
         let leader = entry_node();
         assert_eq!([ask_cluster("ACL LOAD"), ask_cluster("ACL SETUSER app >set")], ["OK"; 2]);
         files.write(leader..leader + 1, "");
-        assert_eq!(
-            [ask_node(leader, "ACL LOAD"), ask_node(leader, "ACL SETUSER local on >local")],
-            ["OK"; 2]
-        );
+        files.restart(leader, &[]);
+        expect_within(10_000, "the failover", || {
+            ask(leader, "CLUSTER FAILOVER");
+            ask(leader, "INFO cluster").contains("state:serving")
+        })
+        .unwrap();
+        assert_eq!(ask_node(leader, "ACL SETUSER local on >local"), "OK");
         let writer = Conn::open(leader, PortKind::Service);
         assert_eq!(writer.ask("PING"), "PONG");
         world(|world| world.isolate(leader, Direction::Both));

@@ -130,7 +130,10 @@ fn command_can_be_sent_to_every_node() {
 fn refused_command_changes_nothing() {
     run(|| {
         let before = world(|world| world.newest_topology().unwrap().settings.clone());
-        assert!(ask(0, "CONFIG SET slowlog-max-len 7 maxclients 50").contains("separate commands"));
+        assert!(
+            ask(0, "CONFIG SET slowlog-max-len 7 cluster-wide-settings no").contains("separate commands")
+        );
+        assert!(ask(0, "CONFIG SET slowlog-max-len 7 maxclients none").contains("maxclients"));
         assert!(ask(0, "CONFIG SET slowlog-max-len 7 locale-collate nowhere").contains("Invalid locale"));
         assert!(ask(0, "ACL SETUSER app on +nonsense").contains("Unknown command"));
         let large = format!("~{}", "x".repeat(1 << 20));

@@ -227,7 +227,9 @@ fn takeover_recovers_shard_without_quorum() {
     // Without contact to a leader, the replica's data may be stale.
     let down = |reply: Reply| matches!(reply, Reply::Error(error) if error.starts_with("CLUSTERDOWN"));
     wait_until("reads to be rejected", || down(reader.line("GET key")));
-    assert_eq!(reader.line("CONFIG SET cluster-allow-reads-when-down yes"), Reply::Text("OK".into()));
+    for option in ["cluster-wide-settings no", "cluster-allow-reads-when-down yes"] {
+        cluster.run_ok(1, &format!("CONFIG SET {option}"));
+    }
     assert_eq!(reader.line("GET key"), Reply::Text("value".into()));
     assert_eq!(cluster.run(1, "CLUSTER FAILOVER TAKEOVER"), Reply::Text("OK".into()));
     assert_eq!(

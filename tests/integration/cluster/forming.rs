@@ -200,7 +200,8 @@ fn primary_that_was_forgotten_while_down_accepts_a_hard_reset() {
         cluster.run_ok(0, line);
     }
     cluster.restart(2);
-    wait_until("the keys", || cluster.run(2, "DBSIZE") == Reply::Int(1));
+    wait_until("the keys", || text(cluster.run(2, "INFO keyspace")).contains("keys=1,"));
+    cluster.run_ok(2, "SAVE");
     wait_until(
         "the advice",
         || matches!(cluster.run(2, "CLUSTER RESET"), Reply::Error(error) if error.contains("RESET HARD")),
@@ -269,6 +270,8 @@ fn meet_works_with_common_password_settings() {
 fn protected_servers(size: usize) -> Cluster {
     let cluster = Cluster::start(size, &ENABLED);
     for index in 0..size {
+        // A merge would compare shared users with those of the other server.
+        cluster.run_ok(index, "CONFIG SET cluster-wide-settings no");
         cluster.run_ok(index, "ACL SETUSER app on >app-password +cluster");
         cluster.run_ok(index, "CONFIG SET masterauth replica-password requirepass admin-password");
     }

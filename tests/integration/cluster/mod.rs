@@ -26,3 +26,4 @@ mod slots;
 mod status;
 mod storage;
 mod timeseries;
+mod users;

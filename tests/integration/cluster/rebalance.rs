@@ -39,6 +39,7 @@ fn rebalancing_can_be_interrupted_and_repeated() {
     assert_prints(&cluster, "--dry-run", "Would move 10922 slots in total");
     assert_eq!(cluster.run(0, "CLUSTER GETSLOTMIGRATIONS"), Reply::Array(Vec::new()));
 
+    cluster.run_ok(1, "CONFIG SET cluster-wide-settings no");
     cluster.run_ok(1, "CONFIG SET maxmemory 1");
     assert_prints(&cluster, &drain(2), "was canceled");
     cluster.run_ok(1, "CONFIG SET maxmemory 0");
@@ -58,9 +59,7 @@ fn rebalancing_can_be_interrupted_and_repeated() {
     let sizes = [0, 1].map(|index| cluster.run(index, "DBSIZE"));
     assert!(matches!(sizes, [Reply::Int(a), Reply::Int(b)] if a + b == 200), "{sizes:?}");
 
-    for index in 0..3 {
-        cluster.run_ok(index, "CONFIG SET requirepass secret");
-    }
+    cluster.run_ok(0, "CONFIG SET requirepass secret");
     assert_prints(&cluster, "", "Check --pass");
     assert_prints(&cluster, "-a secret", "No slots need to move");
 }
@@ -83,7 +82,7 @@ fn drain_names_a_shard_through_a_replica_and_survives_a_failover() {
 
 #[test]
 fn new_shard_needs_equal_users_and_is_reached_at_one_kind_of_address() {
-    let cluster = Cluster::start(2, &[]);
+    let cluster = Cluster::start(2, &["--cluster-wide-settings", "no"]);
     cluster.meet();
     cluster.assign_slots(1);
     cluster.run_ok(0, "ACL SETUSER app on >a >b +@all -acl");

@@ -137,7 +137,7 @@ fn migration_is_canceled_before_the_target_evicts_or_exceeds_maxmemory() {
     }
     cluster.run_ok(1, "SET foo own EX 9999");
     let used: u64 = cluster.nodes[1].connect().info("used_memory").parse().expect("a number");
-    cluster.run_ok(1, &format!("CONFIG SET maxmemory {}", used + 5_000_000));
+    limit_memory(&cluster, 1, used + 5_000_000);
     let migrate =
         format!("CLUSTER MIGRATESLOTS SLOTSRANGE 865 865 NODE {}", text(cluster.run(1, "CLUSTER MYID")));
     let has_state = |state| format!("{:?}", cluster.run(0, "CLUSTER GETSLOTMIGRATIONS")).contains(state);
@@ -155,6 +155,12 @@ fn migration_is_canceled_before_the_target_evicts_or_exceeds_maxmemory() {
     cluster.run_ok(1, "CONFIG SET maxmemory 100mb");
     cluster.run_ok(0, &migrate);
     wait_until("the second migration", || has_state("success"));
+}
+
+/// Sets `maxmemory` on only one node.
+fn limit_memory(cluster: &Cluster, node: usize, bytes: u64) {
+    cluster.run_ok(node, "CONFIG SET cluster-wide-settings no");
+    cluster.run_ok(node, &format!("CONFIG SET maxmemory {bytes}"));
 }
 
 fn has_status(cluster: &Cluster, node: usize, text: &str) -> bool {
@@ -180,7 +186,7 @@ fn full_cache_evicts_for_an_import_and_rejects_only_one_that_exceeds_maxmemory()
     let mut target = cluster.nodes[1].connect();
     let [used, uncounted] =
         ["used_memory", "mem_not_counted_for_evict"].map(|it| target.info(it).parse::<u64>().unwrap());
-    cluster.run_ok(1, &format!("CONFIG SET maxmemory {}", used - uncounted));
+    limit_memory(&cluster, 1, used - uncounted);
     target.line("CLUSTER MIGRATION IMPORT 865 865");
     wait_until("the migration", || has_status(&cluster, 1, "completed"));
     assert!(target.info("evicted_keys").parse::<u64>().unwrap() > 10);
@@ -197,7 +203,7 @@ fn migration_of_a_large_value_evicts_nothing_on_the_source() {
     assert_eq!(cluster.run(0, "SETRANGE {alpha}large 7999999 x"), Reply::Int(8_000_000));
     let source = &mut cluster.nodes[0].connect();
     let used: u64 = source.info("used_memory").parse().expect("a number");
-    cluster.run_ok(0, &format!("CONFIG SET maxmemory {}", used + 2_000_000));
+    limit_memory(&cluster, 0, used + 2_000_000);
     let target = text(cluster.run(1, "CLUSTER MYID"));
     cluster.run_ok(0, &format!("CLUSTER MIGRATESLOTS SLOTSRANGE 865 865 NODE {target}"));
     wait_until("the migration", || {

@@ -2,13 +2,15 @@
 //! it is unset, and [`Sources::effective_user`] is the one place that knows the exceptions.
 
 use super::replicated::encode_line;
-use super::{Acl, DEFAULT_USER, ReplicatedUsers, StoredUsers, User, UserRecord, Users, merge_selector_args};
+use super::{
+    Acl, AclRequest, DEFAULT_USER, ReplicatedUsers, StoredUsers, User, UserRecord, Users, merge_selector_args,
+};
 use aikv_config::{Config, EditWatch, EntryDigests};
 use aikv_sys::log;
 use aikv_sys::util::checksum::crc64;
 use aikv_sys::util::digest::sha256_hex;
 use aikv_sys::util::quote::split_args;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// The first words of the node's own lines in the stored copy.
@@ -28,7 +30,7 @@ struct Sources<'a> {
     cluster: Override,
     /// A user that has the passwords from the environment.
     environment: Option<&'a User>,
-    /// A cluster-wide command has set the passwords since this node started.
+    /// A node of release 0.1.0 may have set the passwords since this node started.
     has_newer_password: bool,
     /// The user as it was when ACL UNSET ended its override.
     kept: Option<&'a Arc<User>>,
@@ -57,6 +59,8 @@ pub(super) struct NodeSources {
     /// The default user that the configured `requirepass` gives if the files declare none.
     implied_default: Option<Arc<User>>,
     environment: Option<User>,
+    /// The cluster may have nodes that accept a change of a password from the environment.
+    has_old_nodes: bool,
     /// The count of password changes when the node had caught up after its start. A flag would not do,
     /// because the node replays its log to undo writes.
     password_changes_at_start: u64,
@@ -129,6 +133,20 @@ impl Acl {
         self.node.environment = Some(User::clone(self.default_user()));
     }
 
+    /// Returns true if `user` is the default user, and the environment gives it other passwords.
+    pub fn contradicts_environment(&self, user: &User) -> bool {
+        let passwords = |user: &User| (user.nopass, BTreeSet::from_iter(user.passwords().to_vec()));
+        user.name == DEFAULT_USER
+            && self.node.environment.as_ref().is_some_and(|own| passwords(own) != passwords(user))
+    }
+
+    /// Records whether the cluster's version is below 6. Returns true if that may change the default user.
+    pub fn set_has_old_nodes(&mut self, has_old_nodes: bool) -> bool {
+        std::mem::replace(&mut self.node.has_old_nodes, has_old_nodes) != has_old_nodes
+            && self.node.environment.is_some()
+            && self.is_overridden(DEFAULT_USER)
+    }
+
     /// Returns true if a restart without an override would admit clients without a password. `declared` is
     /// the default user in the files.
     pub fn is_open_without_override(&self, declared: Option<&Arc<User>>) -> bool {
@@ -189,6 +207,20 @@ impl Acl {
         self.record(name).is_some_and(|record| *record != UserRecord::Unset)
     }
 
+    /// Returns true if this node's own files and environment would admit a client of `user`, and its request.
+    pub fn is_allowed_without_cluster(&self, user: &User, request: &AclRequest<'_>) -> bool {
+        let is_kept = user.name == DEFAULT_USER && self.has_kept_default_user();
+        if !is_kept && !self.is_overridden(&user.name) {
+            return true;
+        }
+        self.file_user(&self.node.files, &user.name).is_some_and(|own| {
+            own.enabled
+                && own.nopass == user.nopass
+                && !user.loses_password(own)
+                && own.check(request).is_ok()
+        })
+    }
+
     /// Returns the names of the overridden users that exist, or that the files would create.
     pub fn overridden_names(&self) -> impl Iterator<Item = &[u8]> {
         let matters = |(name, record): &(&[u8], &UserRecord)| {
@@ -208,7 +240,8 @@ impl Acl {
                 None => Override::None,
             },
             environment: self.node.environment.as_ref().filter(|_| is_default),
-            has_newer_password: self.recovered().is_none()
+            has_newer_password: self.node.has_old_nodes
+                && self.recovered().is_none()
                 && self.replicated.counts.password_changes > self.node.password_changes_at_start,
             kept: self.node.kept_default.as_ref().filter(|_| is_default && self.has_kept_default_user()),
         };
@@ -289,6 +322,17 @@ impl Acl {
         UserChange { file_users: Some(file_users), ..change }
     }
 
+    /// Returns the names of the users that would still differ from `file_users` after loading them.
+    pub fn names_that_resist_load(&self, file_users: &Users) -> Vec<Vec<u8>> {
+        let digests = self.override_digests(file_users).into_iter();
+        let overridden =
+            digests.filter(|(_, digests)| digests.cluster != digests.files).map(|(name, _)| name);
+        let is_kept =
+            self.has_kept_default_user() && self.is_open_without_override(file_users.get(DEFAULT_USER));
+        let names = overridden.chain(is_kept.then(|| DEFAULT_USER.to_vec()));
+        names.filter(|name| name != DEFAULT_USER || file_users.contains_key(name)).collect()
+    }
+
     /// Returns true once for each cluster-wide ACL LOAD, or for several that have arrived together.
     pub fn take_new_load(&mut self) -> bool {
         let loads = self.replicated.counts.loads;
@@ -354,17 +398,12 @@ impl Acl {
         self.node.edits.edited()
     }
 
-    /// Returns the names of the overridden users that the files define differently.
-    pub fn names_that_differ_from_files(&self) -> impl Iterator<Item = Vec<u8>> {
-        let digests = self.override_digests(&self.node.files).into_iter();
-        digests.filter(|(_, digests)| digests.cluster != digests.files).map(|(name, _)| name)
-    }
-
     fn override_digests(&self, files: &Users) -> Vec<(Vec<u8>, EntryDigests)> {
         let digests = |(name, record): (&[u8], &UserRecord)| {
             // CONFIG REWRITE saves a deletion as a blank user if an included file declares that user.
             let blank = User::new(name, self.rule_context(false));
-            let file_user = self.file_user(files, name).filter(|user| ***user != blank);
+            let is_deletion = |user: &User| *user == blank && user.describe() != record.as_bytes();
+            let file_user = self.file_user(files, name).filter(|user| !is_deletion(user));
             let file_rules = file_user.map(|user| user.describe()).unwrap_or_default();
             let [cluster, files] = [record.as_bytes(), &file_rules].map(|rules| self.digest(name, rules));
             (name.to_vec(), EntryDigests { cluster, files })
@@ -410,6 +449,7 @@ mod tests {
                 acl.set_environment_password();
             }
             acl.set_file_password(&config);
+            acl.set_has_old_nodes(true);
             acl.recover_stored_copy(&self.copy);
             acl.replace_replicated(self.cluster.clone());
             acl.on_caught_up();
@@ -443,6 +483,7 @@ mod tests {
                     other.run("-@all");
                     self.acl.replace_replicated(other.cluster);
                 }
+                None if step == "upgrade" => _ = self.acl.set_has_old_nodes(false),
                 None if step == "unset" => {
                     self.acl.record_replicated(DEFAULT_USER, UserRecord::Unset);
                     self.acl.return_default_user_to_files();
@@ -460,7 +501,8 @@ mod tests {
     #[test]
     fn default_user_has_the_right_passwords_through_restarts_and_repetitions() {
         const OPEN: &str = "file env a b any";
-        let histories: [&[(&str, &str)]; 7] = [
+        let histories: [&[(&str, &str)]; 8] = [
+            &[("start env", "env"), ("resetpass >a", "a"), ("upgrade", "env"), ("resetpass >b", "env")],
             &[("start env", "env"), ("other node", "env")],
             &[("start file", "file"), (">a", "file a"), ("start b", "file a"), ("unset", "b")],
             &[("start env", "env"), ("resetpass >a", "a"), ("start env", "env"), ("resetpass >a", "a")],

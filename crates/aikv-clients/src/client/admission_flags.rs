@@ -40,6 +40,8 @@ bitflags::bitflags! {
         const REDIRECT = 1 << 15;
         /// This node has `cluster-seeds`, but has not created or joined a cluster yet.
         const NO_CLUSTER = 1 << 16;
+        /// This node has not switched to the users of its cluster since it started.
+        const USERS = 1 << 24;
         /// The cluster version is below that of this node's release.
         const UPGRADE = 1 << 17;
         /// The container is short of memory, and this server may refuse writes.

@@ -9,8 +9,12 @@ use crate::spec::OptionSpec;
 use crate::{Config, Engine, lookup};
 
 /// The options whose default under [`Defaults::Aikv`] differs from the one in the option table.
-const AIKV_DEFAULTS: &[(&str, &str)] =
-    &[("appendfsync", "always"), ("hide-user-data-from-log", "yes"), ("search-on-timeout", "fail")];
+const AIKV_DEFAULTS: &[(&str, &str)] = &[
+    ("appendfsync", "always"),
+    ("cluster-wide-settings", "yes"),
+    ("hide-user-data-from-log", "yes"),
+    ("search-on-timeout", "fail"),
+];
 
 /// The source of the values of the options that are not set.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -296,6 +296,8 @@ bits! { Flags, FLAG_NAMES, "The flags and their names in COMMAND INFO. Internal 
     SENSITIVE_OPTIONS = 43, "";
     /// Serves as a health check, and therefore returns an error while writes to disk are failing.
     HEALTH_CHECK = 44, "";
+    /// Reveals no key and no secret, and is needed to check or recover a node that does not know its users.
+    WITHOUT_USERS = 59, "";
     /// Gives a node a new identity, so a node that its cluster has forgotten admits it.
     RESETS_NODE = 63, "";
     /// Often takes a large fraction of a millisecond, so the server lets other clients run between such

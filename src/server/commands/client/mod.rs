@@ -208,6 +208,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "client|setinfo",
+            flags: BASE_FLAGS.with(Flags::WITHOUT_USERS),
             arity: 4,
             since: "7.2.0",
             summary: "Sets the name or version of the connection's client library.",
@@ -220,6 +221,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "client|setname",
+            flags: BASE_FLAGS.with(Flags::WITHOUT_USERS),
             arity: 3,
             since: "2.6.9",
             summary: "Sets the name of the connection.",

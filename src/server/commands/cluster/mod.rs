@@ -26,11 +26,12 @@ use aikv_db::command::Outcome;
 use aikv_db::command::error::{CmdError, CmdResult};
 use aikv_db::command::spec::{Acl, DbAccess, Deprecated, Flags, SPEC, Scope, Spec};
 
-const TOPOLOGY_WRITE: Flags = Flags::ADMIN.with(Flags::STALE).with(Flags::NO_ASYNC_LOADING);
-const TOPOLOGY_READ: Flags = Flags::LOADING.with(Flags::STALE);
+const TOPOLOGY_WRITE: Flags =
+    Flags::ADMIN.with(Flags::STALE).with(Flags::NO_ASYNC_LOADING).with(Flags::WITHOUT_USERS);
+const TOPOLOGY_READ: Flags = Flags::LOADING.with(Flags::STALE).with(Flags::WITHOUT_USERS);
 const SLOT_KEYS_READ: Flags = Flags::STALE.with(Flags::REVEALS_DATA);
 const ADMIN: Flags = Flags::ADMIN.with(TOPOLOGY_READ);
-const CLIENT: Flags = Flags::FAST.with(Flags::LOADING).with(Flags::STALE);
+const CLIENT: Flags = Flags::FAST.with(TOPOLOGY_READ);
 
 /// Command tip for replies that differ between nodes.
 const NONDETERMINISTIC: &[&str] = &["nondeterministic_output"];
@@ -460,7 +461,11 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
         Spec {
             name: "cluster|reset",
             arity: -2,
-            flags: Flags::ADMIN.with(Flags::NOSCRIPT).with(Flags::STALE).with(Flags::RESETS_NODE),
+            flags: Flags::ADMIN
+                .with(Flags::NOSCRIPT)
+                .with(Flags::STALE)
+                .with(Flags::RESETS_NODE)
+                .with(Flags::WITHOUT_USERS),
             usage: "[HARD | SOFT] [FORCE]",
             summary: "Resets this node to an empty single-node cluster.",
             complexity: O_NODES,

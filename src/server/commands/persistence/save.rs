@@ -16,7 +16,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
             name: "save",
             scope: Some(Scope::Node),
             arity: 1,
-            flags: SAVE_FLAGS.with(Flags::NO_MULTI),
+            flags: SAVE_FLAGS.with(Flags::NO_MULTI).with(Flags::WITHOUT_USERS),
             group: "server",
             summary: "Synchronously saves all databases to the RDB file, blocking all clients.",
             complexity: "O(N) where N is the total number of keys in all databases.",

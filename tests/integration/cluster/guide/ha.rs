@@ -1,9 +1,10 @@
 //! The procedures for HA mode.
 
-use super::machines::{Machines, Node, PASSWORD, node};
+use super::machines::{Machines, Node, PASSWORD, log_in, node};
 use super::operator::{Application, LOSE_DISK, Mode, WAIT, rotate, wait_for_groups};
 use super::pages::{assert_output, config, step, steps};
 use super::standalone::start_sentinel;
+use crate::cluster::ha::ok;
 use crate::cluster::harness::text;
 use aikv_testkit::{reference, wait_until};
 
@@ -79,6 +80,38 @@ fn cluster_grows_shrinks_recovers_and_rotates_as_written() {
     start_from_rdb_file(machines);
     application.write_during(|| rotate(machines, Mode::Ha, &NODES));
     application.check_keys();
+}
+
+#[test]
+#[ignore = "needs redis-cli, openssl"]
+fn restarted_node_without_a_majority_is_recovered_as_written_and_not_by_a_deleted_user() {
+    let machines = &set_up_cluster("");
+    Application::new(machines, &SERVICE).assert_reply("SET kept value", "OK");
+    machines.run(1, "for user in app leaver; do redis-cli -e ACL SETUSER $user on '>word' '~*' +@all; done");
+    machines
+        .run(1, "until grep -q leaver /var/lib/aikv/cluster/users; do sleep 0.1; done; systemctl stop aikv");
+    machines.run(2, "until redis-cli -e -h db-2 ACL DELUSER leaver >/dev/null 2>&1; do sleep 0.1; done");
+    for machine in [2, 3] {
+        machines.run(machine, LOSE_DISK);
+    }
+    machines.run(1, "systemctl start aikv");
+    let [status, _] = steps("Diagnose an outage");
+    machines.run(1, &format!("! {status}"));
+    let mut leaver = log_in(machines.address(NODES[0])).expect("a running node");
+    assert_eq!(leaver.line("AUTH leaver word"), ok());
+    for line in ["KEYS *", "CONFIG SET cluster-ignore-replicated-acl yes", "CLUSTER FAILOVER TAKEOVER"] {
+        leaver.line(line).assert_error("LOADING");
+    }
+
+    let [revoke, resume] = steps("Revoke a user without a majority").map(|it| it.replace(" app", " leaver"));
+    machines.run(1, &revoke);
+    machines.run(1, step("Recover from the loss of a majority"));
+    machines.run(2, "systemctl restart aikv");
+    machines.run(3, step("Replace a node"));
+    machines.run(1, &resume);
+    let accepts = |node: &Node, user: &str| machines.command(*node, &format!("AUTH {user} word")) == ok();
+    wait_until("the users", || NODES.iter().all(|node| accepts(node, "app") && !accepts(node, "leaver")));
+    Application::new(machines, &SERVICE).assert_reply("GET kept", "value");
 }
 
 #[test]

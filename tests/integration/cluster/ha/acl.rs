@@ -99,7 +99,8 @@ fn replicated_users_override_the_acl_file_until_they_are_unset() {
     // revoked user.
     service.cluster.run_ok(follower, "ACL SETUSER local");
     assert_eq!(client.line("ACL USERS"), changed);
-    service.cluster.run_ok(follower, "ACL LOAD");
+    service.cluster.run(follower, "ACL LOAD").assert_error("'app', 'revoked'");
+    service.cluster.run(follower, "ACL DELUSER local");
     assert_eq!(service.cluster.run(follower, "ACL USERS"), changed);
     service.cluster.run(follower, "ACL UNSET app").assert_error("only on the service port");
     assert_eq!(client.line("ACL UNSET app revoked"), ok());
@@ -189,7 +190,7 @@ fn restart_does_not_bring_back_a_revoked_password() {
 }
 
 #[test]
-fn password_from_the_environment_replaces_those_replicated_before_the_start() {
+fn password_from_the_environment_wins_and_cannot_be_changed_cluster_wide() {
     let mut service = ServiceCluster::start(&[]);
     let leader = service.leader(&[0, 1, 2]);
     let node = (leader + 1) % 3;
@@ -217,10 +218,21 @@ fn password_from_the_environment_replaces_those_replicated_before_the_start() {
     assert_eq!(session.line("AUTH external"), ok());
     session.line("KEYS *").assert_error("NOPERM");
 
-    // This command leaves the replicated rules as they are.
-    assert_eq!(client.line("ACL SETUSER default >replicated -keys"), ok());
-    wait_for_reply(&service, node, "AUTH replicated", &ok());
-    service.cluster.run(node, "AUTH external").assert_error("WRONGPASS");
+    assert_eq!(client.line("ACL SETUSER default >later +keys"), ok());
+    wait_until("the permission", || session.line("KEYS *") == Reply::Array(Vec::new()));
+    service.cluster.run(node, "AUTH later").assert_error("WRONGPASS");
+
+    wait_until("the failover", || session.line("CLUSTER FAILOVER") == ok());
+    let mut client = service.connect(node);
+    assert_eq!(client.line("AUTH external"), ok());
+    for line in ["CONFIG SET hz 20 requirepass new", "ACL SETUSER default >new", "ACL SETUSER default nopass"]
+    {
+        client.line(line).assert_error("second-password");
+    }
+    assert_eq!(client.info("configured_hz"), "10");
+    for line in ["CONFIG SET requirepass external", "ACL SETUSER default -keys", "AUTH external"] {
+        assert_eq!(client.line(line), ok());
+    }
 }
 
 #[test]

@@ -25,7 +25,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[(
         name: "info",
         on_reader_port: OnReaderPort::Immediate,
         arity: -1,
-        flags: Flags::LOADING.with(Flags::STALE),
+        flags: Flags::LOADING.with(Flags::STALE).with(Flags::WITHOUT_USERS),
         acl: Acl::DANGEROUS,
         group: "server",
         summary: "Reports the state and the counters of the server, by section.",
@@ -109,7 +109,7 @@ impl Fields {
 
 fn info(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let mut requested: Vec<String> = ctx.args.iter().skip(1).map(aikv_sys::util::text::lowercase).collect();
-    if !ctx.client.can_read_all_keys() {
+    if !ctx.client.can_read_all_keys() || !ctx.server.knows_users() {
         // This user must not see key names. If one of `KEY_SECTIONS` was requested, replace that argument
         // with an empty string, which selects no section.
         for name in requested.iter_mut().filter(|name| KEY_SECTIONS.contains(&name.as_str())) {
