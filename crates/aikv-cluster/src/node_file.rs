@@ -350,8 +350,9 @@ pub(crate) fn advise_put_back(error: io::Error) -> io::Error {
     if matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::Other) {
         return error;
     }
-    let advice = "Put the file back and make it readable, or move the node's directory away to replace the \
-                  node; see \"Repair corrupt files\" in docs/guides/cluster-recovery.md";
+    let advice = "Put the file back and make it readable. If it is lost, and other nodes have the shard's \
+                  data, move the node's directory away to replace the node; see \"Repair corrupt files\" in \
+                  docs/guides/cluster-recovery.md";
     io::Error::new(error.kind(), format!("{error}. {advice}"))
 }
 

@@ -57,6 +57,10 @@ fn corrupt_wal_of_the_only_copy_stops_the_node() {
         .open(&segment)
         .and_then(|file| file.set_len(offset))
         .expect("truncate");
+    let output =
+        Command::new(AIKV).args(args).current_dir(cluster.dirs[0].path()).output().expect("run aikv");
+    let log = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    assert!(log.contains("clean-stop to start") && !log.contains("directory away"), "{log}");
     std::fs::remove_file(cluster.dirs[0].path().join("cluster/clean-stop")).expect("remove the record");
     cluster.restart(0);
     wait_until("the first five keys", || has_keys(&cluster, 0, 5));

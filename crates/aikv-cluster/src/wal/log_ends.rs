@@ -111,8 +111,13 @@ pub(super) fn check_ends(dir: &Path, identity: &NodeIdentity) -> io::Result<()> 
             }
             _ => "is missing".to_owned(),
         };
-        let reason = format!("the newest WAL segment {problem}");
-        return Err(missing(&member_dir.join(format!("log.{seq}.*")), reason));
+        let reason = format!(
+            "the newest WAL segment {problem}. Put the file back. If its end is lost or was truncated on \
+             purpose, and no other node has the shard's data, delete {} to start with the earlier writes. \
+             Otherwise replace the node; see \"Repair corrupt files\" in docs/guides/cluster-recovery.md",
+            path.display()
+        );
+        return Err(corruption_error(&member_dir.join(format!("log.{seq}.*")), &reason));
     }
     Ok(())
 }
