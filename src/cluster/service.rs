@@ -256,7 +256,9 @@ impl Cluster {
 
     /// Returns true if this node is a follower whose service port or reader port has clients.
     pub(crate) fn has_clients_to_drain(&self, clients: &Clients) -> bool {
-        (self.service.relay_connections() > 0 || reader_clients(clients).next().is_some())
+        // An import needs a reply to each write that it has sent, and then leaves by itself.
+        let has_import = || clients.iter().any(|client| client.flags.is_import_source);
+        (self.service.relay_connections() > 0 || reader_clients(clients).next().is_some() || has_import())
             && self.node.as_ref().is_some_and(|node| !node.is_primary())
     }
 

@@ -71,6 +71,9 @@ impl Server {
             return ShutdownResult::Waiting;
         }
         log::warn!("User requested shutdown...");
+        if self.must_stay_for_quorum(flags) {
+            return ShutdownResult::Failed;
+        }
         if self.defer_until_follower_repaired(flags)
             || self.begin_failover(flags)
             || self.begin_catch_up(flags)
@@ -134,8 +137,8 @@ impl Server {
         true
     }
 
-    /// Defers the shutdown until the connections of the service port and the reader port are closed. Returns
-    /// false if there is no such connection or no time to wait.
+    /// Defers the shutdown until the connections of the service port, the reader port and any import are
+    /// closed. Returns false if there is no such connection or no time to wait.
     fn begin_drain(&mut self, flags: ShutdownFlags) -> bool {
         let now = self.time.now.mono();
         let wait_ms = DRAIN_MS.min(self.lifecycle.shutdown_wait_ms(&self.config, now).unwrap_or(0));
@@ -147,7 +150,7 @@ impl Server {
         }
         let until = now.plus_ms(wait_ms);
         self.lifecycle.defer_shutdown(PendingShutdown { flags, wait: ShutdownWait::Drain, until });
-        log::info!("Closing the connections of the service port at quiet moments before shutting down.");
+        log::info!("Waiting for quiet moments to close the remaining connections before shutting down.");
         true
     }
 
@@ -227,7 +230,7 @@ impl Server {
 
     /// Persists the dataset as required and requests the process exit, like `finishShutdown` in Redis.
     fn finish_shutdown(&mut self, flags: ShutdownFlags) -> ShutdownResult {
-        if !self.is_safe_to_exit(flags) {
+        if !self.is_safe_to_exit(flags) || self.must_stay_for_quorum(flags) {
             return ShutdownResult::Failed;
         }
         signals::set_mode(SignalMode::ShuttingDown);

@@ -70,7 +70,8 @@ options_with_ignored! {
             MODIFIABLE | MULTI_ARG;
         /// SHUTDOWN modifiers to apply on SIGTERM.
         /// With `failover`, a primary first hands its role over to a replica. With `safe`, a cluster node
-        /// keeps running if it is still the primary of any slot, unless `force` is given too.
+        /// keeps running if it is still the primary of any slot, or if a quorum needs it, unless `force` is
+        /// given too.
         /// With `cluster-mode ha`, the default is `failover`.
         "shutdown-on-sigterm" shutdown_on_sigterm: ShutdownFlags = ShutdownFlags::DEFAULT, OnSignal,
             MODIFIABLE | MULTI_ARG;

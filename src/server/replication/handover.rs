@@ -3,6 +3,7 @@
 
 use crate::lifecycle::{Pause, PauseReason, PendingShutdown, ShutdownWait};
 use crate::server::Server;
+use aikv_cluster::health::Departure;
 use aikv_cluster::multi_raft::ClusterRequest;
 use aikv_config::ShutdownFlags;
 use aikv_sys::clock::MonoMs;
@@ -73,6 +74,17 @@ impl Server {
         }
     }
 
+    /// Returns true if `SAFE` forbids the exit, because a Raft group would lose its quorum.
+    pub(in crate::server) fn must_stay_for_quorum(&self, flags: ShutdownFlags) -> bool {
+        let is_guarded = flags.contains(ShutdownFlags::SAFE) && !flags.contains(ShutdownFlags::FORCE);
+        let Some(node) = self.cluster.node().filter(|_| is_guarded) else { return false };
+        let checked = node.raft_status.health().check_quorums(node.topology(), node.my_id(), Departure::Loss);
+        if let Err(error) = &checked {
+            log::warn!("The shutdown is not safe. {error}. Start the unavailable nodes first, or add FORCE.");
+        }
+        checked.is_err()
+    }
+
     /// Returns false if `SAFE` forbids the exit, because slots would lose their primary.
     pub(in crate::server) fn is_safe_to_exit(&self, flags: ShutdownFlags) -> bool {
         let has_slots = self.cluster.node().is_some_and(|cluster| {
@@ -102,7 +114,8 @@ impl Server {
 
     fn has_successor(&self) -> bool {
         let Some(cluster) = self.cluster.node() else {
-            return self.replication.replicas.iter().any(|(_, replica)| replica.is_online());
+            // A tool such as `aikv import` announces no port.
+            return self.replication.replicas.iter().any(|(_, it)| it.is_online() && it.port != 0);
         };
         let health = cluster.raft_status.health();
         cluster.topology().nodes.iter().any(|(id, node)| {

@@ -1,5 +1,6 @@
 //! The `FAILOVER` and `SAFE` modifiers of a shutdown, in a cluster and with plain replication.
 
+use super::ha::ServiceCluster;
 use super::harness::{Cluster, text};
 use aikv_testkit::{Reply, wait_until};
 
@@ -18,6 +19,21 @@ fn cluster_primary_hands_over_before_it_exits() {
     wait_until("the new primary", || cluster.run(2, "GET alpha") == Reply::Text("1".into()));
     assert_eq!(cluster.nodes[2].connect().try_call(&[b"SHUTDOWN", b"SAFE", b"FORCE", b"NOW"]), None);
     assert!(cluster.nodes[2].wait_for_exit().success());
+}
+
+#[test]
+fn safe_shutdown_of_any_node_keeps_the_quorum() {
+    let mut service = ServiceCluster::start(&[]);
+    let first = service.leader(&[0, 1, 2]);
+    assert_eq!(service.cluster.nodes[first].connect().try_call(&[b"SHUTDOWN", b"FAILOVER", b"SAFE"]), None);
+    assert!(service.cluster.nodes[first].wait_for_exit().success());
+    let rest = [(first + 1) % 3, (first + 2) % 3];
+    for node in rest {
+        wait_until("the loss", || text(service.cluster.run(node, "CLUSTER RAFT")).contains("unreachable"));
+        service.cluster.run(node, "SHUTDOWN FAILOVER SAFE").assert_error("Errors trying to SHUTDOWN");
+    }
+    service.cluster.run_ok(service.leader(&rest), "SET key 1");
+    assert_eq!(service.cluster.nodes[rest[0]].connect().try_call(&[b"SHUTDOWN", b"SAFE", b"FORCE"]), None);
 }
 
 /// Returns two standalone servers, of which the second is an online replica of the first.

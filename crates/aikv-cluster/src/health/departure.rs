@@ -1,4 +1,5 @@
-//! Checks whether the cluster can do without a node, before `CLUSTER FORGET`, `RESET` or `REPLICATE`.
+//! Checks whether the cluster can do without a node, before `CLUSTER FORGET`, `RESET`, `REPLICATE` or
+//! `SHUTDOWN SAFE`.
 //!
 //! The reports can be two seconds old. A removal that passes wrongly still keeps the quorum, because a leader
 //! removes no voter that its group needs (`RaftGroup::reconcile_membership`).
@@ -12,7 +13,7 @@ use crate::topology::Topology;
 pub enum Departure {
     /// The groups remove the node, so their quorums shrink.
     Removal,
-    /// The node deletes its logs, and still counts as a voter.
+    /// The node stops or deletes its logs, and still counts as a voter.
     Loss,
 }
 
@@ -54,7 +55,8 @@ impl GroupHealth {
         self.voters().any(|voter| stays(&voter))
             && self.available_voters().any(|voter| voter.node_id == *node_id)
             && self.available_voters().count() >= self.quorum()
-            && self.available_voters().filter(stays).count() <= remaining / 2
+            && self.available_voters().filter(|voter| stays(voter) && !voter.is_stopping).count()
+                <= remaining / 2
     }
 }
 

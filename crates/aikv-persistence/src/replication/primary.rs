@@ -69,10 +69,11 @@ impl Replication {
     }
 
     /// Logs when a replica's lag reaches [`LAG_WARNING_BYTES`], each time the lag doubles, and when the
-    /// replica has caught up.
+    /// replica has caught up. `aikv import` announces no port, and acknowledges no write.
     pub fn log_replica_lag(&mut self, repl_stream: &ReplStream, id: ClientId, now: MonoMs) {
         let end = repl_stream.end_offset();
-        let Some(replica) = self.replicas.get(id).filter(|replica| replica.is_online()) else {
+        let Some(replica) = self.replicas.get(id).filter(|replica| replica.is_online() && replica.port != 0)
+        else {
             return;
         };
         let acked = replica.acked_offset(repl_stream).max(replica.start_offset);
