@@ -14,7 +14,7 @@ use crate::server::replication::primary::psync::PENDING_OUTPUT;
 use crate::server::undo::refusals::UnitDigest;
 use crate::server::{ServerCtx, ServerHandler};
 use aikv_clients::client::{AckWait, AckWaitKind, BlockReason, ClientRole};
-use aikv_config::PrimaryAddress;
+use aikv_config::{OptionSpec, PrimaryAddress, lookup};
 use aikv_db::command::args::{self, ArgCursor, is_keyword};
 use aikv_db::command::error::{self, CmdError, CmdResult};
 use aikv_db::command::spec::{Acl, Deprecated, Flags, OnReaderPort, SPEC, Scope, Spec};
@@ -401,10 +401,25 @@ fn replconf(ctx: &mut ServerCtx<'_>) -> CmdResult {
                 }
                 return Ok(Outcome::Done);
             }
+            _ if is_keyword(option, "aikv-list") && is_keyword(value, "options") => return list_options(ctx),
             _ => replconf_option(ctx, option, value)?,
         }
     }
     ctx.client.reply.ok();
+    Ok(Outcome::Done)
+}
+
+/// Replies with the replicated options that are no secrets, for `aikv backup`. Its user may not run
+/// `CONFIG GET`, which reveals `requirepass`.
+fn list_options(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    let options = ctx.server.cluster.options().replicated().iter();
+    let options =
+        Vec::from_iter(options.filter(|(name, _)| lookup(name).is_none_or(OptionSpec::is_replicated)));
+    ctx.client.reply.map(options.len());
+    for (name, value) in options {
+        ctx.client.reply.bulk(name);
+        ctx.client.reply.bulk(value);
+    }
     Ok(Outcome::Done)
 }
 
