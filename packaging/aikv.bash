@@ -1702,7 +1702,7 @@ _aikv() {
             return 0
             ;;
         aikv__subcmd__backup)
-            opts="-a -h --to --keep --name --timeout --user --pass --cacert --cert --key --client-addresses --tls --insecure --help"
+            opts="-a -h --to --keep --name --timeout --accept-loss --user --pass --cacert --cert --key --client-addresses --tls --insecure --help"
             if [[ ${cur} == -* || ${COMP_CWORD} -eq 2 ]] ; then
                 COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
                 return 0
@@ -2114,7 +2114,7 @@ _aikv() {
             return 0
             ;;
         aikv__subcmd__import)
-            opts="-a -h --to --follow --cutover --yes --allow-cross-slot --replace --skip-existing --db --match --exclude --accept-loss --allow-live-source --parts --passwords --user --pass --cacert --cert --key --client-addresses --tls --insecure --from-user --from-password --from-cacert --from-cert --from-key --from-client-addresses --to-user --to-password --to-cacert --to-cert --to-key --to-client-addresses --help"
+            opts="-a -h --to --follow --cutover --yes --allow-cross-slot --replace --skip-existing --db --match --exclude --to-db --prefix --accept-loss --allow-eviction --allow-live-source --parts --passwords --user --pass --cacert --cert --key --client-addresses --tls --insecure --from-user --from-password --from-cacert --from-cert --from-key --from-client-addresses --to-user --to-password --to-cacert --to-cert --to-key --to-client-addresses --help"
             if [[ ${cur} == -* || ${COMP_CWORD} -eq 2 ]] ; then
                 COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
                 return 0
@@ -2133,6 +2133,14 @@ _aikv() {
                     return 0
                     ;;
                 --exclude)
+                    COMPREPLY=($(compgen -f "${cur}"))
+                    return 0
+                    ;;
+                --to-db)
+                    COMPREPLY=($(compgen -f "${cur}"))
+                    return 0
+                    ;;
+                --prefix)
                     COMPREPLY=($(compgen -f "${cur}"))
                     return 0
                     ;;
@@ -2258,7 +2266,7 @@ _aikv() {
             return 0
             ;;
         aikv__subcmd__restore)
-            opts="-a -h --config --data-dir --until --accept-loss --to --save-to --no-save --dry-run --yes --user --pass --cacert --cert --key --client-addresses --tls --insecure --help"
+            opts="-a -h --config --data-dir --until --accept-loss --one-shard --to --save-to --no-save --allow-eviction --dry-run --yes --user --pass --cacert --cert --key --client-addresses --tls --insecure --help"
             if [[ ${cur} == -* || ${COMP_CWORD} -eq 2 ]] ; then
                 COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
                 return 0
@@ -2358,7 +2366,7 @@ _aikv() {
             return 0
             ;;
         aikv__subcmd__undo)
-            opts="-a -h --until --match --exclude --skip-existing --replace --allow-eviction --dry-run --yes --data-dir --config --work-dir --accept-loss --user --pass --cacert --cert --key --client-addresses --tls --insecure --help"
+            opts="-a -h --until --match --exclude --skip-existing --replace --allow-eviction --one-shard --dry-run --yes --data-dir --config --work-dir --accept-loss --user --pass --cacert --cert --key --client-addresses --tls --insecure --help"
             if [[ ${cur} == -* || ${COMP_CWORD} -eq 2 ]] ; then
                 COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
                 return 0

@@ -2,8 +2,10 @@
 
 use super::connection::{Access, Address, AddressKind};
 use super::{CommandResult, Failure, ToolResult};
+use aikv_persistence::manager::kept::shell_word;
 use aikv_tls::{ClientFiles, ServerCheck, TlsContext};
-use clap::{Arg, ArgAction, ArgMatches, value_parser};
+use clap::parser::ValueSource;
+use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
 use percent_encoding::percent_decode_str;
 use std::path::{Path, PathBuf};
 use url::Url;
@@ -40,6 +42,29 @@ pub(super) fn text<'a>(matches: &'a ArgMatches, id: &str) -> &'a str {
 
 pub(super) fn path<'a>(matches: &'a ArgMatches, id: &str) -> &'a Path {
     matches.get_one::<PathBuf>(id).expect("clap requires the path")
+}
+
+/// Returns the options that were given, each after a space, for a command that a tool prints. Leaves out the
+/// password and `skipped`.
+pub(super) fn repeat_options(command: &Command, matches: &ArgMatches, skipped: &[&str]) -> String {
+    let mut words = Vec::new();
+    for arg in command.get_arguments() {
+        let Some(name) = arg.get_long().filter(|name| *name != COMMON.password && !skipped.contains(name))
+        else {
+            continue;
+        };
+        let id = arg.get_id().as_str();
+        if matches.value_source(id) != Some(ValueSource::CommandLine) {
+            continue;
+        }
+        if arg.get_action().takes_values() {
+            let values = matches.get_raw(id).into_iter().flatten();
+            words.extend(values.map(|value| format!(" --{name} {}", shell_word(Path::new(value)))));
+        } else {
+            words.push(format!(" --{name}"));
+        }
+    }
+    words.concat()
 }
 
 /// A server on the command line, with the means to reach it.

@@ -187,6 +187,15 @@ impl Value {
         }
     }
 
+    /// Takes the value of `name` out of an array of names and values.
+    pub(super) fn take_field(&mut self, name: &[u8]) -> Option<Value> {
+        let Value::Array(items) = self else { return None };
+        items.chunks_exact_mut(2).find_map(|pair| match pair {
+            [Value::Bytes(found), value] if found == name => Some(std::mem::replace(value, Value::Nil)),
+            _ => None,
+        })
+    }
+
     pub(super) fn into_text(self) -> String {
         String::from_utf8_lossy(&self.into_strings().concat()).into_owned()
     }

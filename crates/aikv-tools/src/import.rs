@@ -2,13 +2,15 @@
 
 use crate::backup::catalog::Backup;
 use crate::backup::settings::{Passwords, Settings};
-use crate::command_line::{self, AccessOptions, SERVER_HELP, flag, text};
+use crate::command_line::{self, AccessOptions, SERVER_HELP, flag, option, text};
 use crate::consent::Consent;
 use crate::transfer::options::{ImportMode, ImportOptions, Part, Purpose, SourceName};
+use crate::transfer::room::Eviction;
 use crate::transfer::selection::Selection;
 use crate::transfer::target::Target;
 use crate::transfer::{CrossSlotWrites, Import, LiveSource};
 use crate::{CommandResult, ToolResult};
+use clap::builder::NonEmptyStringValueParser;
 use clap::{Arg, ArgAction, ArgMatches, Command};
 use std::ffi::OsString;
 use std::path::Path;
@@ -43,6 +45,7 @@ REDISCLI_AUTH and REDISCLI_AUTH_FILE apply only to the target.
 
 Examples:
   aikv import dump.rdb --to localhost
+  aikv import /backup/aikv --to localhost --match 'user:42:*' --prefix old:
   aikv import old.example:6379 --to db-1:6379 --follow --cutover";
 
 pub(crate) fn command() -> Command {
@@ -52,8 +55,6 @@ pub(crate) fn command() -> Command {
         Arg::new("parts").long("parts").value_name("LIST").value_delimiter(',').value_parser(parse_part);
     let passwords =
         Arg::new("passwords").long("passwords").value_name("CHOICE").value_parser(["keep", "restore"]);
-    // clap waives the need for `--follow` if an option conflicts with that, so `--cutover` is named too.
-    let filter = |arg: Arg| arg.conflicts_with_all(["follow", "cutover"]);
     Command::new("import")
         .about("Migrate from Redis, or copy keys from other files and servers")
         .arg(sources.action(ArgAction::Append).value_parser(clap::value_parser!(OsString)).help(
@@ -72,22 +73,20 @@ pub(crate) fn command() -> Command {
                 .requires("cutover")
                 .help("With --yes, cut over even if a sharded target will refuse some writes"),
         )
-        .arg(filter(flag("replace")).help("Overwrite existing keys, functions and indexes"))
+        .arg(without_follow(flag("replace")).help("Overwrite existing keys, functions and indexes"))
         .arg(
             flag("skip-existing")
                 .conflicts_with_all(["follow", "cutover", "replace"])
                 .help("Keep existing keys, functions and indexes"),
         )
+        .args(selection_args().map(without_follow))
         .arg(
-            filter(Arg::new("db").long("db"))
-                .value_name("N")
-                .value_parser(clap::value_parser!(u64))
-                .help("Copy only the keys and indexes of this database, and no functions"),
+            flag("accept-loss")
+                .help("Leave out the indexes, functions, rules and options that cannot be copied"),
         )
-        .args(Selection::args().map(filter))
-        .arg(flag("accept-loss").help("Leave out the search indexes that cannot be copied"))
+        .arg(flag("allow-eviction").help("Succeed although the target evicts keys"))
         .arg(
-            filter(flag("allow-live-source"))
+            without_follow(flag("allow-live-source"))
                 .help("Only warn if a source that must be scanned evicts or takes writes"),
         )
         .arg(parts.default_value("data").help("The parts of a backup to restore: data,users,options"))
@@ -99,6 +98,24 @@ pub(crate) fn command() -> Command {
         .args(SOURCE.args())
         .args(TARGET.args())
         .after_help(format!("{SERVER_HELP}\n{AFTER_HELP}"))
+}
+
+/// clap waives the need for `--follow` if an option conflicts with that, so `--cutover` is named too.
+fn without_follow(arg: Arg) -> Arg {
+    arg.conflicts_with_all(["follow", "cutover"])
+}
+
+fn selection_args() -> impl Iterator<Item = Arg> {
+    let database = |name| option(name, "N").value_parser(clap::value_parser!(u64));
+    let db = database("db").help("Copy only the keys and indexes of this database, and no functions");
+    [db].into_iter().chain(Selection::args()).chain([
+        database("to-db")
+            .requires("db")
+            .help("Put the keys of --db into this database, and copy no functions or indexes"),
+        option("prefix", "TEXT")
+            .value_parser(NonEmptyStringValueParser::new())
+            .help("Put this text before each key's name, and copy no functions or indexes"),
+    ])
 }
 
 fn parse_part(name: &str) -> Result<Part, &'static str> {
@@ -142,6 +159,7 @@ fn parse_options(matches: &ArgMatches) -> CommandResult<ImportOptions> {
         mode,
         purpose: Purpose::Import,
         selection: Selection::parse(matches),
+        eviction: Eviction::parse(matches),
         live_source: if matches.get_flag("allow-live-source") {
             LiveSource::Allow
         } else {
@@ -176,7 +194,7 @@ fn import(options: ImportOptions) -> ToolResult<()> {
             import.copy(&mut target)?.report(&import.options);
         }
     }
-    settings.map_or(Ok(()), |settings| settings.apply(&endpoint, passwords))
+    settings.map_or(Ok(()), |settings| settings.apply(&endpoint, passwords, import.options.selection.loss))
 }
 
 /// Returns `None` if only the data is selected.
@@ -193,8 +211,8 @@ fn load_settings(parts: &[Part], backups: &[Backup]) -> ToolResult<Option<Settin
             }
             (Part::Options, [Backup { users: Some(_), .. }]) => {
                 return Err(
-                    "The backup has no options, because its user could not run CONFIG GET. Leave options \
-                            out of --parts"
+                    "The backup has no options, because its user could not read them. Leave options out of \
+                     --parts"
                         .to_owned(),
                 );
             }

@@ -32,6 +32,11 @@ impl Info {
         Ok(Info(connection.call(&[b"INFO"])?.into_text()))
     }
 
+    /// Fetches the fields about search, which the default sections of AiKv lack.
+    pub(super) fn fetch_search(connection: &mut Connection) -> ToolResult<Info> {
+        Ok(Info(connection.try_call(&[b"INFO", b"modules"])?.into_text()))
+    }
+
     /// Returns the value of a field, or an empty string if it is missing.
     pub(super) fn field(&self, name: &str) -> &str {
         self.0.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':')).unwrap_or_default()
@@ -80,6 +85,19 @@ impl Info {
 
     pub(super) fn is_primary(&self) -> bool {
         self.field("role") == "master"
+    }
+
+    /// Returns true while the server waits for its replicas or a successor, before it exits.
+    pub(super) fn is_shutting_down(&self) -> bool {
+        !self.field("shutdown_in_milliseconds").is_empty()
+    }
+
+    /// Returns the offset up to which this server shares the history `replid`, or `None` for another history.
+    pub(super) fn end_of_history(&self, replid: &str) -> Option<u64> {
+        if self.field("master_replid") == replid {
+            return Some(self.repl_offset());
+        }
+        self.number("second_repl_offset").checked_sub(1).filter(|_| self.field("master_replid2") == replid)
     }
 
     /// Returns the databases that have keys.

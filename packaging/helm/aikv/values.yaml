@@ -124,7 +124,7 @@ backup:
 restore:
   # The location of one backup. The default is the newest backup in backup.to.
   from: ""
-  # More arguments for aikv import, for example --replace.
+  # More arguments for aikv import, for example --replace, or --allow-eviction for a cache.
   extraArgs: []
 
 # The jobs that repair and scale a cluster. They need Roles and access to the Kubernetes API.

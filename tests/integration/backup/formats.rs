@@ -55,6 +55,27 @@ fn search_indexes_of_an_unknown_version_are_dropped_only_on_request() {
 }
 
 #[test]
+fn data_of_an_unknown_module_is_dropped_only_on_request() {
+    let (shell, target) = (Shell::new(), start(""));
+    write_rdb(&shell, &[b"\xf7", &module_id("GearsType", 1), b"\x02\x01\x02\x01\x00\xfe\x00\x00\x01k\x01v"]);
+    let import = format!("aikv import new.rdb --to 127.0.0.1:{}", target.port);
+    for line in ["aikv restore new.rdb --data-dir data", &import] {
+        shell.fails(line, "belongs to no key");
+        assert!(shell.run(&format!("{line} --accept-loss")).contains(" 1 key"));
+    }
+}
+
+#[test]
+fn restore_does_not_count_expired_keys() {
+    let shell = Shell::new();
+    let expired = |number: u16| {
+        [&b"\xfc"[..], &1_u64.to_le_bytes(), b"\x00\x02", &number.to_le_bytes(), b"\x01v"].concat()
+    };
+    write_rdb(&shell, &[b"\xfe\x00\x00\x01k\x01v", &Vec::from_iter((0..5000).flat_map(expired))]);
+    assert!(shell.run("aikv restore new.rdb --data-dir data").contains("Restored 1 key "));
+}
+
+#[test]
 fn restore_fails_at_a_command_that_it_cannot_apply() {
     let shell = Shell::new();
     for lines in ["SET k v,INCR k", "SET k v,MULTI,INCR k,EXEC"] {

@@ -107,6 +107,10 @@ fn backup_guide_restores_a_stopped_and_a_running_server() {
     send(&server, "SET later 1");
     reader.follow("--save-to");
     assert_eq!(send(&server, "DBSIZE"), Reply::Int(3));
+    send(&server, "SET user:42:cart 1");
+    reader.run("--to /backup/aikv");
+    reader.run("--prefix old:");
+    assert_eq!(send(&server, "DEL user:42:cart old:user:42:cart"), Reply::Int(2));
     reader.follow("--parts users");
 
     run_all(&mut server.connect(), &block(BACKUP, "ACL SETUSER").replace('\n', ","));

@@ -227,7 +227,8 @@ fn node_keeps_the_generation_with_a_flush() {
     for _ in 0..3 {
         write_until_snapshot(client, &cluster.nodes[0]);
     }
-    let restore = format!("aikv restore {} --until flush --data-dir new", cluster.dirs[0].path().display());
+    let restore =
+        format!("aikv restore {} --until flush --data-dir new --one-shard", cluster.dirs[0].path().display());
     assert!(Shell::new().run(&restore).contains("Restored 1 key "));
 }
 

@@ -1,6 +1,7 @@
 //! Restores into a running server, and the ways to name a server.
 
-use super::{Shell, backup_line, send, start};
+use super::{Shell, backup_line, digest, import_line, run_all, send, start};
+use crate::cluster::harness::Cluster;
 use aikv_testkit::{Reply, wait_until};
 
 fn ok() -> Reply {
@@ -59,10 +60,67 @@ fn import_fails_if_the_target_evicts() {
     let target = start("--maxmemory 8mb --maxmemory-policy allkeys-hits");
     send(&source, "DEBUG POPULATE 1000 key 10000");
     target.connect().call(&[b"EVAL", b"for i = 1, 5000 do redis.call('SET', i, 1, 'EX', 99999) end", b"0"]);
-    shell.fails(
-        &format!("aikv import 127.0.0.1:{} --to 127.0.0.1:{}", source.port, target.port),
-        "evicts keys",
+    shell.fails(&import_line(source.port, &target, ""), "has evicted");
+    let output = shell.run(&import_line(source.port, &target, "--replace --allow-eviction 2>&1"));
+    assert!(output.contains("has evicted") && !output.contains("Verified"), "{output}");
+}
+
+#[test]
+fn prefix_puts_keys_beside_the_live_data_without_links_to_it() {
+    let (shell, server) = (Shell::new(), start(""));
+    let client = &mut server.connect();
+    run_all(client, "TS.CREATE raw,TS.CREATE sum,TS.CREATE old:sum,TS.CREATE skipped,SET ttl 1 EX 9999");
+    for destination in ["sum", "old:sum", "skipped"] {
+        run_all(client, &format!("TS.CREATERULE raw {destination} AGGREGATION sum 10"));
+    }
+    run_all(client, "TS.ADD raw 1 5,FT.CREATE i SCHEMA t TAG");
+    client.call(&[b"FUNCTION", b"LOAD", b"#!lua name=l\nredis.register_function('f', function() end)"]);
+    shell.run(&backup_line(server.port, "backups"));
+    run_all(client, "FT.DROPINDEX i,FUNCTION FLUSH,DEL old:sum");
+    let import =
+        format!("aikv import backups --to 127.0.0.1:{} --prefix old: --exclude skipped", server.port);
+    assert!(shell.run(&import).ends_with("Copied 4 keys.\n"));
+    shell.fails(&import, "has 4 of these keys");
+    assert_eq!(client.line("PEXPIRETIME old:ttl"), client.line("PEXPIRETIME ttl"));
+    assert!(!format!("{:?}", client.line("TS.INFO old:raw")).contains("skipped"));
+    run_all(client, "TS.ADD old:raw 20 1");
+    let has_sample = |key| client.line(&format!("TS.GET {key}")) != Reply::Array(Vec::new());
+    assert_eq!(["old:sum", "old:old:sum", "sum", "skipped"].map(has_sample), [true, true, false, false]);
+    for line in ["FT._LIST", "FUNCTION LIST"] {
+        assert_eq!(send(&server, line), Reply::Array(Vec::new()), "{line}");
+    }
+}
+
+#[test]
+fn other_database_is_copied_into_shards_from_a_snapshot_and_from_a_scan() {
+    let (shell, source, shards) = (Shell::new(), start(""), Cluster::start(2, &[]));
+    shards.meet();
+    shards.assign_slots(2);
+    run_all(
+        &mut source.connect(),
+        "SET zero 1,SELECT 1,MSET a 1 b 2,ACL SETUSER u on nopass ~* +@all -psync",
     );
+    let import = |rest| import_line(source.port, &shards.nodes[0], rest);
+    shell.fails(&import("--db 1"), "--to-db 0");
+    shell.fails(&import("--to-db 0"), "--db");
+    for rest in ["--db 1 --to-db 0 --follow", "--prefix p --follow"] {
+        shell.fails(&import(rest), "cannot be used with");
+    }
+    shell.run(&import("--db 1 --to-db 0"));
+    assert_eq!([shards.run(1, "GET a"), shards.run(0, "GET b")], ["1", "2"].map(|it| Reply::Text(it.into())));
+    shell.run(&import("--db 1 --to-db 0 --prefix {b} --from-user u"));
+    assert_eq!([0, 1].map(|node| shards.run(node, "DBSIZE")), [Reply::Int(3), Reply::Int(1)]);
+}
+
+#[test]
+fn large_key_with_field_ttls_gets_the_prefix_and_the_database() {
+    let (source, target, expected) = (start(""), start(""), start(""));
+    for (server, db, prefix) in [(&source, 0, ""), (&expected, 5, "p:")] {
+        let lines = "SETRANGE #big 5000000 x,HSET #h a 1 b 2,HEXPIREAT #h 9000000000 FIELDS 1 a";
+        run_all(&mut server.connect(), &format!("SELECT {db},{}", lines.replace('#', prefix)));
+    }
+    Shell::new().run(&import_line(source.port, &target, "--db 0 --to-db 5 --prefix p:"));
+    assert_eq!(digest(&target), digest(&expected));
 }
 
 #[test]
@@ -78,6 +136,7 @@ fn import_and_restore_give_the_same_query_results() {
     let live = format!("aikv import 127.0.0.1:{} --to 127.0.0.1:{}", source.port, target.port);
     shell.fails(&live, "The target has the search index 'i'");
     shell.run(&format!("{import} --replace"));
+    assert_eq!(target.connect().info("search_number_of_active_indexes_indexing"), "0");
     for server in [target, shell.restore("backups")] {
         aikv_testkit::wait_until("the indexes", || {
             server.connect().info("search_number_of_active_indexes_indexing") == "0"

@@ -32,6 +32,26 @@ fn source_without_replication_is_scanned_but_not_followed_or_backed_up() {
 }
 
 #[test]
+fn scan_fails_without_the_functions_or_indexes_that_the_source_has() {
+    let (shell, source, target) = (Shell::new(), start("--rename-command PSYNC hidden"), start(""));
+    let client = &mut source.connect();
+    client.call(&[
+        b"FUNCTION",
+        b"LOAD",
+        b"#!lua name=l\nredis.register_function('f', function() return 7 end)",
+    ]);
+    let import = |rest: &str| import_line(source.port, &target, &format!("--from-user u --replace {rest}"));
+    run_all(client, "SET a 1,ACL SETUSER u on nopass ~* +@all -function");
+    shell.fails(&import(""), "its functions cannot be copied");
+    shell.run(&import("--accept-loss"));
+    run_all(client, "ACL SETUSER u +function|list -ft._list");
+    shell.run(&import(""));
+    assert_eq!(send(&target, "FCALL f 0"), Reply::Int(7));
+    run_all(client, "FT.CREATE i SCHEMA t TAG");
+    shell.fails(&import(""), "a scan copies no search indexes");
+}
+
+#[test]
 fn each_primary_is_scanned_and_an_unreadable_key_is_named() {
     let (cluster, target) = (Cluster::start(2, &[]), start(""));
     cluster.meet();
@@ -90,7 +110,7 @@ fn scan_tolerates_repeated_and_vanished_keys_and_never_follows_a_temporary_error
         shell.fails(&import_line(fake_source(error, ""), &target, ""), error);
     }
     let output = shell.run(&import_line(fake_source("ERR command is not allowed", ""), &target, "2>&1"));
-    assert!(output.contains("3 keys that expired") && output.contains("no functions are copied"), "{output}");
+    assert!(output.contains("3 keys that expired") && !output.contains("functions"), "{output}");
     assert_eq!(send(&target, "KEYS *"), Reply::Array(vec![Reply::Text("-1".into())]));
 }
 

@@ -43,6 +43,9 @@ fn refused_rollback_changes_nothing() {
     assert_eq!(send(&server, "DBSIZE"), Reply::Int(2));
     send(&server, "FT.INFO i");
     assert!(shell.run(&rollback_line(&start(""), "backups --yes 2>&1")).contains("another source"));
+    let with_index = start("");
+    send(&with_index, "FT.CREATE only SCHEMA t TAG");
+    shell.fails(&rollback_line(&with_index, "backups --yes"), "The target has data");
 }
 
 #[test]
@@ -98,7 +101,10 @@ fn rollback_of_a_full_server_checks_the_room_before_the_flush() {
     send(&server, &format!("CONFIG SET maxmemory {needed}"));
     shell.run(&rollback);
     send(&server, &format!("{limit} maxmemory-exempt-databases 2"));
-    assert!(shell.run(&format!("{rollback} 2>&1")).contains("Warning: the target evicts keys"));
+    shell.fails(&rollback, "has evicted");
+    assert!(
+        shell.run(&format!("{rollback} --allow-eviction 2>&1")).contains("Warning: the target has evicted")
+    );
 }
 
 #[test]

@@ -137,15 +137,39 @@ fn service_port_is_backed_up_by_the_documented_user_and_settings_are_restored_on
     assert_eq!(are_equal(), [false, false]);
     shell.run(&format!("{import} --parts users"));
     assert_eq!(are_equal(), [true, false]);
-    // The documented user cannot read the options, which include the administrator's password.
-    shell.fails(&format!("{import} --parts options"), "The backup has no options");
-    shell.run(&backup_line(port, "admin"));
-    shell.run(&format!("{} --parts options", import.replace("service", "admin")));
+    shell.run(&format!("{import} --parts options"));
     assert_eq!(are_equal(), [true, true]);
     assert_eq!(target.connect().info("maxmemory_percent"), "40");
     send(&target, "DEL list1");
     shell.fails(&import, "--replace");
     assert_eq!(send(&target, "EXISTS list1"), Reply::Int(0));
+}
+
+#[test]
+fn backup_user_gets_the_options_of_shards_but_no_password() {
+    let (shell, cluster) = (Shell::new(), start_shards(2));
+    cluster.run_ok(0, "CONFIG SET cluster-wide-settings yes");
+    cluster.run_ok(0, block(BACKUP, "ACL SETUSER").lines().next().unwrap());
+    cluster.run_ok(0, "CONFIG SET maxmemory-policy volatile-ttl requirepass hidden-word");
+    let backup = backup_line(cluster.nodes[0].port, "backups --user backup -a SECRET");
+    shell.run(&format!("{backup}; grep volatile-ttl backups/*/options.json; ! grep -r hidden-word backups"));
+}
+
+#[test]
+fn backup_without_the_options_is_stored_but_fails() {
+    let (shell, cluster) = (Shell::new(), start_shards(1));
+    cluster.run_ok(0, "CONFIG SET cluster-wide-settings yes");
+    cluster.run_ok(0, "CONFIG SET maxmemory-policy volatile-ttl");
+    // Like AiKv 0.1.0, the server then refuses the list.
+    cluster.run_ok(0, "ACL SETUSER u on nopass +@all -config -replconf +replconf|capa");
+    let backup =
+        |rest: &str| backup_line(cluster.nodes[0].port, &format!("backups --user u --keep 1 {rest}"));
+    for _ in 0..2 {
+        shell.fails(&backup(""), "not the cluster's options");
+    }
+    assert_eq!(shell.list("backups").len(), 2);
+    shell.run(&backup("--accept-loss"));
+    assert_eq!(shell.list("backups").len(), 1);
 }
 
 fn start_shards(count: usize) -> Cluster {

@@ -53,10 +53,17 @@ fn undo_takes_only_the_shard_of_the_named_node() {
     cluster.assign_slots(2);
     run_all(&mut cluster.nodes[0].connect(), "SET b 1,FLUSHALL");
     run_all(&mut cluster.nodes[1].connect(), "SET a 1,FLUSHALL");
-    assert!(Shell::new().run(&undo_line(cluster.nodes[1].port, "--yes")).contains("only the shard"));
+    let refused = format!("! {} 2>&1", undo_line(cluster.nodes[0].port, "--yes --exclude 'x*' -a secret"));
+    let error = Shell::new().run(&refused);
+    assert!(
+        error.matches("--one-shard --exclude 'x*' --yes").count() == 2 && !error.contains("secret"),
+        "{error}"
+    );
+    let line = error.lines().find(|line| line.contains(&format!(":{} ", cluster.nodes[1].port))).unwrap();
+    assert!(Shell::new().run(line).contains("only the shard"));
     assert_eq!([0, 1].map(|node| cluster.run(node, "DBSIZE")), [Reply::Int(0), Reply::Int(1)]);
 
-    let (shell, undo) = (Shell::new(), |rest| undo_line(cluster.nodes[1].port, rest));
+    let (shell, undo) = (Shell::new(), |rest| undo_line(cluster.nodes[1].port, rest) + " --one-shard");
     let output = shell.run(&undo("--yes"));
     assert!(output.contains("on another shard") && output.ends_with("Nothing is missing.\n"), "{output}");
     assert!(shell.run(&undo("--yes --match b")).ends_with("Nothing is missing.\n"));
@@ -139,14 +146,17 @@ fn queue_that_exists_again_stops_the_undo_and_is_served_by_the_printed_command()
     shell.fails(&undo("--yes >&2"), "'q' in database 0: has other contents");
     assert_eq!(send(&server, "DBSIZE"), Reply::Int(1));
     assert!(shell.run(&undo("--dry-run")).contains("aikv undo --help"));
+    let _taken_in_any_case = std::net::TcpListener::bind("127.0.0.1:6390");
     let output = shell.run(&undo("--yes --exclude q --exclude id"));
     assert!(output.contains("Let a worker drain") && !output.contains("--help"), "{output}");
     assert_eq!(["EXISTS id user", "LLEN q"].map(|line| send(&server, line)), [Reply::Int(1), Reply::Int(1)]);
     send(&server, "FT.INFO i");
 
     let port = aikv_testkit::port::free_port();
-    let line = output.lines().rfind(|line| line.contains("--port 6390")).expect(&output);
-    let line = line.replace("--port 6390", &format!("--port {port}")).replace("&& ", "&& exec ");
+    let line = output.lines().rfind(|line| line.contains("--port ")).expect(&output);
+    assert!(!line.contains("--port 6390"), "{line}");
+    let line =
+        Regex::new(r"--port \d+").unwrap().replace(line, format!("--port {port}")).replace("&& ", "&& exec ");
     let second = ServerProcess::spawn(&mut shell.command(&line), shell.dir.path(), port);
     wait_until("the second server", || second.log().contains("Ready to accept"));
     assert_eq!(send(&second, "LLEN q"), Reply::Int(3));
@@ -525,7 +535,8 @@ fn restore_of_a_node_applies_its_log_to_its_snapshot() {
     super::history::write_until_snapshot(client, &cluster.nodes[0]);
     run_all(client, "DEL padding,SET new 1,SET newer 1");
     let dir = cluster.dirs[0].path().display();
-    let output = shell.run(&format!("aikv restore {dir} --data-dir data"));
+    let error = shell.run(&format!("! aikv restore {dir} --data-dir data 2>&1; test ! -e data/dump.rdb"));
+    let output = shell.run(error.lines().find(|line| line.contains("--one-shard")).expect(&error));
     assert!(output.contains("Restored 3 keys") && output.contains("one shard"), "{output}");
     shell.run(&format!("cp data/dump.rdb {dir}"));
     shell.fails(&format!("aikv restore {dir} --data-dir data"), "several datasets");

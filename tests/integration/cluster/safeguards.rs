@@ -83,7 +83,7 @@ fn last_copy_is_kept_by_a_reset_right_after_a_restart() {
         // The node may have applied the key, but not yet the topology in which it is a replica.
         reply.assert_error("master nodes containing keys");
         cluster.nodes[1].kill();
-        restore(&cluster.nodes[1], "restore cluster --data-dir rescued")
+        restore(&cluster.nodes[1], "restore cluster --one-shard --data-dir rescued")
     };
     assert_eq!(text(rescued.connect().line("GET key")), "value");
 }

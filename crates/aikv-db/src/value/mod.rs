@@ -521,7 +521,7 @@ pub fn free_effort_exceeds(entry: &Entry, threshold: usize) -> bool {
 }
 
 /// Copies a value and its expire time to a new key. Blobs are shared and copied on write.
-pub(crate) fn duplicate(entry: &Entry, key: &[u8]) -> Entry {
+pub fn duplicate(entry: &Entry, key: &[u8]) -> Entry {
     let payload = match entry.payload() {
         Payload::Inline(bytes) => NewPayload::Inline(bytes),
         Payload::Int(n) => NewPayload::Int(n),

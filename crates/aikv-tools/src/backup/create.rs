@@ -10,6 +10,7 @@ use crate::command_line::Endpoint;
 use crate::connection::{Access, Address, Connection};
 use crate::full_resync::Stream;
 use crate::layout::{Info, Layout, Primary};
+use crate::replay::generation::Loss;
 use crate::{ToolResult, full_resync};
 use aikv_persistence::rdb::skim::{RdbSummary, skim};
 use aikv_sys::util::hash_slot::{SLOTS, key_slot};
@@ -61,6 +62,19 @@ impl From<String> for Failure {
 pub(super) struct Created {
     pub name: String,
     pub manifest: Manifest,
+}
+
+impl Created {
+    /// Runs after the backup is stored, because its keys are worth keeping without the options.
+    pub(super) fn check_options(&self, loss: Loss) -> ToolResult<()> {
+        if self.manifest.users.is_none() || self.manifest.options.is_some() {
+            return Ok(());
+        }
+        loss.omit(
+            "The backup has the keys and the users, but not the cluster's options, which this user may not \
+             read on this server. Upgrade the server, or use a user with +config|get",
+        )
+    }
 }
 
 pub(super) struct Job {

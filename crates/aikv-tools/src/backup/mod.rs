@@ -18,7 +18,8 @@ mod s3;
 pub(super) mod settings;
 mod store;
 
-use super::command_line::{self, Endpoint, SERVER_HELP, option, server_arg, text};
+use super::command_line::{self, Endpoint, SERVER_HELP, flag, option, server_arg, text};
+use super::replay::generation::Loss;
 use super::{CommandResult, Failure, ToolResult, report};
 use aikv::write_ignoring_errors;
 use aikv_sys::clock::Clock;
@@ -60,6 +61,7 @@ pub(crate) fn command() -> Command {
                 .help("Identifies the source for --keep and restores [default: the ID that AiKv keeps]"),
         )
         .arg(number("timeout", "SECONDS").default_value("3600").help("Fail after this time"))
+        .arg(flag("accept-loss").help("Succeed without the cluster's options, if the user may not read them"))
         .args(command_line::connection_args())
         .after_help(format!("{SERVER_HELP}\n{S3_HELP}\n\n{EXAMPLES}"))
 }
@@ -70,11 +72,12 @@ pub(crate) fn run(matches: &ArgMatches) -> CommandResult {
     let (location, name) = (text(matches, "to").to_owned(), matches.get_one("name").cloned());
     let keep = matches.get_one::<u32>("keep").map(|count| *count as usize);
     let timeout_s = *matches.get_one::<u32>("timeout").expect("the option has a default");
+    let loss = Loss::from_flag(matches.get_flag("accept-loss"));
     let progress = Arc::<Progress>::default();
     let counters = Arc::clone(&progress);
     let connect = move || Job::new(endpoint, name, keep.is_some(), counters);
     if location != "-" {
-        let work = move || back_up_to_store(&connect()?, &location, keep, timeout_s);
+        let work = move || back_up_to_store(&connect()?, &location, keep, timeout_s, loss);
         report(&supervise(timeout_s, &progress, work)?.summary);
     } else if keep.is_some() || io::stdout().is_terminal() {
         return Err(Failure::Usage(
@@ -84,6 +87,7 @@ pub(crate) fn run(matches: &ArgMatches) -> CommandResult {
         let summary = supervise(timeout_s, &progress, move || {
             let backup = connect()?.run(&archive::Archive)?;
             archive::finish().map_err(|error| format!("Cannot write to standard output: {error}"))?;
+            backup.check_options(loss)?;
             Ok(backup.manifest.summary("standard output"))
         })?;
         write_ignoring_errors(&mut io::stderr(), &format!("{summary}\n"));
@@ -95,7 +99,9 @@ pub(crate) fn run(matches: &ArgMatches) -> CommandResult {
 pub(crate) fn save(endpoint: &Endpoint, location: &str) -> ToolResult<String> {
     let (progress, location) = (Arc::<Progress>::default(), location.to_owned());
     let job = Job::new(endpoint.clone(), None, false, Arc::clone(&progress))?;
-    let stored = supervise(u32::MAX, &progress, move || back_up_to_store(&job, &location, None, u32::MAX))?;
+    // A rollback leaves the options as they are.
+    let work = move || back_up_to_store(&job, &location, None, u32::MAX, Loss::Accept);
+    let stored = supervise(u32::MAX, &progress, work)?;
     report(&stored.summary);
     Ok(stored.location)
 }
@@ -116,7 +122,13 @@ fn now() -> Timestamp {
 }
 
 /// Creates a backup, records it on the server, and applies the retention.
-fn back_up_to_store(job: &Job, location: &str, keep: Option<usize>, timeout_s: u32) -> ToolResult<Stored> {
+fn back_up_to_store(
+    job: &Job,
+    location: &str,
+    keep: Option<usize>,
+    timeout_s: u32,
+    loss: Loss,
+) -> ToolResult<Stored> {
     let store = store::open(location)?;
     let lock =
         store.lock(&manifest::source_tag(job.source())).map_err(|error| store.error("use", "", &error))?;
@@ -126,6 +138,7 @@ fn back_up_to_store(job: &Job, location: &str, keep: Option<usize>, timeout_s: u
     let backup = job.run(&*store)?;
     let location = store.describe(&backup.name);
     let summary = backup.manifest.summary(&location);
+    backup.check_options(loss).map_err(|error| format!("{error}. {summary}"))?;
     let recorded = job.record();
     let deleted = keep.map_or(Ok(0), |keep| catalog::expire(&*store, &backup, keep));
     match recorded.and(deleted) {

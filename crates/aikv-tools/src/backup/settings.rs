@@ -2,10 +2,11 @@
 
 use super::catalog::StoredFile;
 use crate::command_line::Endpoint;
-use crate::connection::{Access, Address, Connection};
+use crate::connection::{Access, Address, Connection, Value};
 use crate::layout::{Info, Layout, is_ha_mode};
+use crate::replay::generation::Loss;
 use crate::status::groups;
-use crate::{ToolResult, report, warn};
+use crate::{ToolResult, report};
 use aikv_config::lookup;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,10 +19,18 @@ pub(super) fn fetch_users(server: &mut Connection) -> ToolResult<Vec<u8>> {
 /// Returns the options as a JSON object, or `None` if the user may not read them.
 pub(super) fn fetch_options(server: &mut Connection, info: &Info) -> ToolResult<Option<Vec<u8>>> {
     let mut options = BTreeMap::new();
-    for name in info.field("replicated_options").split_terminator(',') {
-        let reply = server.try_call(&[b"CONFIG", b"GET", name.as_bytes()])?;
-        if let Some(error) = reply.error() {
-            warn(&format!("The backup omits the replicated options, because CONFIG GET failed: {error}"));
+    let names = Vec::from_iter(info.field("replicated_options").split_terminator(','));
+    let mut listed = Value::Nil;
+    if !names.is_empty() {
+        listed = server.try_call(&[b"REPLCONF", b"aikv-list", b"options"])?;
+    }
+    for name in names {
+        let reply = match listed.take_field(name.as_bytes()) {
+            Some(value) => value,
+            // AiKv 0.1.0 has no such list.
+            None => server.try_call(&[b"CONFIG", b"GET", name.as_bytes()])?,
+        };
+        if reply.error().is_some() {
             return Ok(None);
         }
         let value = reply.into_strings().pop();
@@ -150,16 +159,14 @@ impl Settings {
         })
     }
 
-    pub(crate) fn apply(&self, target: &Endpoint, passwords: Passwords) -> ToolResult<()> {
+    pub(crate) fn apply(&self, target: &Endpoint, passwords: Passwords, loss: Loss) -> ToolResult<()> {
         let Owners { nodes, sharing } = Owners::connect(target)?;
         let mut options = self.options.clone().unwrap_or_default();
-        if sharing == Sharing::Topology {
-            let is_local =
-                |name: &String| lookup(name.as_bytes()).is_some_and(|option| !option.is_cluster_wide());
-            for (name, value) in options.extract_if(.., |name, _| is_local(name)) {
-                warn(&format!("Shards do not share {name}. Set it to {value} in each node's configuration"));
-            }
-        }
+        let is_local = |name: &String| {
+            sharing == Sharing::Topology
+                && lookup(name.as_bytes()).is_some_and(|option| !option.is_cluster_wide())
+        };
+        let local = Vec::from_iter(options.extract_if(.., |name, _| is_local(name)));
         let pairs = options.iter().flat_map(|(name, value)| [name.as_bytes(), value.as_bytes()]);
         let config_set: Vec<&[u8]> = [&b"CONFIG"[..], b"SET"].into_iter().chain(pairs).collect();
         for mut node in nodes {
@@ -192,7 +199,9 @@ impl Settings {
                  options in the source's configuration files yourself."
             ));
         }
-        Ok(())
+        local.iter().try_for_each(|(name, value)| {
+            loss.omit(&format!("Shards do not share {name}. Set it to {value} in each node's configuration"))
+        })
     }
 }
 

@@ -1,7 +1,7 @@
 //! Reads a generation, which is an AOF base or a Raft snapshot with the log that follows it, and copies it up
 //! to a position. A position is the number of commands of the log that precede it.
 
-use crate::{report, warn};
+use crate::warn;
 use aikv::{read_aux_fields, read_time_mark};
 use aikv_cluster::ids::LogIndex;
 use aikv_cluster::wal::{self, OpenedMember};
@@ -36,12 +36,21 @@ impl Loss {
         if accepts_loss { Loss::Accept } else { Loss::Refuse }
     }
 
-    /// Fails or warns.
+    /// Fails or warns about a part of the job that is not done.
+    pub(crate) fn omit(self, problem: &str) -> Result<(), String> {
+        if self == Loss::Refuse {
+            return Err(format!("{problem}. To do without that, add --accept-loss"));
+        }
+        warn(problem);
+        Ok(())
+    }
+
+    /// Fails or warns about writes of a log that are left out.
     pub(crate) fn report(self, problem: &str) -> Result<(), String> {
         if self == Loss::Refuse {
             return Err(format!(
-                "{problem}. To continue without that data, add --accept-loss. If that leaves out writes of a \
-                 log, deleted keys and old values can return"
+                "{problem}. To continue without that data, add --accept-loss, with which deleted keys and \
+                 old values can return"
             ));
         }
         warn(problem);
@@ -210,18 +219,16 @@ impl Generation {
             return Err(io::Error::other("the log has become shorter; try again"));
         }
         incr.flush()?;
-        self.report_other_shards();
         manifest.store(&aof_dir.manifest_path())
     }
 
-    fn report_other_shards(&self) {
-        let Log::Raft(_) = &self.log else { return };
+    /// Returns true if this log is known to belong to a node of a sharded cluster.
+    pub(crate) fn is_of_shard(&self) -> bool {
+        let Log::Raft(_) = &self.log else { return false };
         let mut node_dir = file::directory_of(&self.path).to_owned();
         if let Ok(Some(kept)) = KeptGeneration::read(&node_dir) {
             node_dir = file::directory_of(&node_dir).with_file_name(kept.owner);
         }
-        if wal::is_sharded_node(&node_dir) {
-            report("This node holds one shard of a sharded cluster. The other shards are not restored.");
-        }
+        wal::is_sharded_node(&node_dir)
     }
 }

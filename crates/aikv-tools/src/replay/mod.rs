@@ -10,7 +10,8 @@ pub(crate) mod timeline;
 use crate::{ToolResult, count, progress, warn};
 use aikv::{NetOp, Server, check_tier_dir};
 use aikv_config::{Config, Engine, LogLevel};
-use aikv_db::value::EncodingLimits;
+use aikv_db::search::saved::redisearch;
+use aikv_db::value::{self, EncodingLimits, Entry, hash};
 use aikv_persistence::aof::manifest::{AofDir, Manifest};
 use aikv_persistence::aof::opened::OpenedAof;
 use aikv_persistence::manager::aof_dir_in;
@@ -33,9 +34,18 @@ pub(crate) const SCRATCH_PREFIX: &str = "temp-restore-";
 pub(crate) const UNKNOWN_INDEXES: &str =
     "the search indexes have a newer format, and must be created again with FT.CREATE";
 
+/// Describes the data of a module that belongs to no key, and that AiKv cannot load.
+pub(crate) fn describe_module_data(module: &str) -> String {
+    if module == redisearch::TYPE_NAME {
+        return UNKNOWN_INDEXES.to_owned();
+    }
+    format!("the module {module} has data that belongs to no key, which AiKv cannot load")
+}
+
 /// A verified dataset, saved in the scratch directory.
 pub(crate) struct Verified {
     pub rdb: PathBuf,
+    /// Without those that have expired.
     pub keys: usize,
     /// The instructions for the operator.
     pub next_step: String,
@@ -63,16 +73,15 @@ pub(crate) fn replay(config: &Config, cut: Cut, scratch: &Path, loss: Loss) -> T
     let aof_dir = aof_dir_in(loading.dir.clone(), &loading);
     generation.copy_to(&aof_dir, Some(position), config, loss).map_err(|error| io_error_text(&error))?;
     drop(generation);
-    let server = load_aof(loading, loss)?;
-    let keys = report_databases(&server);
+    let saved = save(load_aof(loading, loss)?)?;
     warn_about_flushes(&earlier_flushes);
-    let next_step = if keys == 0 {
+    let next_step = if saved.keys == 0 {
         warn("the result has no keys");
         "Check the time and its zone with aikv history, and try an earlier --until.".to_owned()
     } else {
         "To copy keys back to a running server, see aikv undo and aikv import.".to_owned()
     };
-    Ok(Verified { keys, next_step, ..save(server)? })
+    Ok(Verified { next_step, ..saved })
 }
 
 /// Names the latest flushes before the cut, because a time in the wrong zone can lie after the mistake.
@@ -88,11 +97,20 @@ fn warn_about_flushes(lines: &[String]) {
     }
 }
 
+/// A hash expires with its last field.
+fn has_expired(entry: &Entry, now_ms: i64) -> bool {
+    let is_due = |at_ms: Option<i64>| at_ms.is_some_and(|at_ms| at_ms <= now_ms);
+    is_due(entry.expiry())
+        || (entry.cold().is_none()
+            && is_due(value::next_field_expiry(entry))
+            && hash::view(entry, now_ms).iter().next().is_none())
+}
+
 /// Prints the keys of each database, and the expired ones. Returns the number of keys that have not expired.
 fn report_databases(server: &Server) -> usize {
     let (keyspace, now_ms, mut total) = (&server.keyspace, Clock::real().wall_ms(), 0);
     for db in (0..keyspace.databases()).filter(|db| !keyspace.db(*db).is_empty()) {
-        let keys = keyspace.entries(db).filter(|entry| entry.expiry().is_none_or(|at| at > now_ms)).count();
+        let keys = keyspace.entries(db).filter(|entry| !has_expired(entry, now_ms)).count();
         progress(&format!("Found {} in database {db}", count(keys as u64, "key")));
         total += keys;
     }
@@ -103,12 +121,24 @@ fn report_databases(server: &Server) -> usize {
     total
 }
 
-/// Loads the dataset of the backup, and saves it in `scratch`.
-pub(crate) fn verify(config: &Config, backup: &Path, scratch: &Path, loss: Loss) -> Result<Verified, String> {
+/// Loads the dataset of the backup, and saves it in `scratch`. `on_shard` can refuse the directory of a node
+/// that holds one shard.
+pub(crate) fn verify(
+    config: &Config,
+    backup: &Path,
+    scratch: &Path,
+    loss: Loss,
+    on_shard: &dyn Fn() -> ToolResult<()>,
+) -> Result<Verified, String> {
     let extracted = scratch.join("archive");
     let found = file::create_dirs_durably(&extracted)
         .and_then(|()| datasets::find_datasets(backup, &extracted, config));
     let datasets = found.map_err(|error| io_error_text(&error))?;
+    if let [Dataset::Member(path)] = &datasets[..]
+        && Generation::open(path).map_err(|error| io_error_text(&error))?.is_of_shard()
+    {
+        on_shard()?;
+    }
     let name = |dataset: &Dataset| {
         dataset.path().strip_prefix(&extracted).unwrap_or(dataset.path()).display().to_string()
     };
@@ -147,7 +177,7 @@ fn save(mut server: Server) -> Result<Verified, String> {
     server.save_rdb().map_err(|error| format!("saving the data: {}", io_error_text(&error)))?;
     Ok(Verified {
         rdb: server.config.dir.join(&server.config.dbfilename),
-        keys: server.keyspace.total_keys(),
+        keys: report_databases(&server),
         next_step: "A server that starts there loads this file.".to_owned(),
     })
 }
@@ -241,8 +271,12 @@ fn load_aof(config: Config, loss: Loss) -> ToolResult<Server> {
         server.before_sleep();
     }
     drop(bar);
-    if server.persistence.rdb.loaded.has_dropped_indexes {
-        loss.report(UNKNOWN_INDEXES)?;
+    let loaded = &server.persistence.rdb.loaded;
+    if loaded.has_dropped_indexes {
+        loss.omit(UNKNOWN_INDEXES)?;
+    }
+    if loaded.has_dropped_module_data {
+        loss.omit("the module named above has data that belongs to no key, which AiKv cannot load")?;
     }
     // Only the first counter includes the commands of a transaction, and only the second unknown commands.
     let counters = &server.stats.counters;

@@ -4,7 +4,7 @@
 
 mod rollback;
 
-use crate::command_line::{flag, option, path, path_arg};
+use crate::command_line::{flag, option, path, path_arg, repeat_options};
 use crate::replay::generation::Loss;
 use crate::replay::timeline::Until;
 use crate::replay::{SCRATCH_PREFIX, Verified, datasets, read_timeline, replay, start_quiet_log, verify};
@@ -15,7 +15,7 @@ use aikv_cluster::node_file;
 use aikv_config::{CommandLine, Config};
 use aikv_persistence::manager::aof_dir_in;
 use aikv_persistence::manager::data_dir::has_data_files;
-use aikv_persistence::manager::kept::{KeptDir, restore_command};
+use aikv_persistence::manager::kept::{KeptDir, restore_command, shell_word};
 use aikv_sys::clock::Clock;
 use aikv_sys::util::text::{error_with_hint, io_error_text};
 use aikv_sys::{file, fork, process};
@@ -49,6 +49,11 @@ pub(crate) fn command() -> Command {
                 "Skip indexes and writes that cannot be loaded. Deleted keys and old values can return",
             ),
         )
+        .arg(
+            flag("one-shard")
+                .conflicts_with("to")
+                .help("Restore a node of a sharded cluster, which has only its own shard"),
+        )
         .args(rollback::args())
         .after_help(AFTER_HELP)
 }
@@ -64,7 +69,26 @@ pub(crate) fn run(matches: &ArgMatches) -> CommandResult {
     let (config, _) = server_options::load(&line)?;
     start_quiet_log()?;
     let loss = Loss::from_flag(matches.get_flag("accept-loss"));
-    Ok(restore(config, &line, path(matches, "backup"), until, loss)?)
+    let dir = config.dir.clone();
+    let on_shard = || check_one_shard(matches, &dir);
+    Ok(restore(config, &line, path(matches, "backup"), until, loss, &on_shard)?)
+}
+
+/// Decides about a source that is one shard of a cluster. `dir` is the destination.
+fn check_one_shard(matches: &ArgMatches, dir: &Path) -> ToolResult<()> {
+    if matches.get_flag("one-shard") {
+        report("This node holds one shard of a sharded cluster. The other shards are not restored.");
+        return Ok(());
+    }
+    Err(format!(
+        "this node holds only one shard of a sharded cluster, and a backup from aikv backup has all. To \
+         restore this shard alone, run this, with any other options of the server:\n    \
+         aikv restore {} --one-shard --data-dir {}{}\n\
+         Repeat that with a node of each other shard and another --data-dir. aikv import merges the results",
+        shell_word(path(matches, "backup")),
+        shell_word(dir),
+        repeat_options(&command(), matches, &["data-dir"])
+    ))
 }
 
 /// Replaces the data in the configured directory with that of the source.
@@ -74,6 +98,7 @@ fn restore(
     source: &Path,
     until: Option<Until>,
     loss: Loss,
+    on_shard: &dyn Fn() -> ToolResult<()>,
 ) -> ToolResult<()> {
     // The option is on by default, for the tail that a crash leaves. A backup can lack any amount of data, so
     // the operator must ask for that.
@@ -98,8 +123,8 @@ fn restore(
     let scratch =
         Scratch::create(config.dir.join(format!("{SCRATCH_PREFIX}{}", process::pid()))).map_err(failed)?;
     let verified = scratch.fill(config.cluster_disk_reserve, || match &until {
-        Some(until) => rescue(&config, &backup, scratch.path(), until, loss),
-        None => verify(&config, &backup, scratch.path(), loss)
+        Some(until) => rescue(&config, &backup, scratch.path(), until, loss, on_shard),
+        None => verify(&config, &backup, scratch.path(), loss, on_shard)
             .map_err(|reason| format!("{reason}. The data directory is unchanged.")),
     });
     install(&config, &verified.map_err(failed)?).map_err(|error| failed(io_error_text(&error)))
@@ -177,12 +202,22 @@ fn remove_stale_scratch_dirs() {
 }
 
 /// Replays a log of `source` up to `until`, and saves the result in `scratch`.
-fn rescue(config: &Config, source: &Path, scratch: &Path, until: &Until, loss: Loss) -> ToolResult<Verified> {
+fn rescue(
+    config: &Config,
+    source: &Path,
+    scratch: &Path,
+    until: &Until,
+    loss: Loss,
+    on_shard: &dyn Fn() -> ToolResult<()>,
+) -> ToolResult<Verified> {
     let extracted = scratch.join("archive");
     let is_archive = file::create_dirs_durably(&extracted)
         .and_then(|()| datasets::extract_if_archive(source, &extracted))
         .map_err(|error| io_error_text(&error))?;
     let cut = read_timeline(config, if is_archive { &extracted } else { source }, loss)?.cut(until)?;
+    if cut.generation.is_of_shard() {
+        on_shard()?;
+    }
     report(&format!("Stopping {}", cut.description));
     replay(config, cut, scratch, loss)
 }

@@ -7,6 +7,7 @@ use crate::consent::{Consent, DRY_RUN_RESULT};
 use crate::interrupt::Interrupts;
 use crate::layout::Info;
 use crate::transfer::options::{ImportMode, ImportOptions};
+use crate::transfer::room::Eviction;
 use crate::transfer::selection::Selection;
 use crate::transfer::source::{Definitions, Source};
 use crate::transfer::target::Target;
@@ -31,6 +32,7 @@ pub(crate) fn args() -> impl Iterator<Item = Arg> {
     let others = [
         option("save-to", "LOCATION").help("First back up the current data to this directory or S3 location"),
         flag("no-save").conflicts_with("save-to").help("Delete the current data without a backup"),
+        flag("allow-eviction").help("Succeed although the target evicts keys"),
         Consent::dry_run_arg(),
         Consent::yes_arg(),
     ];
@@ -60,7 +62,7 @@ impl Contents {
         let mut has_definitions = false;
         for connection in target.connections()? {
             has_definitions |= !connection.call(&[b"FUNCTION", b"LIST"])?.into_strings().is_empty();
-            has_definitions |= Info::fetch(connection)?.number("search_number_of_indexes") > 0;
+            has_definitions |= Info::fetch_search(connection)?.number("search_number_of_indexes") > 0;
         }
         Ok(Contents { keys: target.key_counts()?.keys, has_definitions })
     }
@@ -102,7 +104,7 @@ pub(crate) fn run(matches: &ArgMatches) -> CommandResult {
     let mode = ImportMode::Replace;
     let options =
         ImportOptions::for_stored(path.to_owned(), endpoint.clone(), mode, Selection::parse(matches));
-    let mut import = Import::open(options)?;
+    let mut import = Import::open(ImportOptions { eviction: Eviction::parse(matches), ..options })?;
     check_save_location(&save, &import)?;
     import.check(&mut target)?;
     room::check(&import.sources, &mut Target::discover(&endpoint)?, &import.options.selection)?;

@@ -101,6 +101,10 @@ impl CrossSlotLog {
         self.lock().tallies.keys().any(|subject| matches!(subject.effect, Effect::Refused | Effect::RuleLost))
     }
 
+    pub(super) fn has_lost_rules(&self) -> bool {
+        self.lock().tallies.keys().any(|subject| subject.effect == Effect::RuleLost)
+    }
+
     /// Prints the counts, and with `--follow` also the limits of what the import can see.
     pub(super) fn report(&self) {
         let state = self.lock();

@@ -49,6 +49,7 @@ impl Paused {
 pub(super) struct Cutover {
     consent: Consent,
     cross_slot_writes: CrossSlotWrites,
+    eviction: Eviction,
     /// `None` unless the target is a sharded cluster.
     cross_slot: Option<CrossSlotLog>,
     target: Endpoint,
@@ -88,6 +89,7 @@ impl Cutover {
         Ok(Cutover {
             consent,
             cross_slot_writes: options.cross_slot_writes,
+            eviction: options.eviction,
             cross_slot: target.cross_slot_log().cloned(),
             target: options.target.clone(),
             primaries,
@@ -110,7 +112,7 @@ impl Cutover {
     pub(super) fn find_shortage(&self) -> ToolResult<Option<String>> {
         let rooms = Room::fetch_all(&mut Target::discover(&self.target)?)?;
         let shortages: Vec<_> =
-            rooms.iter().filter_map(|room| room.check_imported(Eviction::Refuse).err()).collect();
+            rooms.iter().filter_map(|room| room.check_imported(self.eviction).err()).collect();
         Ok((!shortages.is_empty()).then(|| shortages.join(".\n")))
     }
 

@@ -2,7 +2,7 @@
 
 use super::reconnect::{Backoff, Fault, elapsed_since};
 use super::source::{Progress, ServerSource};
-use super::stream::StreamApplier;
+use super::stream::{Applied, StreamApplier};
 use crate::connection::Connection;
 use crate::full_resync::{self, Position, ResyncError};
 use crate::layout::Info;
@@ -11,7 +11,7 @@ use aikv_sys::clock::boot_time_us;
 use std::time::Duration;
 
 /// Maximum time that a source's thread blocks while waiting for data on the replication stream. After each
-/// wait, the thread acknowledges its offset to the source.
+/// wait, the thread shows the source that it is alive.
 const IDLE_WAIT: Duration = Duration::from_millis(100);
 /// A primary sends PING every ten seconds, so a link that is silent for this long is broken. Equals the
 /// default of `repl-timeout`.
@@ -37,6 +37,8 @@ pub(super) struct Follower<'a> {
     applier: StreamApplier<'a>,
     /// The end of the last complete command or transaction. The applier has everything up to there.
     position: Position,
+    /// The end of the last command with an effect. The stream can resume anywhere from there to `position`.
+    needed_offset: u64,
 }
 
 impl<'a> Follower<'a> {
@@ -46,7 +48,7 @@ impl<'a> Follower<'a> {
         applier: StreamApplier<'a>,
         position: Position,
     ) -> Self {
-        Follower { server, progress, applier, position }
+        Follower { server, progress, applier, needed_offset: position.offset, position }
     }
 
     /// Applies the stream until the main thread asks this thread to finish. Returns the number of keys that
@@ -90,11 +92,9 @@ impl<'a> Follower<'a> {
                 self.applier.sync()?;
                 published = offset;
                 self.progress.publish(offset, self.applier.client_writes());
-                // FAILOVER promotes the first replica that has acknowledged everything, which must not be
-                // this one.
-                let acknowledged = offset.saturating_sub(1).to_string();
-                // A broken link shows when it is read, after the commands that have still arrived.
-                let _lost = link.send(&[b"REPLCONF", b"ACK", acknowledged.as_bytes()]);
+                // WAIT and FAILOVER would take any higher offset for a copy that can become the primary. A
+                // broken link shows when it is read, after the commands that have still arrived.
+                let _lost = link.send(&[b"REPLCONF", b"ACK", b"0"]);
                 if last_info.is_none() && self.progress.should_finish() {
                     // INFO reports the replication offset and the key count from the same instant. The thread
                     // stops at that offset, so that the count can be compared with the target.
@@ -105,21 +105,37 @@ impl<'a> Follower<'a> {
             if let Some(info) = last_info.as_ref().filter(|info| offset >= info.repl_offset()) {
                 return self.applier.sync().map(|()| LinkEnd::Finished { keys: info.key_counts().keys });
             }
-            match read_command(&mut link, &mut idle_since_us) {
-                Ok(Some(args)) => self.applier.apply(args)?,
-                Ok(None) => {}
-                Err(cause) => return Ok(LinkEnd::Broken { cause }),
+            // A shutdown waits for an acknowledgment of all writes, or for the end of the link.
+            if is_due && last_info.is_none() && self.server.is_shutting_down_at(offset) {
+                return Ok(LinkEnd::Broken { cause: describe_shutdown(&link) });
             }
+            let applied = match read_command(&mut link, &mut idle_since_us) {
+                Ok(Some(args)) => self.applier.apply(args)?,
+                Ok(None) => Applied::Ignored,
+                Err(cause) => return Ok(LinkEnd::Broken { cause }),
+            };
             if !self.applier.is_in_transaction() {
                 self.position.offset = start_offset + (link.position() - start_position);
+                if applied == Applied::Effective {
+                    self.needed_offset = self.position.offset;
+                }
             }
         }
     }
 
     fn reconnect(&mut self) -> Result<Connection, Fault> {
         self.refuse_in_cutover()?;
-        let found = self.server.find_primary()?;
+        let needed = Position { replid: self.position.replid.clone(), offset: self.needed_offset };
+        let found = self.server.find_primary(&needed)?;
         let mut link = found.connection;
+        let info = Info::fetch(&mut link).map_err(Fault::Temporary)?;
+        if info.is_shutting_down() {
+            return Err(Fault::Temporary(describe_shutdown(&link)));
+        }
+        // The old primary may have sent PINGs that its successor never got.
+        if let Some(end) = info.end_of_history(&needed.replid).filter(|end| *end >= needed.offset) {
+            self.position.offset = self.position.offset.min(end);
+        }
         self.position.replid = match full_resync::resume(&mut link, &self.position) {
             Ok(Some(replid)) => replid,
             Ok(None) => {
@@ -146,6 +162,10 @@ impl<'a> Follower<'a> {
         }
         Ok(())
     }
+}
+
+fn describe_shutdown(server: &Connection) -> String {
+    format!("{} is shutting down", server.address())
 }
 
 /// Returns `None` if no command has begun within [`IDLE_WAIT`].

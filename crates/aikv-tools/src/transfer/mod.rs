@@ -14,12 +14,13 @@
 //! - `monitor`: reports progress and lag, and decides when an import with `--follow` may end. `cutover`: ends
 //!   it by pausing the source.
 //! - `room`: checks that the data fits into the target. `cross_slot`: counts what a sharded target will
-//!   refuse.
+//!   refuse. `indexes`: finds the search indexes that a sharded source has changed during the import.
 
 mod batch;
 mod cross_slot;
 mod cutover;
 mod follower;
+mod indexes;
 pub(crate) mod keys;
 mod monitor;
 pub(crate) mod options;
@@ -37,7 +38,6 @@ pub(crate) mod target;
 use crate::backup::catalog::Backup;
 use crate::layout::KeyCounts;
 use crate::replay::datasets;
-use crate::replay::generation::Loss;
 use crate::scratch::Scratch;
 use crate::{ToolResult, count, report, warn};
 use aikv_sys::clock::Clock;
@@ -45,12 +45,14 @@ use aikv_sys::signals::Signals;
 use aikv_sys::util::text::io_error_text;
 pub(crate) use cross_slot::CrossSlotWrites;
 use cutover::Cutover;
+use indexes::IndexWatch;
 use monitor::Monitor;
 use options::{ImportMode, ImportOptions, Purpose, SourceName};
 use outcomes::Outcomes;
-use room::{Eviction, Room, TOLERATED_DIVISOR};
+use room::Room;
 pub(crate) use scan::LiveSource;
 use source::{Definitions, Source, SourceReport};
+use std::collections::BTreeSet;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use target::Target;
 
@@ -135,7 +137,9 @@ impl Copied {
         } else if self.outcomes.restored + self.expired + self.indexes == 0 {
             warn(match self.outcomes.existing() {
                 1.. => "no key was missing",
-                0 if options.selection.is_filtered() => "no key matches --db and --match",
+                0 if options.selection.db.is_some() || options.selection.has_patterns() => {
+                    "no key matches --db and --match"
+                }
                 0 if options.selection.has_exclusions() => "--exclude leaves no key to copy",
                 0 => "the source has no keys to copy",
             });
@@ -178,15 +182,14 @@ impl Import {
         *target = target.duplicate()?;
         let after = target.key_counts()?;
         if options.purpose == Purpose::Import {
-            check_evictions(after.evicted.saturating_sub(before.evicted), outcomes.restored)?;
+            options.eviction.check(after.evicted.saturating_sub(before.evicted))?;
         }
+        let missing_indexes = definitions.find_missing_indexes(target)?;
+        let omissions = reports.iter().flat_map(|report| report.omissions.iter().cloned());
+        self.check_omissions(omissions.chain(missing_indexes).chain(target.describe_lost_rules()))?;
         // These options are for a target that is in use, whose number of keys proves nothing.
         if options.mode != ImportMode::SkipExisting && !options.selection.is_filtered() {
             verify_key_count(&reports, &outcomes, before, after)?;
-        }
-        match definitions.verify_indexes(target) {
-            Err(error) if options.selection.loss == Loss::Accept => warn(&error),
-            verified => verified?,
         }
         target.wait_for_indexing(&mut || Ok(()))?;
         Ok(Copied {
@@ -196,6 +199,15 @@ impl Import {
             expired: reports.iter().map(|report| report.expired).sum(),
             target_keys: after.keys,
         })
+    }
+
+    /// Fails unless the operator has accepted that the target lacks these things. Shards repeat them.
+    fn check_omissions(&self, omissions: impl Iterator<Item = String>) -> ToolResult<()> {
+        let omissions = Vec::from_iter(BTreeSet::from_iter(omissions));
+        if omissions.is_empty() {
+            return Ok(());
+        }
+        self.options.selection.loss.omit(&format!("The keys are copied, but {}", omissions.join(", and ")))
     }
 
     /// Copies the sources and applies their replication streams until the operator ends the import.
@@ -245,6 +257,7 @@ impl Import {
         signals: &Signals,
         cutover: &mut Option<Cutover>,
     ) -> ToolResult<u64> {
+        let indexes = IndexWatch::start(&self.sources)?;
         target.enter_import_mode()?;
         let monitor = Monitor::start(&self.sources, target, &self.options, Some(signals))?;
         let reports = monitor.run(cutover.as_mut()).map_err(incomplete)?;
@@ -254,20 +267,25 @@ impl Import {
         }
         let mut reconnected = target.duplicate_after_failovers()?;
         // Count the keys while the target still has `import-mode yes`, which stops keys from expiring.
-        let (expected, found) =
-            (reports.iter().map(|report| report.keys).sum::<u64>(), reconnected.key_counts()?.keys);
+        let counts = reconnected.key_counts()?;
+        let (expected, found) = (reports.iter().map(|report| report.keys).sum::<u64>(), counts.keys);
         if found != expected {
             return Err(format!(
                 "Verification failed: the source has {expected} keys, but the target has {found}. No other \
                  client may write to the target before the import has ended"
             ));
         }
+        // A cutover has its own consent to rules that span slots.
+        let lost_rules = target.describe_lost_rules().filter(|_| cutover.is_none());
+        self.check_omissions(indexes.find_changes(&mut reconnected)?.into_iter().chain(lost_rules))?;
+        let eviction = self.options.eviction;
         for room in Room::fetch_all(&mut reconnected)? {
-            room.check_imported(Eviction::Allow).map_err(|error| format!("Verification failed. {error}"))?;
+            room.check_imported(eviction).map_err(|error| format!("Verification failed. {error}"))?;
         }
         target.leave_import_mode()?;
         reconnected
             .wait_for_indexing(&mut || cutover.as_mut().map_or(Ok(()), |cutover| cutover.check(signals)))?;
+        eviction.check(reconnected.key_counts()?.evicted.saturating_sub(counts.evicted))?;
         Ok(found)
     }
 }
@@ -299,7 +317,8 @@ fn verify_key_count(
     before: KeyCounts,
     after: KeyCounts,
 ) -> ToolResult<()> {
-    let lost = outcomes.replaced + after.evicted.saturating_sub(before.evicted);
+    let evicted = after.evicted.saturating_sub(before.evicted);
+    let lost = outcomes.replaced + evicted;
     let (expected, found) = ((before.keys + outcomes.restored).saturating_sub(lost), after.keys);
     // A key that is due when it arrives is not created, and so not counted as expired.
     let now_ms = Clock::real().wall_ms();
@@ -313,27 +332,13 @@ fn verify_key_count(
         ));
     }
     report(&match expected.abs_diff(found) {
-        _ if reports.iter().any(|report| report.is_doubtful) => {
+        _ if evicted > 0 || reports.iter().any(|report| report.is_doubtful) => {
             format!("The target has {keys}, but may differ from the source. See the warnings.")
         }
         0 => format!("Verified: the target has {keys}."),
         fewer if found < expected => format!("Verified: the target has {keys}; {fewer} expired."),
         _ => format!("The target has {keys}. Another client has added keys during the copy."),
     });
-    Ok(())
-}
-
-fn check_evictions(evicted: u64, copied: u64) -> ToolResult<()> {
-    let finding = format!("the target evicts keys, and has lost {evicted} during the import");
-    if evicted > copied / TOLERATED_DIVISOR {
-        return Err(format!(
-            "Verification failed: {finding}. Raise its maxmemory, and import again with --skip-existing or \
-             --replace"
-        ));
-    }
-    if evicted > 0 {
-        warn(&finding);
-    }
     Ok(())
 }
 

@@ -1,6 +1,7 @@
 //! The sources, the target and the mode of an import.
 
 use super::cross_slot::CrossSlotWrites;
+use super::room::Eviction;
 use super::scan::LiveSource;
 use super::selection::Selection;
 use crate::backup::settings::Passwords;
@@ -55,6 +56,7 @@ pub(crate) struct ImportOptions {
     pub purpose: Purpose,
     pub parts: Vec<Part>,
     pub selection: Selection,
+    pub eviction: Eviction,
     pub live_source: LiveSource,
     /// `Some` with `--cutover`.
     pub cutover: Option<Consent>,
@@ -77,6 +79,7 @@ impl ImportOptions {
             purpose: Purpose::Import,
             parts: vec![Part::Data],
             selection,
+            eviction: Eviction::Refuse,
             live_source: LiveSource::Refuse,
             cutover: None,
             cross_slot_writes: CrossSlotWrites::Refuse,

@@ -11,6 +11,7 @@ use aikv_db::value::{self, Entry};
 use aikv_sys::clock::Clock;
 use aikv_sys::util::hash_slot::key_slot;
 use aikv_sys::util::memsize::human_bytes;
+use clap::ArgMatches;
 
 /// The cost of a key in the hash table, and again in the index of expire times.
 const TABLE_BYTES_PER_KEY: u64 = 16;
@@ -18,9 +19,8 @@ const TABLE_BYTES_PER_KEY: u64 = 16;
 const BUFFER_BYTES: u64 = 1 << 20;
 /// The margin for the error of the estimate is this fraction of the data.
 const MARGIN_DIVISOR: u64 = 20;
-/// A cache may evict this fraction of an import. A full one cannot take all of its own backup, because
-/// buffers and the backlog need room too.
-pub(super) const TOLERATED_DIVISOR: u64 = 5;
+/// Values become cold only at the limit, so a server with cold values may exceed that by this fraction.
+const COLD_EXCESS_DIVISOR: u64 = 5;
 
 /// The memory that a key needs.
 #[derive(Clone, Copy, Default)]
@@ -41,7 +41,31 @@ impl Footprint {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Eviction {
     Refuse,
+    /// `--allow-eviction`.
     Allow,
+}
+
+impl Eviction {
+    pub(crate) fn parse(matches: &ArgMatches) -> Eviction {
+        if matches.get_flag("allow-eviction") { Eviction::Allow } else { Eviction::Refuse }
+    }
+
+    /// Fails or warns if the target has evicted keys.
+    pub(crate) fn check(self, evicted: u64) -> ToolResult<()> {
+        let keys = crate::count(evicted, "key");
+        let finding = format!("the target has evicted {keys} during the copy, which can include newer ones");
+        match (evicted, self) {
+            (0, _) => {}
+            (_, Eviction::Allow) => crate::warn(&finding),
+            (_, Eviction::Refuse) => {
+                return Err(format!(
+                    "Verification failed: {finding}. Raise its maxmemory and copy again, or for a cache, add \
+                     --allow-eviction"
+                ));
+            }
+        }
+        Ok(())
+    }
 }
 
 /// The memory of one primary of the target.
@@ -53,6 +77,7 @@ pub(crate) struct Room {
     evicts_persistent: bool,
     evicts_volatile: bool,
     has_cold_values: bool,
+    index_bytes: u64,
     data_bytes: u64,
     unevictable_bytes: u64,
 }
@@ -72,6 +97,7 @@ impl Room {
                 || is_on(connection.option("value-compression")?),
             evicts_persistent: policy.starts_with("allkeys"),
             evicts_volatile: policy != "noeviction",
+            index_bytes: Info::fetch_search(connection)?.number("search_used_memory_indexes"),
             address: connection.address().to_string(),
             info,
             data_bytes: 0,
@@ -156,15 +182,13 @@ impl Room {
         Ok(())
     }
 
-    /// Checks a target in import mode, which ignores `maxmemory` until that mode ends. [`Eviction::Allow`]
-    /// applies the tolerance for caches.
+    /// Checks a target in import mode, which ignores `maxmemory` until that mode ends.
     pub(super) fn check_imported(&self, eviction: Eviction) -> ToolResult<()> {
         let used_bytes = self.used_bytes();
+        let cold_bytes = if self.has_cold_values { used_bytes / COLD_EXCESS_DIVISOR } else { 0 };
         let tolerated_bytes = match eviction {
-            // Values become cold only at the limit, so such a server is often a little above it.
-            _ if self.has_cold_values => used_bytes / TOLERATED_DIVISOR,
-            Eviction::Allow => self.evictable_bytes() / TOLERATED_DIVISOR,
-            Eviction::Refuse => 0,
+            Eviction::Allow => cold_bytes.max(self.evictable_bytes()),
+            Eviction::Refuse => cold_bytes,
         };
         match self.excess_bytes(used_bytes) {
             0 => {}
@@ -174,7 +198,7 @@ impl Room {
             _ => {
                 return Err(format!(
                     "The data does not fit: {}, and would evict keys or reject writes. Raise its maxmemory \
-                     to at least {}mb",
+                     to at least {}mb, or for a cache, add --allow-eviction",
                     self.describe_use(),
                     (used_bytes + used_bytes / MARGIN_DIVISOR).div_ceil(1 << 20)
                 ));
@@ -188,7 +212,7 @@ impl Room {
         let needed_bytes = unevictable_bytes
             + unevictable_bytes / MARGIN_DIVISOR
             + info.number("used_memory_startup")
-            + info.number("search_used_memory_indexes")
+            + self.index_bytes
             + info.number("repl_backlog_size").min(self.data_bytes)
             + BUFFER_BYTES;
         if !(1..needed_bytes).contains(&info.number("maxmemory")) {

@@ -7,6 +7,7 @@ use super::target::show_key;
 use super::{ToolResult, count, report, warn};
 use crate::connection::{Connection, Value};
 use crate::layout::Info;
+use crate::replay::generation::Loss;
 use aikv_config::Config;
 use aikv_db::resp::push_request;
 use aikv_db::value::{EncodingLimits, Entry};
@@ -99,7 +100,14 @@ pub(super) fn copy(
 ) -> ToolResult<SourceReport> {
     let watch = SourceWatch::start(&mut link, live_source)?;
     if !selection.is_filtered() {
-        copy_functions(&mut link, &mut writer)?;
+        copy_functions(&mut link, &watch.info, selection.loss, &mut writer)?;
+    }
+    // The indexes that can be listed are looked for on the target.
+    if !selection.has_only_keys()
+        && Info::fetch_search(&mut link)?.number("search_number_of_indexes") > 0
+        && link.try_call(&[b"FT._LIST"])?.error().is_some()
+    {
+        writer.record_omission("a scan copies no search indexes. Run FT.CREATE on the target".to_owned());
     }
     // A proxy may leave the databases out of INFO.
     let databases: BTreeSet<u64> = watch.info.databases().chain([0]).collect();
@@ -120,19 +128,33 @@ pub(super) fn copy(
     Ok(result)
 }
 
-fn copy_functions(link: &mut Connection, writer: &mut SnapshotWriter<'_>) -> ToolResult<()> {
-    let libraries = match link.try_call(&[b"FUNCTION", b"DUMP"])? {
-        Value::Bytes(payload) => dump::restore_libraries(&payload).map_err(|error| error.to_string()),
-        reply => Err(reply.error().unwrap_or("unexpected reply").trim_end().to_owned()),
-    };
-    match libraries {
-        Ok(libraries) => libraries.iter().try_for_each(|code| writer.write(Item::Library(code)))?,
-        Err(error) => warn(&format!(
-            "no functions are copied from {}: {error}. Load them again, if any",
-            link.address()
+fn copy_functions(
+    link: &mut Connection,
+    info: &Info,
+    loss: Loss,
+    writer: &mut SnapshotWriter<'_>,
+) -> ToolResult<()> {
+    match fetch_libraries(link)? {
+        Ok(libraries) => libraries.iter().try_for_each(|code| writer.write(Item::Library(code))),
+        Err(_) if info.number("number_of_libraries") == 0 => Ok(()),
+        Err(error) => loss.omit(&format!(
+            "its functions cannot be copied: {error}. Allow FUNCTION LIST, or load them yourself"
         )),
     }
-    Ok(())
+}
+
+/// Returns the code of each library, or the reason why the source gives none.
+fn fetch_libraries(link: &mut Connection) -> ToolResult<Result<Vec<Vec<u8>>, String>> {
+    if let Value::Bytes(payload) = link.try_call(&[b"FUNCTION", b"DUMP"])?
+        && let Ok(libraries) = dump::restore_libraries(&payload)
+    {
+        return Ok(Ok(libraries));
+    }
+    let code_of = |mut library: Value| library.take_field(b"library_code")?.into_strings().pop();
+    let reply = link.try_call(&[b"FUNCTION", b"LIST", b"WITHCODE"])?;
+    let reason = reply.error().unwrap_or("unexpected reply").trim_end().to_owned();
+    let Value::Array(libraries) = reply else { return Ok(Err(reason)) };
+    Ok(libraries.into_iter().map(code_of).collect::<Option<_>>().ok_or(reason))
 }
 
 /// The replies for one key.
@@ -189,7 +211,7 @@ impl Scanner {
             keys.retain(|key| selection.has_key(key) && seen.insert(xxh3_128(key)));
             while !keys.is_empty() {
                 let rest = keys.split_off(self.pipeline_keys.min(keys.len()));
-                self.copy_keys(db, &std::mem::replace(&mut keys, rest), writer)?;
+                self.copy_keys(db, &std::mem::replace(&mut keys, rest), selection, writer)?;
                 if let Err(error) = self.watch.poll(&mut self.link) {
                     // The queued keys may be the last copies of evicted ones.
                     return writer.sync().and(Err(error));
@@ -201,10 +223,18 @@ impl Scanner {
         }
     }
 
-    fn copy_keys(&mut self, db: u64, keys: &[Vec<u8>], writer: &mut SnapshotWriter<'_>) -> ToolResult<()> {
+    fn copy_keys(
+        &mut self,
+        db: u64,
+        keys: &[Vec<u8>],
+        selection: &Selection,
+        writer: &mut SnapshotWriter<'_>,
+    ) -> ToolResult<()> {
         for (key, dumped) in keys.iter().zip(self.fetch(keys)?) {
             match dumped.decode(key, &self.limits) {
-                Ok(Some(entry)) => writer.write(Item::Key { db, entry: &entry })?,
+                Ok(Some(entry)) => {
+                    selection.pass(Item::Key { db, entry: &entry }, &mut |item| writer.write(item))?
+                }
                 Ok(None) => self.vanished += 1,
                 Err(error) => {
                     let (key, address) = (show_key(db, key), self.link.address());

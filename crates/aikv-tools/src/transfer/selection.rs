@@ -1,21 +1,25 @@
-//! Decides which parts of a snapshot an import copies.
+//! Decides which parts of a snapshot an import copies, and where it puts the keys.
 
 use super::ToolResult;
 use super::snapshot::{Consumer, Item};
 use crate::command_line::option;
-use crate::replay::UNKNOWN_INDEXES;
+use crate::replay::describe_module_data;
 use crate::replay::generation::Loss;
-use aikv_db::search::saved::{SavedCatalog, redisearch};
+use aikv_db::search::saved::SavedCatalog;
+use aikv_db::value::{self, timeseries};
 use aikv_sys::util::glob::{self, Case};
 use clap::{Arg, ArgAction, ArgMatches, value_parser};
 use std::ffi::OsString;
 
-/// The values of `--db`, `--match`, `--exclude` and `--accept-loss`.
+/// The values of `--db`, `--match`, `--exclude`, `--to-db`, `--prefix` and `--accept-loss`.
 #[derive(Clone)]
 pub(crate) struct Selection {
     pub db: Option<u64>,
     patterns: Vec<Vec<u8>>,
     exclusions: Vec<Vec<u8>>,
+    to_db: Option<u64>,
+    /// Empty without `--prefix`.
+    prefix: Vec<u8>,
     pub loss: Loss,
 }
 
@@ -40,12 +44,20 @@ impl Selection {
             db: matches.try_get_one("db").ok().flatten().copied(),
             patterns: list("match"),
             exclusions: list("exclude"),
+            to_db: matches.try_get_one("to-db").ok().flatten().copied(),
+            prefix: matches
+                .try_get_one::<String>("prefix")
+                .ok()
+                .flatten()
+                .cloned()
+                .unwrap_or_default()
+                .into(),
             loss: Loss::from_flag(matches.get_flag("accept-loss")),
         }
     }
 
     pub(crate) fn without_patterns(&self) -> Selection {
-        Selection { patterns: Vec::new(), exclusions: Vec::new(), ..*self }
+        Selection { patterns: Vec::new(), exclusions: Vec::new(), ..self.clone() }
     }
 
     pub(crate) fn has_patterns(&self) -> bool {
@@ -61,18 +73,32 @@ impl Selection {
         if let [only] = &self.patterns[..] { only } else { b"*" }
     }
 
-    /// Returns true with `--db` or `--match`. `--exclude` leaves out nothing but its keys.
+    /// Returns true with `--db`, `--match` or `--prefix`. `--exclude` leaves out nothing but its keys.
     pub(crate) fn is_filtered(&self) -> bool {
-        self.db.is_some() || self.has_patterns()
+        self.db.is_some() || self.has_only_keys()
+    }
+
+    /// Returns true if the keys get another database or other names.
+    fn is_relocating(&self) -> bool {
+        self.to_db.is_some() || !self.prefix.is_empty()
+    }
+
+    /// Replacing one key must not rebuild the indexes, and a copy beside the live data must not replace them.
+    pub(crate) fn has_only_keys(&self) -> bool {
+        self.has_patterns() || self.is_relocating()
+    }
+
+    /// Returns the database of the target for a selected database of the source.
+    pub(crate) fn target_db(&self, db: u64) -> u64 {
+        self.to_db.unwrap_or(db)
     }
 
     pub(crate) fn has_db(&self, db: u64) -> bool {
         self.db.is_none_or(|selected| selected == db)
     }
 
-    /// A pattern selects only keys, so that replacing one key does not rebuild the indexes.
     pub(crate) fn has_indexes_of(&self, db: u64) -> bool {
-        !self.has_patterns() && self.has_db(db)
+        !self.has_only_keys() && self.has_db(db)
     }
 
     pub(crate) fn is_matched(&self, key: &[u8]) -> bool {
@@ -88,11 +114,17 @@ impl Selection {
         self.is_matched(key) && !self.is_excluded(key)
     }
 
-    /// Passes on the selected part of `item`. Functions and dictionaries belong to no database or key, so
-    /// any filter leaves them out.
+    /// Passes on the selected part of `item`, as the target is to get it. Functions and dictionaries belong
+    /// to no database or key, so any filter leaves them out.
     pub(crate) fn pass(&self, item: Item<'_>, consume: Consumer<'_>) -> ToolResult<()> {
         match item {
             Item::Key { db, entry } if !self.has_db(db) || !self.has_key(entry.key()) => Ok(()),
+            Item::Key { db, entry } if self.is_relocating() => {
+                let mut copy = value::duplicate(entry, &[&self.prefix, entry.key()].concat());
+                // A link to a key that is not copied would point at live data.
+                timeseries::prefix_links(&mut copy, &self.prefix, |peer| self.has_key(peer));
+                consume(Item::Key { db: self.target_db(db), entry: &copy })
+            }
             Item::Library(_) if self.is_filtered() => Ok(()),
             Item::Search(catalog) if self.is_filtered() => {
                 let indexes = catalog.indexes.iter().filter(|index| self.has_indexes_of(index.db as u64));
@@ -101,8 +133,9 @@ impl Selection {
                     ..Default::default()
                 }))
             }
-            Item::ModuleData(redisearch::TYPE_NAME) if self.loss == Loss::Refuse => {
-                self.loss.report(UNKNOWN_INDEXES)
+            Item::ModuleData(_) if self.has_only_keys() => Ok(()),
+            Item::ModuleData(module) if self.loss == Loss::Refuse => {
+                self.loss.omit(&describe_module_data(module))
             }
             item => consume(item),
         }

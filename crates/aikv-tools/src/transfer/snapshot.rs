@@ -6,6 +6,7 @@ use super::source::{Progress, SourceReport};
 use super::target::{IndexCreation, Target, show};
 use super::{ToolResult, report, warn};
 use crate::connection::Value;
+use crate::replay::describe_module_data;
 use aikv_config::Config;
 use aikv_db::search::dictionary_rdb;
 use aikv_db::search::saved::{SavedCatalog, SavedIndex};
@@ -126,7 +127,7 @@ impl<'a> SnapshotWriter<'a> {
             Item::Library(source) => self.write_library(source),
             Item::Search(catalog) => self.write_search_catalog(catalog),
             Item::ModuleData(module) => {
-                warn(&format!("data of the module {module} that belongs to no key is not copied."));
+                warn(&describe_module_data(module));
                 Ok(())
             }
         }
@@ -151,6 +152,11 @@ impl<'a> SnapshotWriter<'a> {
     /// See [`KeyWriter::record_failure`].
     pub(crate) fn record_failure(&mut self, message: &str) -> ToolResult<()> {
         self.keys.record_failure(message)
+    }
+
+    /// See [`SourceReport::omissions`].
+    pub(crate) fn record_omission(&mut self, omission: String) {
+        self.report.omissions.push(omission);
     }
 
     /// Waits until the target has all keys so far.
@@ -206,7 +212,7 @@ impl<'a> SnapshotWriter<'a> {
             Err(error) => {
                 let names = self.target.call(b"", &[b"FT._LIST"]).map(Value::into_strings);
                 if !names.is_ok_and(|names| names.contains(&index.name)) {
-                    warn(&format!("the search index '{name}' is not copied: {error}"));
+                    self.record_omission(format!("the search index '{name}' could not be created: {error}"));
                     return Ok(());
                 }
                 report(&format!("The target already has the search index '{name}', and keeps its schema."));

@@ -14,7 +14,7 @@ use super::{ToolResult, lock, scan, warn};
 use crate::backup::catalog::{Backup, StoredFile};
 use crate::command_line::{Endpoint, without_secrets};
 use crate::connection::{Access, Address, Connection};
-use crate::full_resync::{self, FullResync, ResyncError, Stream};
+use crate::full_resync::{self, FullResync, Position, ResyncError, Stream};
 use crate::layout::{Info, Layout, Primary};
 use aikv_persistence::progress_bar::ProgressReader;
 use aikv_sys::clock::Clock;
@@ -32,6 +32,8 @@ use std::sync::{Arc, Mutex, OnceLock};
 const EXPIRY_BUCKET_MS: i64 = 10_000;
 /// Maximum number of buckets. Beyond this limit, the buckets with the latest expire times are dropped.
 const EXPIRY_BUCKETS_MAX: usize = 100_000;
+/// Number of replicas that are remembered after they have disconnected.
+const FORMER_REPLICAS_MAX: usize = 8;
 
 /// The result of importing one source.
 #[derive(Default)]
@@ -47,6 +49,9 @@ pub(crate) struct SourceReport {
     pub indexes: u64,
     /// The source was scanned, and has changed in that time or could not be checked.
     pub is_doubtful: bool,
+    /// What the target lacks, apart from keys. That fails the import only after the keys are copied, because
+    /// a rollback has already deleted the old ones.
+    pub omissions: Vec<String>,
     /// For each time bucket, the number of written keys that may expire in that bucket.
     expiries: BTreeMap<i64, u64>,
 }
@@ -178,19 +183,15 @@ impl Definitions {
         Ok(())
     }
 
-    /// Checks that the target has accepted each index.
-    pub(crate) fn verify_indexes(&self, target: &mut Target) -> ToolResult<()> {
+    /// Describes the indexes that the target lacks, if any.
+    pub(crate) fn find_missing_indexes(&self, target: &mut Target) -> ToolResult<Option<String>> {
         let mut missing = Vec::new();
         for (db, names) in &self.indexes {
             missing.extend(names.difference(&Definitions::indexes_of(target, *db)?).map(|name| show(name)));
         }
-        if missing.is_empty() {
-            return Ok(());
-        }
-        Err(format!(
-            "All keys are copied, but the target lacks the search index '{}'. Run FT.CREATE there",
-            missing.join("' and '")
-        ))
+        let names = missing.join("' and '");
+        Ok((!missing.is_empty())
+            .then(|| format!("the target lacks the search index '{names}'. Run FT.CREATE there")))
     }
 
     fn add_library(&mut self, code: &[u8], target: &mut Target) -> ToolResult<()> {
@@ -329,8 +330,11 @@ pub(crate) struct ServerSource {
     slots: Vec<bool>,
     /// The primaries that the import reads. The shards of a cluster share this layout.
     layout: Arc<Mutex<Layout>>,
-    /// The replicas at the last poll. Without a cluster, only they can take over.
+    /// The replicas, most recently seen first. Without a cluster, only they can take over. One that is
+    /// promoted disconnects, possibly long before its primary stops.
     replicas: Mutex<Vec<Address>>,
+    /// The end of the stream, if the last poll has found the server shutting down.
+    shutdown_offset: Mutex<Option<u64>>,
     live_source: LiveSource,
 }
 
@@ -439,7 +443,7 @@ impl Source {
                     .info
                     .databases()
                     .filter(|db| options.selection.has_db(*db))
-                    .try_for_each(|db| target.select(db))
+                    .try_for_each(|db| target.select(options.selection.target_db(db)))
                     .map(|()| 0)
             }
         };
@@ -475,8 +479,10 @@ impl ServerSource {
         }
         let (first, access, layout) = (primary.clone(), access.clone(), Arc::clone(layout));
         let mut connection = Connection::open(&first.address, &access)?;
-        let (info, replicas) = (Info::fetch(&mut connection)?, Mutex::default());
-        let server = ServerSource { first, info, access, slots, layout, replicas, live_source };
+        let info = Info::fetch(&mut connection)?;
+        let (replicas, shutdown_offset) = Default::default();
+        let server =
+            ServerSource { first, info, access, slots, layout, replicas, shutdown_offset, live_source };
         server.poll(&mut connection).map_err(Fault::into_message)?;
         Ok(server)
     }
@@ -500,22 +506,39 @@ impl ServerSource {
 
     pub(super) fn set_primary(&self, primary: Primary) {
         lock(&self.layout).replace_primary(primary);
+        *lock(&self.shutdown_offset) = None;
     }
 
-    /// Finds the server that should continue the stream. Only PSYNC shows whether it has the same history.
-    pub(super) fn find_primary(&self) -> Result<Found, Fault> {
+    /// Returns true if the server is shutting down, and has no write after `offset`.
+    pub(super) fn is_shutting_down_at(&self, offset: u64) -> bool {
+        lock(&self.shutdown_offset).is_some_and(|end| offset >= end)
+    }
+
+    pub(super) fn is_aikv_shard(&self) -> bool {
+        self.info.is_aikv() && lock(&self.layout).is_sharded
+    }
+
+    /// Finds the server that should continue the stream, whose last write ends at `needed`. A former replica
+    /// may have become an unrelated server, on which PSYNC would start a snapshot.
+    pub(super) fn find_primary(&self, needed: &Position) -> Result<Found, Fault> {
         let layout = lock(&self.layout).clone();
         if layout.is_cluster {
             return reconnect::find_owner(&layout, self.first_slot(), &self.access);
         }
-        let mut candidates = vec![self.address(), self.first.address.clone()];
+        let known = [self.address(), self.first.address.clone()];
+        let mut candidates = known.to_vec();
         candidates.extend(lock(&self.replicas).iter().cloned());
         let (mut tried, mut reason) = (BTreeSet::new(), None);
         while let Some(address) = candidates.iter().find(|address| !tried.contains(*address)).cloned() {
             let opened = Connection::open(&address, &self.access);
             match opened.and_then(|mut connection| Ok((Info::fetch(&mut connection)?, connection))) {
                 Ok((info, connection)) if self.has_suitable_role(&info) => {
-                    return Ok(Found { primary: self.first.at(address), connection });
+                    if known.contains(&address) || info.end_of_history(&needed.replid) >= Some(needed.offset)
+                    {
+                        return Ok(Found { primary: self.first.at(address), connection });
+                    }
+                    reason =
+                        Some(format!("{address} is a primary, but lacks writes that the import has copied"));
                 }
                 Ok((info, _)) => candidates.extend(info.primary_address()),
                 Err(error) => reason = reason.or(Some(error)),
@@ -564,6 +587,7 @@ impl ServerSource {
     pub(super) fn poll(&self, connection: &mut Connection) -> Result<Info, Fault> {
         let (address, known) = (connection.address().clone(), lock(&self.layout).clone());
         let info = Info::fetch(connection).map_err(Fault::Temporary)?;
+        *lock(&self.shutdown_offset) = info.is_shutting_down().then(|| info.repl_offset());
         let state = if !self.has_suitable_role(&info)
             || (known.is_cluster
                 && !reconnect::fetch_same_shards(connection, &known)?.has_same_owners(&known))
@@ -572,10 +596,17 @@ impl ServerSource {
         } else if !known.is_cluster && info.field("master_link_status") == "down" {
             "is a replica without a link to its primary"
         } else {
-            *lock(&self.replicas) = info.replica_addresses().collect();
+            self.remember_replicas(&info);
             return Ok(info);
         };
         Err(Fault::Temporary(format!("The source {address} {state}")))
+    }
+
+    fn remember_replicas(&self, info: &Info) {
+        let (connected, mut known) = (Vec::from_iter(info.replica_addresses()), lock(&self.replicas));
+        known.retain(|address| !connected.contains(address));
+        known.truncate(FORMER_REPLICAS_MAX);
+        known.splice(..0, connected);
     }
 
     fn run(
@@ -617,6 +648,8 @@ impl ServerSource {
         drop(rdb);
         let mut report = writer.finish()?;
         if mode == ImportMode::Follow {
+            // The operator must not learn this only after hours of following.
+            report.omissions.iter().try_for_each(|omission| selection.loss.omit(omission))?;
             let applier = StreamApplier::new(target, &self.slots, lock(&self.layout).is_cluster);
             report.keys = Follower::new(self, progress, applier, position).run(link)?;
         }

@@ -129,6 +129,14 @@ pub(super) struct StreamApplier<'a> {
     client_writes: u64,
 }
 
+/// Whether applying a command again would make a difference.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Applied {
+    /// A command such as PING.
+    Ignored,
+    Effective,
+}
+
 impl<'a> StreamApplier<'a> {
     pub(super) fn new(target: Target, source_slots: &'a [bool], is_source_cluster: bool) -> Self {
         let table = command_table();
@@ -152,14 +160,14 @@ impl<'a> StreamApplier<'a> {
 
     /// Waits until the target has acknowledged all applied commands.
     pub(super) fn sync(&mut self) -> ToolResult<()> {
-        self.target.sync()
+        self.target.sync_and_check_roles()
     }
 
     /// Applies one command of the stream. A transaction is applied when its EXEC arrives.
-    pub(super) fn apply(&mut self, args: Vec<Vec<u8>>) -> ToolResult<()> {
+    pub(super) fn apply(&mut self, args: Vec<Vec<u8>>) -> ToolResult<Applied> {
         let command = self.classify(args)?;
         match (command.kind, &mut self.transaction) {
-            (Kind::Ignored, _) => {}
+            (Kind::Ignored, _) => return Ok(Applied::Ignored),
             (Kind::Multi, _) => self.transaction = Some(Vec::new()),
             (Kind::Exec, transaction) => {
                 let commands = transaction.take().unwrap_or_default();
@@ -172,7 +180,7 @@ impl<'a> StreamApplier<'a> {
                 self.apply_command(&command)?;
             }
         }
-        Ok(())
+        Ok(Applied::Effective)
     }
 
     /// Counts a complete command or transaction.

@@ -34,6 +34,8 @@ const INDEXING_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// A connection that has been idle for this long is checked before it gets a write. A check takes up to a
 /// tick of the kernel, which is too long for each batch.
 const CHECK_AFTER_IDLE: Duration = Duration::from_millis(50);
+/// A stopping primary waits a few seconds for an import to leave, so an idle import checks this often.
+const ROLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const IMPORT_SOURCE_ON: &[&[u8]] = &[b"CLIENT", b"IMPORT-SOURCE", b"ON"];
 
 /// A primary of the target.
@@ -190,6 +192,11 @@ impl Target {
         if let Some(log) = &self.cross_slot {
             log.report();
         }
+    }
+
+    pub(super) fn describe_lost_rules(&self) -> Option<String> {
+        let has_lost_rules = self.cross_slot.as_ref().is_some_and(CrossSlotLog::has_lost_rules);
+        has_lost_rules.then(|| "the rules between time series of different slots have no effect".to_owned())
     }
 
     /// Marks an index for `--replace`. The index stays until its keys are copied, so that a failed import
@@ -459,14 +466,29 @@ impl Target {
     /// Waits until all queued commands are acknowledged, then returns the connections.
     pub(crate) fn connections(&mut self) -> ToolResult<impl Iterator<Item = &mut Connection>> {
         self.sync()?;
-        let follows_failovers = self.follows_failovers;
         // The caller does not handle a failover that no write has revealed yet.
-        for node in (0..self.nodes.len()).filter(|_| follows_failovers) {
-            if let Err(cause) = require_primary(&mut self.nodes[node].connection) {
-                self.reconnect(node, &cause, &mut Backoff::default())?;
+        self.check_roles(Duration::ZERO)?;
+        Ok(self.nodes.iter_mut().map(|node| &mut node.connection))
+    }
+
+    /// Like [`Target::sync`], but also leaves a former primary that has got no write lately.
+    pub(super) fn sync_and_check_roles(&mut self) -> ToolResult<()> {
+        self.sync()?;
+        self.check_roles(ROLE_CHECK_INTERVAL)
+    }
+
+    /// Replaces the former primaries among the nodes that have been idle for `min_idle`. Nothing may be in
+    /// flight.
+    fn check_roles(&mut self, min_idle: Duration) -> ToolResult<()> {
+        for node in 0..self.nodes.len() {
+            if self.follows_failovers && elapsed_since(self.nodes[node].used_at_us) >= min_idle {
+                if let Err(cause) = require_primary(&mut self.nodes[node].connection) {
+                    self.reconnect(node, &cause, &mut Backoff::default())?;
+                }
+                self.nodes[node].used_at_us = boot_time_us();
             }
         }
-        Ok(self.nodes.iter_mut().map(|node| &mut node.connection))
+        Ok(())
     }
 
     /// Returns the positions of the primaries that have slots.
@@ -523,10 +545,13 @@ impl Target {
     pub(crate) fn select(&mut self, db: u64) -> ToolResult<()> {
         if db != self.db {
             self.sync()?;
-            let advice =
-                if self.is_cluster() { "Import to a standalone server" } else { "Raise `databases`" };
+            let advice = if self.is_cluster() {
+                "Copy one database at a time, with aikv import --db N --to-db 0"
+            } else {
+                "Raise `databases`"
+            };
             self.broadcast(&[b"SELECT", db.to_string().as_bytes()])
-                .map_err(|error| format!("The source uses database {db}, but {error}. {advice}"))?;
+                .map_err(|error| format!("The copy needs database {db}, but {error}. {advice}"))?;
             self.db = db;
         }
         Ok(())
@@ -558,7 +583,13 @@ impl Target {
             info.number("search_number_of_active_indexes_indexing") > 0
                 && info.number("search_indexing_paused") == 0
         };
-        while self.infos()?.iter().any(is_indexing) {
+        while self
+            .connections()?
+            .map(Info::fetch_search)
+            .collect::<ToolResult<Vec<_>>>()?
+            .iter()
+            .any(is_indexing)
+        {
             check()?;
             std::thread::sleep(INDEXING_POLL_INTERVAL);
         }

@@ -28,11 +28,13 @@ use clap::{ArgMatches, Command, value_parser};
 use conflicts::Conflicts;
 use data_dir::DataDir;
 use std::io::{self, IsTerminal};
+use std::net::{Ipv4Addr, TcpListener};
 use std::path::{Path, PathBuf};
 use survey::Survey;
 
 /// The file from which a server starts by default.
 const RDB_NAME: &str = "dump.rdb";
+const FIRST_SPARE_PORT: u16 = 6390;
 const NEEDS_MATCH: &str = "Going back to a time needs --match PATTERN, because finished jobs and revoked \
     sessions are missing keys too";
 const ID_WARNING: &str = "If the application takes IDs from a counter of any kind, raise that counter first, \
@@ -45,8 +47,8 @@ const NOTHING_MISSING_ADVICE: &str = "To bring back old values or TTLs, use --re
     before that moment, choose an earlier --until";
 const AFTER_HELP: &str = "\
 The undo reads the server's log, prints a plan, and asks. It needs as much memory as the server.
-A time needs --match. In a sharded cluster, run the undo once for each shard. Start with a --dry-run
-for each, because a counter on one shard can hand out the IDs of records on another.
+A time needs --match. In a sharded cluster, run the undo with --one-shard for each shard. Start with a
+--dry-run for each, because a counter on one shard can hand out the IDs of records on another.
 
 A conflict is a key that had no TTL, and now exists with other contents or with a TTL. The undo stops
 at a conflict, unless it has --skip-existing or --replace. A string that has only been incremented is
@@ -87,6 +89,7 @@ pub(crate) fn command() -> Command {
                 .help("Also overwrite existing keys with their old values. Needs --match"),
         )
         .arg(flag("allow-eviction").help("Continue although the server must evict keys, even newer ones"))
+        .arg(flag("one-shard").help("In a sharded cluster, undo only the shard of this node"))
         .args([Consent::dry_run_arg(), Consent::yes_arg()])
         .arg(path("data-dir", "DIR").help("The server's data directory [default: ask the server]"))
         .arg(path("config", "FILE").help("The server's configuration, for renamed commands or a disk tier"))
@@ -143,6 +146,23 @@ pub(crate) fn run(matches: &ArgMatches) -> CommandResult {
     Ok(())
 }
 
+/// Returns the error for a sharded cluster, with the command for each shard.
+fn describe_shards(target: &Target, matches: &ArgMatches) -> String {
+    let options = command_line::repeat_options(&command(), matches, &["data-dir"]);
+    let line = |owner| format!("\n    aikv undo {} --one-shard{options}", target.address_of(owner));
+    format!(
+        "A node of a sharded cluster has the log of only one shard. Nothing was changed. Run each of these \
+         commands on the machine of its node:{}",
+        String::from_iter(target.owners().into_iter().map(line))
+    )
+}
+
+/// Returns a port on which the second server can listen now.
+fn find_free_port() -> u16 {
+    let is_free = |port: &u16| TcpListener::bind((Ipv4Addr::LOCALHOST, *port)).is_ok();
+    (FIRST_SPARE_PORT..=u16::MAX).find(is_free).unwrap_or(FIRST_SPARE_PORT)
+}
+
 fn create_private_dir(work_dir: &Path, data_dir: &Path) -> ToolResult<Scratch> {
     let work_dir = work_dir
         .canonicalize()
@@ -167,6 +187,11 @@ fn choose_flush(moments: &[&str]) -> ToolResult<usize> {
 
 impl Undo {
     fn new(endpoint: Endpoint, server: &mut Connection, matches: &ArgMatches) -> ToolResult<Undo> {
+        let target = Target::discover(&endpoint)?;
+        let is_sharded = target.owners().len() > 1;
+        if is_sharded && !matches.get_flag("one-shard") && Consent::parse(matches) != Consent::DryRun {
+            return Err(describe_shards(&target, matches));
+        }
         let mut config = match matches.get_one("config").cloned() {
             None => Config::default(),
             config => server_options::load(&CommandLine { config, ..CommandLine::default() })?.0,
@@ -184,9 +209,8 @@ impl Undo {
             (false, false) => Existing::Undecided,
         };
         let (selection, consent) = (Selection::parse(matches), Consent::parse(matches));
-        let eviction = if matches.get_flag("allow-eviction") { Eviction::Allow } else { Eviction::Refuse };
+        let eviction = Eviction::parse(matches);
         let can_ask = io::stdin().is_terminal() && !matches.get_flag("yes");
-        let is_sharded = Target::discover(&endpoint)?.owners().len() > 1;
         Ok(Undo {
             endpoint,
             selection,
@@ -365,7 +389,8 @@ impl Undo {
             self.recovered.keep();
             let before = survey.evicted_keys(&mut target)?;
             let copied = import.copy(&mut target)?;
-            self.check_evictions(survey.evicted_keys(&mut target)?.saturating_sub(before))?;
+            // The plan has only an estimate, which omits search indexes and the growth of replaced values.
+            self.eviction.check(survey.evicted_keys(&mut target)?.saturating_sub(before))?;
             // The application may change a key that was restored, or that the survey has found equal.
             let new_keys = survey.find_new_keys(&copied.outcomes);
             let late = if new_keys.is_empty() {
@@ -400,20 +425,6 @@ impl Undo {
         if survey.total(|keys| keys.excluded_queues) > 0 {
             report(DRAIN_STEPS);
         }
-    }
-
-    /// The plan has only an estimate, which omits search indexes and the growth of replaced values.
-    fn check_evictions(&self, evicted: u64) -> ToolResult<()> {
-        if evicted == 0 {
-            return Ok(());
-        }
-        let finding =
-            format!("evicted {} during the copy, which can include newer ones", count(evicted, "key"));
-        if self.eviction == Eviction::Refuse {
-            return Err(format!("The server has {finding}. Raise its maxmemory, or add --allow-eviction"));
-        }
-        warn(&format!("the server has {finding}"));
-        Ok(())
     }
 
     /// Returns the last line. Without a flag, fails if `late` conflicts have appeared during the copy.
@@ -459,7 +470,8 @@ impl Undo {
         let program = shell_word(Path::new(&process::executable()));
         let password =
             if self.endpoint.access.login.is_empty() { "" } else { " --requirepass YOUR_PASSWORD" };
-        let options = format!("--bind 127.0.0.1 --port 6390 --engine aidb{databases}{password}");
+        let port = find_free_port();
+        let options = format!("--bind 127.0.0.1 --port {port} --engine aidb{databases}{password}");
         format!("{INDENT}cd {dir} && env -i {program} {options}")
     }
 }

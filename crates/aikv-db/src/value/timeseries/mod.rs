@@ -17,6 +17,22 @@ pub fn view(entry: &Entry) -> Option<&Series> {
     if entry.kind() == ValueType::TimeSeries.tag() { module_type::view(entry) } else { None }
 }
 
+/// Puts `prefix` before the names of the keys to which a series is linked, and removes the links for which
+/// `is_kept` returns false. Leaves an entry of another type unchanged.
+pub fn prefix_links(entry: &mut Entry, prefix: &[u8], is_kept: impl Fn(&[u8]) -> bool) {
+    if view(entry).is_none() {
+        return;
+    }
+    let Some(series) = module_type::view_mut::<Series>(entry) else { return };
+    series.retain_links(is_kept);
+    let mut peers = Vec::from_iter(series.linked_keys().filter(|_| !prefix.is_empty()).map(Vec::from));
+    // The longest come first, because the new name of one key can be the old name of another.
+    peers.sort_by_key(|peer| std::cmp::Reverse(peer.len()));
+    for peer in peers {
+        series.rename_link(&peer, &[prefix, &peer].concat());
+    }
+}
+
 fn load(version: u16, input: &mut dyn FieldReader) -> Option<Object> {
     Some(Object::Module(Box::new(file::load(version, &mut Source(input))?)))
 }

@@ -32,6 +32,8 @@ pub struct LoadedKeyCounts {
     pub expired: u64,
     /// True if search indexes were skipped, because their format is unknown.
     pub has_dropped_indexes: bool,
+    /// The RDB had data of another module that belongs to no key.
+    pub has_dropped_module_data: bool,
 }
 
 /// The source of the RDB bytes.
@@ -440,6 +442,7 @@ impl RdbVisitor for KeyspaceInserter<'_> {
                  are not affected. Create the indexes again with FT.CREATE"
             );
         } else {
+            self.stats.loaded.has_dropped_module_data = true;
             log::warn!("Ignoring RDB aux data of module '{module}': modules are not supported");
         }
         Ok(())

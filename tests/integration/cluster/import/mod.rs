@@ -1,5 +1,7 @@
 //! Tests of `aikv import`, and of nodes and standalone servers that find each other's files.
 
+mod following;
+
 use super::ha::{ServiceCluster, ok};
 use super::harness::{Cluster, call, text};
 use crate::terminal::Terminal;
@@ -146,7 +148,7 @@ fn rdb_file_is_restored_into_cluster_without_overwriting() {
     std::fs::write(&path, corrupt).unwrap();
     import(&[]).expect(false, "CRC error");
     run(&source, &["MOVE ttl 3", "SAVE"]);
-    import(&[]).expect(false, "The source uses database 3");
+    import(&[]).expect(false, "The copy needs database 3");
     assert!(dataset(&target.nodes).is_empty());
 }
 
@@ -507,7 +509,7 @@ fn import_outlives_a_stopped_primary_of_the_target_only_in_import_mode() {
     let second = target.hand_over();
     target.cluster.nodes[first].kill();
     run(&source, &["INCR count"]);
-    import.wait_for("has closed the connection. Resumed on", 1);
+    import.wait_for("Resumed on", 1);
     wait_until("the write", || target.cluster.run(second, "EXISTS count") == Reply::Int(1));
 
     target.cluster.run_ok(second, "CONFIG SET import-mode no");
@@ -697,7 +699,9 @@ fn rule_between_slots_is_reported_by_a_copy_and_fails_a_cutover() {
     run(&source, &["TS.CREATE a", "TS.CREATE b", "TS.CREATE {a}sum"]);
     run(&source, &["TS.CREATERULE a {a}sum AGGREGATION sum 10", "TS.CREATERULE a b AGGREGATION sum 10"]);
     let finding = "1 x TS.CREATERULE, such as 'a' and 'b'";
-    Import::start(&address(&source[0]), &target.nodes[0], &[]).expect(true, finding);
+    Import::start(&address(&source[0]), &target.nodes[0], &[]).expect(false, "add --accept-loss");
+    Import::start(&address(&source[0]), &target.nodes[0], &["--replace", "--accept-loss"])
+        .expect(true, finding);
     cut_over_after(&source[0], &target, &[], &[]).expect(false, finding);
 }
 
@@ -741,12 +745,12 @@ fn cutover_keeps_following_after_no_and_fails_at_the_end_of_the_input() {
 }
 
 #[test]
-fn cutover_needs_room_before_its_question_and_tolerates_a_full_cache_at_its_end() {
+fn cutover_needs_room_before_its_question_and_at_its_end() {
     let options = "--maxmemory 5mb --maxmemory-policy allkeys-lru --debug-cold-values no";
     let source = [start("--debug-cold-values no")];
     run(&source, &["DEBUG POPULATE 200 key 50000"]);
     Import::start(&address(&source[0]), &start(options), CUTOVER).expect(false, "does not fit");
-    for (percent, is_success, message) in [(60, false, "Resumed the writes"), (88, true, "Verified")] {
+    for (percent, is_success, message) in [(88, false, "Resumed the writes"), (200, true, "Verified")] {
         run(&source, &["SET writable 1"]);
         let target = [start(options)];
         let mut import = cut_over_at_terminal(&source[0], &target[0]);
@@ -758,6 +762,8 @@ fn cutover_needs_room_before_its_question_and_tolerates_a_full_cache_at_its_end(
         import.enter("yes");
         import.expect(is_success, message);
     }
+    let cache = [CUTOVER, &["--allow-eviction"]].concat();
+    Import::start(&address(&source[0]), &start(options), &cache).expect(true, "may evict some keys");
 }
 
 #[test]
