@@ -26,6 +26,7 @@ pub use cluster::data_files::{AuxField, read_aux_fields};
 pub use cluster::private_record::read_time_mark;
 pub use environment::NetOp;
 pub use environment::migrate_conn::MigrateTransport;
+pub use memory::breakdown::{PrefixGrowth, PrefixTotals};
 pub use net::dial;
 pub use server::exec::cold::check_tier_dir;
 pub use server::{Server, command_table};

@@ -3,7 +3,7 @@
 //! caller must run it inside an execution unit, so that the change log records the deletions.
 
 pub(crate) mod big_keys;
-mod breakdown;
+pub(crate) mod breakdown;
 pub(crate) mod cache_limit;
 pub(crate) mod defrag;
 pub(crate) mod eviction;

@@ -3,7 +3,7 @@
 use crate::testing::{TestServer, config_with};
 use aikv_config::Config;
 use aikv_db::stats::latency::LatencySample;
-use aikv_metrics::dashboard::UsageRow;
+use aikv_metrics::dashboard::{KeyUsage, UsageRow};
 use aikv_metrics::routes::Router;
 use aikv_metrics::{EXPORTED_OPTIONS, MetricsSnapshot, exported_fields};
 use std::collections::HashSet;
@@ -91,6 +91,30 @@ fn memory_breakdown_shows_the_last_complete_pass() {
     assert_eq!(rows, ["db0 u:*: 2 100%", "db0 s: 1 0%", "db3 u:*: 1 100%"].map(String::from).into());
     server.scan_big_keys(u64::MAX);
     assert!(server.metrics_snapshot(true).dashboard.memory.unwrap().databases.rows.is_empty());
+}
+
+#[test]
+fn memory_prefixes_shows_the_last_pass_only_to_readers_of_all_keys() {
+    let mut server = TestServer::new(Config { metrics_port: 0, ..Config::default() });
+    let client = server.connect();
+    server.request(client, "SELECT 3\r\nSET u:1:a v\r\nSET u:2:a v EX 99");
+    assert!(server.request(client, "MEMORY PREFIXES").contains("only with metrics-port"));
+    server.scan_big_keys(u64::MAX);
+    server.advance_ms(7000);
+    let KeyUsage { bytes, persistent_bytes, .. } =
+        server.metrics_snapshot(true).dashboard.memory.unwrap().databases.rows[0].usage;
+    let reply = server.request(client, "MEMORY PREFIXES");
+    assert_eq!(
+        Vec::from_iter(reply.lines().filter(|line| !line.starts_with('$'))).join(" "),
+        format!(
+            "*6 age-seconds :7 prefixes *1 *10 db :3 prefix u:*: keys :2 bytes :{bytes} persistent-bytes \
+             :{persistent_bytes} other *6 keys :0 bytes :0 persistent-bytes :0"
+        )
+    );
+    for (rules, start) in [("%R~*", "*6"), ("~?*", "-NOPERM"), ("%W~*", "-NOPERM"), ("~* db=3", "-NOPERM")] {
+        server.request(client, &format!("ACL SETUSER default resetkeys {rules}"));
+        assert!(server.request(client, "MEMORY PREFIXES").starts_with(start), "{rules}");
+    }
 }
 
 #[test]

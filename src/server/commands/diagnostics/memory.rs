@@ -1,12 +1,14 @@
-//! MEMORY: USAGE, STATS, DOCTOR, PURGE, MALLOC-STATS.
+//! MEMORY: USAGE, STATS, PREFIXES, DOCTOR, PURGE, MALLOC-STATS.
 
 use super::info::{backlog_bytes, replica_bytes};
 use crate::server::{Server, ServerCtx, ServerHandler};
 use aikv_db::command::Outcome;
 use aikv_db::command::args::ArgCursor;
 use aikv_db::command::error::{self, CmdError, CmdResult};
-use aikv_db::command::spec::{Flags, OnReaderPort, SPEC, Spec, access, key};
+use aikv_db::command::spec::{Flags, OnReaderPort, SPEC, Scope, Spec, access, key};
 use aikv_db::keyspace::HashedKey;
+use aikv_db::resp::Reply;
+use aikv_metrics::dashboard::KeyUsage;
 use aikv_sys::alloc;
 
 /// Builds the spec of a MEMORY subcommand.
@@ -39,6 +41,16 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
             ..spec("memory|stats", 2, "Breaks the used memory down by purpose.")
         },
         ServerHandler::Server(stats),
+    ),
+    (
+        Spec {
+            flags: Flags::ADMIN.with(Flags::NOSCRIPT),
+            scope: Some(Scope::Leader),
+            since: "aikv 0.2.0",
+            tips: &["nondeterministic_output", "request_policy:all_shards", "response_policy:special"],
+            ..spec("memory|prefixes", 2, "Returns the key prefixes that use the most memory.")
+        },
+        ServerHandler::Server(prefixes),
     ),
     (
         Spec {
@@ -185,6 +197,50 @@ fn stats(ctx: &mut ServerCtx<'_>) -> CmdResult {
     Ok(Outcome::Done)
 }
 
+const NEEDS_ALL_KEYS: CmdError = CmdError::new("NOPERM MEMORY PREFIXES needs read access to all keys");
+const NO_SCAN: CmdError = CmdError::new("ERR The background scan of the keys runs only with metrics-port");
+const NO_PASS: CmdError =
+    CmdError::new("ERR The background scan has not visited all keys yet. Try again later");
+
+/// Replies with the dashboard's table of prefixes.
+fn prefixes(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    if !ctx.client.can_read_all_keys() {
+        return Err(NEEDS_ALL_KEYS);
+    }
+    let Some(pass) = ctx.server.memory.big_keys.last_pass() else {
+        return Err(if ctx.server.config.metrics_port == 0 { NO_SCAN } else { NO_PASS });
+    };
+    let (table, reply) = (pass.prefixes(), &mut ctx.client.reply);
+    reply.map(3);
+    reply.bulk_str("age-seconds");
+    reply.int(pass.age_s(ctx.server.time.now.mono()) as i64);
+    reply.bulk_str("prefixes");
+    reply.array(table.rows.len());
+    for row in &table.rows {
+        reply.map(2 + USAGE_FIELDS);
+        reply.bulk_str("db");
+        reply.len_int(row.group.db);
+        reply.bulk_str("prefix");
+        reply.bulk(&row.group.prefix);
+        reply_usage_fields(reply, row.usage);
+    }
+    reply.bulk_str("other");
+    reply.map(USAGE_FIELDS);
+    reply_usage_fields(reply, table.other);
+    Ok(Outcome::Done)
+}
+
+const USAGE_FIELDS: usize = 3;
+
+fn reply_usage_fields(reply: &mut Reply, usage: KeyUsage) {
+    let fields: [_; USAGE_FIELDS] =
+        [("keys", usage.keys), ("bytes", usage.bytes), ("persistent-bytes", usage.persistent_bytes)];
+    for (name, value) in fields {
+        reply.bulk_str(name);
+        reply.len_int(value);
+    }
+}
+
 fn doctor(ctx: &mut ServerCtx<'_>) -> CmdResult {
     ctx.server.stats.memory.sample(ctx.server.time.now.unix());
     let text = diagnose(ctx.server);
@@ -269,6 +325,8 @@ fn help(ctx: &mut ServerCtx<'_>) -> CmdResult {
             "    Return a human-readable report of memory problems.",
             "MALLOC-STATS",
             "    Return the allocator's statistics.",
+            "PREFIXES",
+            "    Return the key prefixes that use the most memory.",
             "PURGE",
             "    Release unused allocator memory to the OS.",
             "STATS",
