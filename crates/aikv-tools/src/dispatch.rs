@@ -2,8 +2,8 @@
 
 use crate::command_line::{flag, option, path_arg};
 use crate::{
-    CommandResult, Failure, backup, check, history, import, rebalance, report, restore, server_options,
-    status, undo,
+    CommandResult, Failure, backup, check, history, import, inspect, rebalance, report, restore,
+    server_options, status, undo,
 };
 use aikv::{serve, write_ignoring_errors};
 use aikv_config::{CliAction, CommandLine};
@@ -30,6 +30,7 @@ const TOOLS: &[Tool] = &[
     Tool { command: status::command, run: status::run },
     Tool { command: backup::command, run: backup::run },
     Tool { command: backup::list::command, run: backup::list::run },
+    Tool { command: inspect::command, run: inspect::run },
     Tool { command: history::command, run: history::run },
     Tool { command: restore::command, run: restore::run },
     Tool { command: undo::command, run: undo::run },

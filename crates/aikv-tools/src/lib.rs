@@ -8,6 +8,7 @@ mod backup;
 mod check;
 mod history;
 mod import;
+mod inspect;
 mod rebalance;
 mod restore;
 mod status;

@@ -98,7 +98,14 @@ fn backup_guide_restores_a_stopped_and_a_running_server() {
     reader.follow("--to /backup/aikv");
     reader.follow("aikv backups");
     reader.run("rehearsal");
-    send(&server, "SET later 1");
+    reader.follow("aikv inspect /backup/aikv\n");
+    reader.replace("0 5 * * 0", "");
+    reader.run("> /dev/null");
+    reader.replace("'user:42:*'", "a");
+    reader.follow("--match");
+    run_all(&mut server.connect(), "SET session:1 x,WAITAOF 1 0 0");
+    reader.follow("--compare");
+    run_all(&mut server.connect(), "DEL session:1,SET later 1");
     server.shut_down(b"SAVE");
     reader.follow("systemctl stop");
 

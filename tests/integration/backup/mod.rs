@@ -2,6 +2,7 @@
 //! into a running server (`import`, `rollback`), and the classic shell script (`scripts`).
 //! Also files that cannot be loaded completely (`formats`), and `--until` (`undo`, `history`).
 //! Also imports of large keys (`large_keys`), and from a source without replication (`managed`).
+//! `inspect` compares `aikv inspect` with a server.
 //! `guides` runs the documented examples, with the harness in `reader`.
 
 mod directory;
@@ -9,6 +10,7 @@ mod formats;
 mod guides;
 mod history;
 mod import;
+mod inspect;
 mod large_keys;
 mod managed;
 mod reader;
@@ -129,6 +131,7 @@ impl Shell {
         ] {
             // The S3 server caches directories for 20 ms.
             self.run(&format!("cp intact/* {dir}/2*; cd {dir}/2*; {damage}; sleep 0.05"));
+            self.fails(&format!("aikv inspect {location}"), reason);
             self.fails(&format!("aikv restore {location} --dir data"), reason);
             self.fails(&format!("aikv import {location} --to 127.0.0.1:{}", target.port), reason);
         }

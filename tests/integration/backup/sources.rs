@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 const LIBRARY: &[u8] = b"#!lua name=lib\nredis.register_function('one', function() return 1 end)";
 
-fn route(ports: &[u16], line: &str) -> Reply {
+pub(super) fn route(ports: &[u16], line: &str) -> Reply {
     let args: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
     let reply = call(ports, &mut ports[0].clone(), &args);
     assert!(!matches!(reply, None | Some(Reply::Error(_))), "{line}: {reply:?}");
@@ -172,7 +172,7 @@ fn backup_without_the_options_is_stored_but_fails() {
     assert_eq!(shell.list("backups").len(), 1);
 }
 
-fn start_shards(count: usize) -> Cluster {
+pub(super) fn start_shards(count: usize) -> Cluster {
     let cluster = Cluster::start(count, &[&OPTIONS[2..], &["--cluster-enabled", "yes"]].concat());
     cluster.meet();
     cluster.assign_slots(count);

@@ -97,19 +97,26 @@ const SIZES: [usize; 2] = [3, 200];
 /// Returns the name, the sample and the size of each key.
 fn keys() -> impl Iterator<Item = (String, &'static Sample, usize)> {
     let samples = SAMPLES.iter().enumerate();
-    samples.flat_map(|(index, sample)| SIZES.map(|size| (format!("key{index}x{size}"), sample, size)))
+    samples.flat_map(|(index, sample)| SIZES.map(|size| (format!("{{key{index}x{size}}}"), sample, size)))
 }
 
-/// Creates the keys in round 0, and extends them in every round.
-fn write(session: &mut Session, round: usize) {
+/// Returns the commands that create the keys in round 0, and extend them in every round. The name of each
+/// key is a hash tag, so that they work in a cluster too.
+pub(crate) fn write_commands(round: usize) -> Vec<String> {
+    let mut lines = Vec::new();
     for (key, sample, size) in keys() {
         let creation = sample.create.iter().filter(|_| round == 0).map(|line| (*line).to_owned());
         let additions = (round * size + 1..=(round + 1) * size)
             .flat_map(|number| sample.add.iter().map(move |line| line.replace('#', &number.to_string())));
-        for line in creation.chain(additions) {
-            let reply = session.client.line(&line.replace('%', &key));
-            assert!(!matches!(reply, Reply::Error(_)), "{line}: {reply:?}");
-        }
+        lines.extend(creation.chain(additions).map(|line| line.replace('%', &key)));
+    }
+    lines
+}
+
+fn write(session: &mut Session, round: usize) {
+    for line in write_commands(round) {
+        let reply = session.client.line(&line);
+        assert!(!matches!(reply, Reply::Error(_)), "{line}: {reply:?}");
     }
 }
 

@@ -6,7 +6,7 @@
 //! `KNOWN_DIFFERENCES`. The submodule `replicas` compares primaries with their replicas, and `newer` compares
 //! with later Redis and Valkey versions.
 
-mod all_types;
+pub(crate) mod all_types;
 mod array;
 mod command_list;
 mod database_acls;

@@ -204,6 +204,8 @@ pub(crate) struct Backup {
     pub source_id: String,
     /// `None` if the manifest has no valid time.
     pub time: Option<UnixMs>,
+    /// The number of keys that the manifest states, including expired ones.
+    pub keys: u64,
     pub shards: Vec<StoredFile>,
     pub users: Option<StoredFile>,
     pub options: Option<StoredFile>,
@@ -237,6 +239,7 @@ impl Backup {
             |info: FileInfo| StoredFile { store: Arc::clone(&store), path: join(&name, &info.name), info };
         Ok(Some(Backup {
             location: store.describe(&name),
+            keys: manifest.keys(),
             source_id: manifest.source_id.unwrap_or(manifest.source),
             time: manifest.time.parse().ok().map(|time: Timestamp| UnixMs::from_ms(time.as_millisecond())),
             shards: manifest.shards.into_iter().map(|shard| file(shard.file)).collect(),

@@ -62,22 +62,40 @@ pub(crate) fn is_local(backup: &Path) -> bool {
     backup != STANDARD_INPUT && !crate::backup::is_remote(&backup.to_string_lossy())
 }
 
+/// The contents of a source.
+pub(crate) enum Found {
+    /// A backup from `aikv backup`, whose files have not been read yet.
+    Backup(Backup),
+    /// At most one AOF, followed by at most one RDB file.
+    Files(Vec<Dataset>),
+}
+
 /// Returns the datasets in `backup`: at most one AOF, followed by at most one RDB file. An archive is
-/// extracted into the empty directory `scratch`.
+/// extracted, and a backup from `aikv backup` is copied, into the empty directory `scratch`.
 pub(crate) fn find_datasets(backup: &Path, scratch: &Path, config: &Config) -> io::Result<Vec<Dataset>> {
-    if extract_if_archive(backup, scratch)? {
-        return search(scratch, scratch, config);
+    let root = if extract_if_archive(backup, scratch)? { scratch } else { backup };
+    match find_in_place(root, config)? {
+        Found::Backup(backup) => Ok(vec![fetch(&backup, scratch)?]),
+        Found::Files(datasets) => Ok(datasets),
     }
+}
+
+/// Returns the contents of `backup`, which is not an archive.
+pub(crate) fn find_in_place(backup: &Path, config: &Config) -> io::Result<Found> {
     if !is_local(backup) || file::is_dir(backup)? {
-        return search(backup, scratch, config);
+        return search(backup, config);
     }
+    classify_file(backup, config).map(|dataset| Found::Files(vec![dataset]))
+}
+
+fn classify_file(backup: &Path, config: &Config) -> io::Result<Dataset> {
     if has_suffix(backup, ".manifest") {
-        return Ok(vec![Dataset::Manifest(backup.to_owned())]);
+        return Ok(Dataset::Manifest(backup.to_owned()));
     }
     if is_aof_part(backup) {
         let manifest = Manifest::for_unlisted_base(backup)
             .ok_or_else(|| io::Error::other("the file is only one part of an AOF; pass its directory"))?;
-        return Ok(vec![Dataset::Unlisted(backup.to_owned(), manifest)]);
+        return Ok(Dataset::Unlisted(backup.to_owned(), manifest));
     }
     let head = open(backup).and_then(read_head)?;
     if is_data_file(&head) {
@@ -86,7 +104,7 @@ pub(crate) fn find_datasets(backup: &Path, scratch: &Path, config: &Config) -> i
         let is_named_aof = name.contains(".aof") || name == config.appendfilename;
         let is_rdb = name.contains(".rdb") || (has_rdb_signature(&head) && !is_named_aof);
         let kind = if is_rdb { Dataset::Rdb } else { Dataset::SingleFile };
-        return Ok(vec![kind(backup.to_owned())]);
+        return Ok(kind(backup.to_owned()));
     }
     Err(io::Error::other("the file is not an RDB file, an AOF or a tar archive"))
 }
@@ -216,13 +234,13 @@ fn fetch(backup: &Backup, scratch: &Path) -> io::Result<Dataset> {
     Ok(Dataset::Shards { first: others.remove(0), others })
 }
 
-fn search(root: &Path, scratch: &Path, config: &Config) -> io::Result<Vec<Dataset>> {
+fn search(root: &Path, config: &Config) -> io::Result<Found> {
     if let Some(backup) = Backup::find(root).map_err(io::Error::other)? {
         if has_data_files(root, config) || has_node(root) {
             let files = find_data_files(root, config)?.into_iter().map(|dataset| dataset.path().to_owned());
             choose(files.chain([PathBuf::from(&backup.location)]).collect(), root, |_| false)?;
         }
-        return Ok(vec![fetch(&backup, scratch)?]);
+        return Ok(Found::Backup(backup));
     }
     let (datasets, mut candidates) = (find_data_files(root, config)?, find_locations(root, MAX_DEPTH));
     if !candidates.is_empty() {
@@ -230,9 +248,9 @@ fn search(root: &Path, scratch: &Path, config: &Config) -> io::Result<Vec<Datase
         candidates.extend(datasets.iter().map(|dataset| dataset.path().to_owned()));
     }
     match choose(candidates, root, |_| false)? {
-        Some(location) => search(&location, scratch, config),
-        None if datasets.is_empty() => find_newest_generation(root, config),
-        None => Ok(datasets),
+        Some(location) => search(&location, config),
+        None if datasets.is_empty() => find_newest_generation(root, config).map(Found::Files),
+        None => Ok(Found::Files(datasets)),
     }
 }
 

@@ -196,6 +196,8 @@ fn loading_config(config: &Config, dir: &Path) -> Config {
         rdb_version: config.rdb_version,
         rdbcompression: config.rdbcompression,
         lua_memory_limit: config.lua_memory_limit,
+        // With this option, the server keeps the keys that have expired.
+        import_mode: config.import_mode,
         // The data may not fit in memory otherwise. Nothing is evicted, because the policy is the default.
         maxmemory: if config.has_cold_values() { config.maxmemory } else { Default::default() },
         value_compression: config.value_compression,
@@ -208,7 +210,12 @@ fn loading_config(config: &Config, dir: &Path) -> Config {
 }
 
 /// Loads a copy of `dataset` in the new directory `dir`.
-fn load_copy(config: &Config, dataset: &Dataset, dir: &Path, loss: Loss) -> Result<Server, String> {
+pub(crate) fn load_copy(
+    config: &Config,
+    dataset: &Dataset,
+    dir: &Path,
+    loss: Loss,
+) -> Result<Server, String> {
     let mut config = loading_config(config, dir);
     let (aof_dir, rdb) = (aof_dir_in(dir.to_owned(), &config), dir.join(&config.dbfilename));
     copy_as_aof(dataset, &aof_dir, &mut config, loss).map_err(|error| io_error_text(&error))?;

@@ -130,7 +130,7 @@ fn restore(
     install(&config, &verified.map_err(failed)?).map_err(|error| failed(io_error_text(&error)))
 }
 
-fn has_option(line: &CommandLine, name: &str) -> bool {
+pub(crate) fn has_option(line: &CommandLine, name: &str) -> bool {
     line.options.lines().any(|option| option.split(' ').next() == Some(name))
 }
 

@@ -11,10 +11,13 @@ use aikv_config::Config;
 use aikv_db::search::dictionary_rdb;
 use aikv_db::search::saved::{SavedCatalog, SavedIndex};
 use aikv_db::value::{self, EncodingLimits, Entry, ValueType};
+use aikv_persistence::rdb::format::RdbType;
 use aikv_persistence::rdb::read::{ChecksumMode, RejectReason};
 use aikv_persistence::rdb::{AccessInfo, RdbErrorKind, RdbLoadStatus, RdbLoader, RdbVisitor};
-use aikv_sys::clock::Clock;
+use aikv_sys::clock::{Clock, UnixMs};
+use aikv_sys::util::num::parse_i64;
 use aikv_sys::util::text::io_error_text;
+use std::cell::Cell;
 use std::io::Read;
 
 /// The parts of an RDB that are imported.
@@ -39,12 +42,43 @@ impl Item<'_> {
 
 pub(crate) type Consumer<'a> = &'a mut dyn FnMut(Item<'_>) -> ToolResult<()>;
 
+/// Facts about an RDB that are no items. A consumer can read them while the RDB is being read.
+#[derive(Default)]
+pub(crate) struct RdbFacts {
+    created: Cell<Option<UnixMs>>,
+    key_records: Cell<u64>,
+}
+
+impl RdbFacts {
+    /// Returns the start of the second in which the snapshot began, or `None` if the RDB does not state it.
+    pub(crate) fn created(&self) -> Option<UnixMs> {
+        self.created.get()
+    }
+
+    /// Counts the keys as a manifest does, which includes the empty collections of old Redis versions.
+    pub(crate) fn key_records(&self) -> u64 {
+        self.key_records.get()
+    }
+}
+
 struct Visitor<'a> {
     db: u64,
+    facts: &'a RdbFacts,
     consume: Consumer<'a>,
 }
 
 impl RdbVisitor for Visitor<'_> {
+    fn on_aux_field(&mut self, name: &[u8], value: &[u8]) {
+        if name == b"ctime" {
+            let time = parse_i64(value).map(|seconds| UnixMs::from_ms(seconds.saturating_mul(1000)));
+            self.facts.created.set(time);
+        }
+    }
+
+    fn on_key_start(&mut self, _: RdbType, _: &[u8]) {
+        self.facts.key_records.update(|count| count + 1);
+    }
+
     fn on_select_db(&mut self, db: u64) -> Result<(), RejectReason> {
         self.db = db;
         Ok(())
@@ -78,9 +112,18 @@ impl RdbVisitor for Visitor<'_> {
 
 /// Reads `input` to its end, which must also be the end of the RDB.
 pub(crate) fn read_rdb(input: &mut dyn Read, consume: Consumer<'_>) -> ToolResult<()> {
+    read_rdb_with_facts(input, &RdbFacts::default(), consume)
+}
+
+/// Like [`read_rdb`], and fills `facts`.
+pub(crate) fn read_rdb_with_facts(
+    input: &mut dyn Read,
+    facts: &RdbFacts,
+    consume: Consumer<'_>,
+) -> ToolResult<()> {
     let limits = EncodingLimits::from_config(&Config::default());
     let mut loader = RdbLoader::new(input, limits, ChecksumMode::Verify);
-    let mut visitor = Visitor { db: 0, consume };
+    let mut visitor = Visitor { db: 0, facts, consume };
     loop {
         match loader.step(&mut visitor, u64::MAX) {
             Ok(RdbLoadStatus::More) => {}

@@ -1,0 +1,244 @@
+//! Passes the keys of a source to a [`Census`]. An RDB is decoded one key at a time. A log is replayed from a
+//! copy, because only its commands can tell which keys it leaves.
+
+use super::census::Census;
+use super::json_sample::JsonSample;
+use crate::backup::catalog::{Backup, StoredFile};
+use crate::replay::datasets::{self, Dataset, Found};
+use crate::replay::generation::{Generation, Loss, Record};
+use crate::replay::{UNKNOWN_INDEXES, load_copy};
+use crate::scratch::Scratch;
+use crate::transfer::selection::Selection;
+use crate::transfer::snapshot::{Item, RdbFacts, read_rdb_with_facts};
+use crate::{ToolResult, count, progress};
+use aikv::Server;
+use aikv_config::Config;
+use aikv_db::search::saved::redisearch;
+use aikv_db::value::EncodingLimits;
+use aikv_persistence::manager::choice::{Candidates, Choice, InDoubt, Purpose};
+use aikv_persistence::progress_bar::ProgressReader;
+use aikv_sys::clock::UnixMs;
+use aikv_sys::process;
+use aikv_sys::util::text::io_error_text;
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+
+/// An argument that names data. A local path is absolute, because a replay changes the working directory.
+pub(super) struct Source(PathBuf);
+
+impl Source {
+    pub(super) fn new(path: &Path) -> ToolResult<Source> {
+        if !datasets::is_local(path) {
+            return Ok(Source(path.to_owned()));
+        }
+        let absolute = std::fs::metadata(path).and_then(|_| std::path::absolute(path));
+        absolute.map(Source).map_err(|error| cannot_inspect(path, &io_error_text(&error)))
+    }
+}
+
+fn cannot_inspect(source: &Path, reason: &str) -> String {
+    format!("Cannot inspect {}: {reason}", source.display())
+}
+
+/// The part of a source that was read.
+pub(super) struct Origin {
+    pub name: String,
+    /// The time of the data, or that of the earliest shard. `None` if the files do not state it.
+    pub time: Option<UnixMs>,
+    /// True for a backup from `aikv backup`.
+    pub has_manifest: bool,
+}
+
+impl Origin {
+    fn of_file(path: &Path, time: Option<UnixMs>) -> Origin {
+        Origin { name: path.display().to_string(), time, has_manifest: false }
+    }
+}
+
+/// A source that has been read to its end.
+pub(super) struct Inspected<'a> {
+    pub origin: Origin,
+    pub census: Census<'a>,
+}
+
+pub(super) struct Reader<'a> {
+    config: Config,
+    selection: &'a Selection,
+    work_dir: PathBuf,
+}
+
+impl<'a> Reader<'a> {
+    pub(super) fn new(config: Config, selection: &'a Selection, work_dir: &Path) -> ToolResult<Reader<'a>> {
+        let work_dir = std::path::absolute(work_dir).map_err(|error| work_dir_error(work_dir, &error))?;
+        Ok(Reader { config, selection, work_dir })
+    }
+
+    /// Adds the selected keys to `census`. Fails unless all of the source, selected or not, is intact.
+    pub(super) fn read<'c>(&self, source: &Source, mut census: Census<'c>) -> ToolResult<Inspected<'c>> {
+        let Source(path) = source;
+        let read = if datasets::is_archive(path) { Reader::read_archive } else { Reader::read_in_place };
+        let origin = read(self, path, &mut census).map_err(|reason| cannot_inspect(path, &reason))?;
+        Ok(Inspected { origin, census })
+    }
+
+    fn read_archive(&self, path: &Path, census: &mut Census<'_>) -> ToolResult<Origin> {
+        let scratch = self.create_scratch(path)?;
+        let extract = || datasets::extract_if_archive(path, scratch.path()).map_err(|e| io_error_text(&e));
+        scratch.fill(self.config.cluster_disk_reserve, extract)?;
+        Ok(Origin { name: path.display().to_string(), ..self.read_in_place(scratch.path(), census)? })
+    }
+
+    fn read_in_place(&self, path: &Path, census: &mut Census<'_>) -> ToolResult<Origin> {
+        match datasets::find_in_place(path, &self.config).map_err(|error| io_error_text(&error))? {
+            Found::Backup(backup) => self.read_backup(&backup, census),
+            Found::Files(datasets) => match &datasets[..] {
+                [Dataset::Rdb(dump)] => self.read_dump(dump, census),
+                [log, dump @ ..] => {
+                    let scratch = self.create_scratch(path)?;
+                    self.read_log(log, dump.first().map(Dataset::path), &scratch, census)
+                }
+                [] => unreachable!("a source without a dataset is an error"),
+            },
+        }
+    }
+
+    fn create_scratch(&self, source: &Path) -> ToolResult<Scratch> {
+        let work_dir =
+            self.work_dir.canonicalize().map_err(|error| work_dir_error(&self.work_dir, &error))?;
+        if source.canonicalize().is_ok_and(|source| work_dir.starts_with(source)) {
+            return Err("choose a --work-dir outside of that directory".to_owned());
+        }
+        Scratch::create(work_dir.join(format!("aikv-inspect-{:08x}", process::os_random_u64() as u32)))
+            .map_err(|error| format!("{error}. Choose another --work-dir"))
+    }
+
+    fn read_backup(&self, backup: &Backup, census: &mut Census<'_>) -> ToolResult<Origin> {
+        let (mut keys, mut time) = (0, backup.time);
+        for shard in &backup.shards {
+            let facts = read_stored(shard, |input| self.read_rdb(input, census))?;
+            keys += facts.key_records();
+            time = time.into_iter().chain(facts.created()).min();
+        }
+        for file in backup.users.iter().chain(&backup.options) {
+            read_stored(file, |input| io::copy(input, &mut io::sink()).map_err(|e| io_error_text(&e)))?;
+        }
+        if keys != backup.keys {
+            let found = count(keys, "key");
+            return Err(format!("{} has {found}, but its manifest states {}", backup.location, backup.keys));
+        }
+        Ok(Origin { name: backup.location.clone(), time, has_manifest: true })
+    }
+
+    fn read_dump(&self, path: &Path, census: &mut Census<'_>) -> ToolResult<Origin> {
+        let mut input = datasets::open(path).map_err(|error| io_error_text(&error))?;
+        Ok(Origin::of_file(path, self.read_rdb(&mut input, census)?.created()))
+    }
+
+    fn read_rdb(&self, input: &mut dyn Read, census: &mut Census<'_>) -> ToolResult<RdbFacts> {
+        let (facts, mut sample) = (RdbFacts::default(), JsonSample::default());
+        read_rdb_with_facts(input, &facts, &mut |item| match item {
+            Item::Key { db, entry } => {
+                if self.selection.has_db(db) && self.selection.has_key(entry.key()) {
+                    census.add(db, entry, facts.created());
+                }
+                sample.offer(entry);
+                Ok(())
+            }
+            Item::Library(_) | Item::Search(_) => Ok(()),
+            Item::ModuleData(redisearch::TYPE_NAME) => self.selection.loss.report(UNKNOWN_INDEXES),
+            Item::ModuleData(module) => {
+                self.selection.loss.report(&format!("AiKv cannot decode the data of the module {module}"))
+            }
+        })?;
+        Ok(facts)
+    }
+
+    /// Reads `log`, or the `dump` beside it if a server would start from that.
+    fn read_log(
+        &self,
+        log: &Dataset,
+        dump: Option<&Path>,
+        scratch: &Scratch,
+        census: &mut Census<'_>,
+    ) -> ToolResult<Origin> {
+        if let Dataset::Member(path) = log
+            && Generation::open(path).is_ok_and(|generation| generation.is_of_shard())
+        {
+            progress("This node holds one shard of a sharded cluster. The other shards are left out.");
+        }
+        let time = time_of_log(log, &self.config);
+        let mut server = self.replay(log, scratch)?;
+        if let Some(dump) = dump {
+            let (limits, now_ms) = (EncodingLimits::from_config(&self.config), server.time.now.wall_ms);
+            let candidates = Candidates { aof: log.path(), rdb: dump, limits, now_ms };
+            let (log_name, dump_name) = (log.path().display(), dump.display());
+            match candidates
+                .choose(Purpose::Start(InDoubt::of(&self.config), server.startup_checks().loaded_aof()))
+            {
+                Choice::Aof(kind) => progress(&format!("Not reading {dump_name}, {}", kind.describe())),
+                Choice::Rdb => {
+                    progress(&format!("Not using {log_name}, because the AOF has no keys"));
+                    return self.read_dump(dump, census);
+                }
+                Choice::Neither(kind) => {
+                    let relation = kind.describe();
+                    return Err(format!(
+                        "it has both {log_name} and {dump_name}, {relation}. Name one of them"
+                    ));
+                }
+            }
+        }
+        // The census decides what has expired.
+        server.keyspace.use_remote_time(i64::MIN);
+        for db in (0..server.keyspace.databases()).filter(|db| self.selection.has_db(*db as u64)) {
+            for entry in server.keyspace.entries(db).filter(|entry| self.selection.has_key(entry.key())) {
+                census.add(db as u64, &entry, time);
+            }
+        }
+        Ok(Origin::of_file(log.path(), time))
+    }
+
+    fn replay(&self, log: &Dataset, scratch: &Scratch) -> ToolResult<Server> {
+        let mut config = self.config.clone();
+        // The disk tier of the replay must not be in a directory of the server.
+        config.dir = scratch.path().to_owned();
+        config.tier_dir.clear();
+        // Otherwise, the server would delete the keys that have expired since the log was written.
+        config.import_mode = true;
+        let load = || load_copy(&config, log, &scratch.path().join("replay"), self.selection.loss);
+        scratch.fill(config.cluster_disk_reserve, load)
+    }
+}
+
+fn work_dir_error(work_dir: &Path, error: &io::Error) -> String {
+    format!("--work-dir {}: {}", work_dir.display(), io_error_text(error))
+}
+
+/// `read` must reach the end of its input, where the file is compared with the manifest.
+fn read_stored<T>(file: &StoredFile, read: impl FnOnce(&mut dyn Read) -> ToolResult<T>) -> ToolResult<T> {
+    let input = file.open().map_err(|error| io_error_text(&error));
+    input
+        .and_then(|input| read(&mut ProgressReader::new(input, file.bytes())))
+        .map_err(|reason| format!("{file}: {reason}"))
+}
+
+/// Returns the last time mark of a log, or the time of its base if no command follows that. The time of a
+/// file would not do, because a copy changes it. Returns `None` for a damaged log too, which the replay
+/// reports.
+fn time_of_log(log: &Dataset, config: &Config) -> Option<UnixMs> {
+    let (Dataset::Manifest(path) | Dataset::Member(path)) = log else { return None };
+    let generation = Generation::open(path).ok()?;
+    let (mut last_mark, mut has_commands) = (None, false);
+    let read = generation.read(config, Loss::Refuse, &mut |record| {
+        match record {
+            Record::SecondStarts(time) | Record::WrittenBy(time) => last_mark = Some(time),
+            Record::Command(args) => has_commands |= !args.get(0).eq_ignore_ascii_case(b"select"),
+        }
+        Ok(())
+    });
+    read.ok()?;
+    if last_mark.is_some() || has_commands {
+        return last_mark;
+    }
+    Some(UnixMs::from_ms(generation.base_second().ok()??.saturating_mul(1000)))
+}
