@@ -504,7 +504,12 @@ impl ReplStream {
                 sink.fsynced = sink.fsynced.max(offset);
             }
             SinkAck::Closed => {
-                let kind = self.sink(id).kind;
+                let Sink { kind, read_offset, .. } = *self.sink(id);
+                // Only the bytes that it has read show the Raft group that the data differs from its log.
+                debug_assert!(
+                    kind != SinkKind::RaftGroup || read_offset == self.end_offset(),
+                    "a term ends with unread bytes"
+                );
                 self.sinks.retain(|sink| sink.id != id);
                 if kind != SinkKind::Replica {
                     self.policies.abandon_before(self.buffer.end());
