@@ -194,6 +194,8 @@ pub(crate) struct SimStats {
     pub(crate) snapshot_requests: u64,
     /// Removal notices sent, whether or not they were delivered.
     pub(crate) removal_notices: u64,
+    /// Batches of writes that a state machine has executed in a term that had ended.
+    pub(crate) late_writes: u64,
 }
 
 /// One simulation run. All times are in microseconds.
@@ -424,6 +426,9 @@ impl Sim {
             group.on_persisted(Some(ready_number), &mut out);
         }
         for result in std::mem::take(&mut machine.apply_results) {
+            if let ApplyResult::Executed { term, .. } = &result {
+                self.stats.late_writes += u64::from(!group.is_leader() || group.term() != *term);
+            }
             group.on_apply_result(result, &mut out);
         }
         for (to, succeeded) in std::mem::take(&mut machine.snapshot_reports) {

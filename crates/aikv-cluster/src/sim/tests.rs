@@ -9,6 +9,7 @@ use super::{
 use crate::ids::{LogIndex, MemberId, Term};
 use crate::raft_group::safety_rules::{SafetyRule, SafetyRules};
 use crate::raft_group::{ApplyResult, ApplyTask, LogId, SenderStatus};
+use aikv_sys::util::rng::test_size;
 use raft::eraftpb::{Entry, Message};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -61,9 +62,8 @@ pub(super) fn env_or(name: &str, default: u64) -> u64 {
 }
 
 /// Runs `AIKV_SEEDS` seeds, starting at `AIKV_SEED`.
-fn run_many(faults: FaultProfile, default: u64) {
-    let (first, count) =
-        (env_or("AIKV_SEED", 1), env_or("AIKV_SEEDS", aikv_sys::util::rng::test_size(3, default)));
+fn run_many(faults: FaultProfile, default_count: u64) -> super::SimStats {
+    let (first, count) = (env_or("AIKV_SEED", 1), env_or("AIKV_SEEDS", default_count));
     let mut total = super::SimStats::default();
     let mut failed = Vec::new();
     for seed in first..first + count {
@@ -77,6 +77,7 @@ fn run_many(faults: FaultProfile, default: u64) {
                 total.snapshots += stats.snapshots;
                 total.snapshot_requests += stats.snapshot_requests;
                 total.removal_notices += stats.removal_notices;
+                total.late_writes += stats.late_writes;
             }
             Err(error) => failed.push(format!("AIKV_SEED={seed}: {error}")),
         }
@@ -87,26 +88,31 @@ fn run_many(faults: FaultProfile, default: u64) {
     println!("{faults:?}: {count} seeds from {first}: {total:?}");
     assert!(failed.is_empty(), "{faults:?}\n{}", failed.join("\n"));
     assert!(total.succeeded > 0 && total.elections > 0);
+    total
 }
 
 #[test]
 fn history_is_linearizable_under_all_faults() {
-    run_many(FaultProfile::All, 12);
+    const SEEDS: u64 = 50;
+    let total = run_many(FaultProfile::All, SEEDS);
+    // Few seeds have a write from an ended term, so other seeds than these may have none.
+    let has_default_seeds = env_or("AIKV_SEED", 1) == 1 && env_or("AIKV_SEEDS", SEEDS) >= SEEDS;
+    assert!(total.late_writes > 0 || !has_default_seeds);
 }
 
 #[test]
 fn history_is_linearizable_under_split_brain_faults() {
-    run_many(FaultProfile::SplitBrain, 12);
+    run_many(FaultProfile::SplitBrain, test_size(3, 12));
 }
 
 #[test]
 fn history_is_linearizable_under_membership_changes() {
-    run_many(FaultProfile::Membership, 12);
+    run_many(FaultProfile::Membership, test_size(3, 12));
 }
 
 #[test]
 fn fsynced_writes_survive_power_loss() {
-    run_many(FaultProfile::PowerLoss, 12);
+    run_many(FaultProfile::PowerLoss, test_size(3, 12));
 }
 
 /// Returns the microseconds from a fault on the primary until another member serves.
