@@ -1,6 +1,8 @@
 //! The output of a leader without a quorum, in both cluster modes. The tests take the place of the Raft
 //! thread, so they decide when the lease ends and when writes commit.
 
+mod role_changes;
+
 use crate::fuzz_persistence::generator::{Generator, Request, Timeouts};
 use aikv::testing::server::cluster::NodeBootstrap;
 use aikv::testing::server::command_table;
