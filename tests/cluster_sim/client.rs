@@ -52,8 +52,8 @@ impl Worker {
 }
 
 /// Error codes that guarantee that the command had no effect and may be retried.
-pub const RETRYABLE_ERRORS: [&str; 6] =
-    ["MISCONF", "TRYAGAIN", "CLUSTERDOWN", "LOADING", "MASTERDOWN", "READONLY"];
+pub const RETRYABLE_ERRORS: [&str; 7] =
+    ["BUSY", "MISCONF", "TRYAGAIN", "CLUSTERDOWN", "LOADING", "MASTERDOWN", "READONLY"];
 
 impl World {
     fn has_consistent_reads(&self) -> bool {

@@ -46,6 +46,8 @@ fn run_seed(
 ) -> Result<world::SimStats, String> {
     prepare_hashes();
     let outcome = catch_unwind(AssertUnwindSafe(|| scenario(seed)));
+    // A panic leaves the world behind, which cannot be dropped while its thread exits.
+    world::set_world(None);
     outcome.unwrap_or_else(|_| Err("the panic above".to_owned()))
 }
 

@@ -15,7 +15,7 @@ use aikv::testing::server::migrate_conn::MigrateTransport;
 use aikv_clients::client::{CloseMode, ConnInfo, PortKind};
 use aikv_cluster::meet::{MeetError, MeetResponse};
 use aikv_cluster::multi_raft::{ClusterEvent, ClusterRequest};
-use aikv_config::ClusterMode;
+use aikv_config::{ClusterMode, YesNoLocal};
 use aikv_db::client_id::ClientIndex;
 use aikv_sys::background::Background;
 use aikv_sys::clock::Clock;
@@ -123,6 +123,8 @@ impl SimServer {
         config.debug_cold_values = std::env::var("AIKV_DEBUG_COLD_VALUES").is_ok_and(|value| value == "yes");
         config.tier_dir = std::env::temp_dir().display().to_string();
         config.port = PORT;
+        // A script does not count as a local client.
+        config.enable_debug_command = YesNoLocal::Yes;
         config.repl_diskless_sync_delay = 0;
         config.cluster_stuck_timeout = STUCK_TIMEOUT_MS;
         config.cluster_election_timeout = node.election_timeout_ms;

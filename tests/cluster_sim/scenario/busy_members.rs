@@ -1,7 +1,7 @@
 //! Joins and planned stops in a cluster whose links have latency, and whose primaries always have entries in
 //! flight, because a key expires in each millisecond.
 
-use super::checks::final_check;
+use super::checks::check_history;
 use super::disasters::layout;
 use super::liveness::expect_within;
 use super::operator::{Conn, call, make_cluster, node_id_of, send_command, shard_primary_of};
@@ -44,7 +44,8 @@ fn run(seed: u64, shards: usize, members: usize, set_delays: fn(&mut World)) -> 
         expect_within(1_000, "key that has yet to expire", has_load)?;
         world(|world| world.kill(0));
         world(World::heal);
-        final_check(size)
+        // The cluster does not come to rest while the keys expire.
+        check_history(size)
     })
 }
 

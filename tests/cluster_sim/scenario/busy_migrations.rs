@@ -1,11 +1,12 @@
 //! Slot migrations between distant nodes that always have writes in flight. No faults are injected, so each
 //! migration must end at its first cutover attempt after the last flush, while the load continues.
 
+use super::checks::check_settled;
 use super::disasters::{layout, pause, random, wait_for_placement};
 use super::liveness::{expect_within, sleep_ms};
 use super::operator::{Conn, call, make_cluster, node_id_of, owner_of, shard_primary_of};
 use super::run_in_world;
-use super::swarm::{Background, check_digests, pick_some};
+use super::swarm::{Background, check_counters, pick_some};
 use crate::client::RespReply;
 use crate::node::{PORT, host};
 use crate::run_seeds;
@@ -163,7 +164,8 @@ fn run_on_distant_shards(
         scenario()?;
         // Digests agree only once the last key has expired.
         sleep_ms(600);
-        check_digests(size)
+        check_settled(size)?;
+        check_counters()
     })
 }
 

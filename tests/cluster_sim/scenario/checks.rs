@@ -1,5 +1,6 @@
-//! The checks at the end of a scenario: the history is linearizable and all nodes agree.
+//! The checks at the end of a scenario: the history is linearizable, all nodes agree, and nothing is left over.
 
+use super::liveness::expect_within;
 use super::operator::{NO_REPLY, call, owner_of, shard_primary_of};
 use super::{RECOVERY_TIMEOUT, REPLY_TIMEOUT};
 use crate::client::{KEYS, RespReply, Worker, command_for, numbers};
@@ -8,6 +9,15 @@ use aikv_cluster::linearizability::{Op, Reply, check_key};
 use aikv_cluster::multi_raft::MultiRaft;
 use aikv_sys::util::hash_slot::key_slot;
 use std::time::Duration;
+
+/// The fields of INFO and CLUSTER INFO that are 0 in a cluster at rest.
+const LEFTOVER_FIELDS: [&str; 5] = [
+    "held_replies",
+    "waiting_requests",
+    "cluster_stray_keys",
+    "cluster_slot_migration_active_tasks",
+    "cluster_slot_migration_active_trim_running",
+];
 
 /// Appends to or reads a key, following redirects and retrying until the cluster has recovered.
 pub fn call_key(key: u8, append: Option<u32>) -> Result<RespReply, String> {
@@ -74,6 +84,12 @@ pub fn append_to_all(first: usize) -> Result<(), String> {
 }
 
 pub fn final_check(size: usize) -> Result<(), String> {
+    check_history(size)?;
+    check_settled(size)
+}
+
+/// Checks that the history of the workers is linearizable, and that all nodes converge on their lists.
+pub fn check_history(size: usize) -> Result<(), String> {
     step_until(REPLY_TIMEOUT, || world(|world| world.workers.iter().all(Worker::is_idle)));
     let mut lists = Vec::new();
     append_to_all(0)?;
@@ -95,6 +111,41 @@ pub fn final_check(size: usize) -> Result<(), String> {
         }
     })?;
     check_convergence(size, &lists)
+}
+
+/// Checks that all members of a shard reach the same data, and that no node keeps a pause or unfinished work.
+pub fn check_settled(size: usize) -> Result<(), String> {
+    let mut last_result = Ok(());
+    let settled = expect_within(5_000, "cluster at rest", || {
+        last_result = (0..size).try_for_each(check_node_at_rest);
+        last_result.is_ok()
+    });
+    last_result.and(settled)
+}
+
+fn check_node_at_rest(idx: usize) -> Result<(), String> {
+    // A node of any role accepts PUBLISH, and a pause of any kind delays it.
+    call(idx, &["PUBLISH", "unpaused", ""])?;
+    let info = [call(idx, &["INFO", "clients"])?.text(), call(idx, &["CLUSTER", "INFO"])?.text()].concat();
+    for field in LEFTOVER_FIELDS {
+        let value = info.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':')).expect(field);
+        if value != "0" {
+            return Err(format!("node {idx} still has {field}:{value}"));
+        }
+    }
+    let primary = shard_primary_of(idx).ok_or("a shard without a primary")?;
+    let (own, expected) = (summarize_data(idx)?, summarize_data(primary)?);
+    if own != expected {
+        return Err(format!("node {idx} has {own}, and its primary {primary} has {expected}"));
+    }
+    Ok(())
+}
+
+/// The count includes the keys that are hidden from commands.
+fn summarize_data(idx: usize) -> Result<String, String> {
+    let digest = call(idx, &["DEBUG", "DIGEST"])?.text();
+    let keys = world(|world| world.server(idx).map_or(0, |server| server.keyspace.total_keys()));
+    Ok(format!("{keys} keys with the digest {digest}"))
 }
 
 /// Like [`final_check`], for a scenario that may lose acknowledged writes.

@@ -17,6 +17,7 @@ mod readers;
 mod repair;
 mod replica_reads;
 mod replicas;
+mod role_changes;
 mod sessions;
 mod settings;
 mod size;
@@ -116,4 +117,20 @@ fn run_in_ha_cluster(
         liveness::sleep_ms(2_000);
         scenario()
     })
+}
+
+/// A thread that exits with its world would abort the process, because MIGRATE has cached a connection.
+#[test]
+fn seed_that_panics_fails_without_ending_the_run() {
+    let scenario = |seed| {
+        replica_reads::run_with(
+            seed,
+            |_| (),
+            || {
+                replica_reads::move_key(false, replica_reads::PRIMARY, 0);
+                panic!("the scenario fails on purpose");
+            },
+        )
+    };
+    assert!(std::thread::spawn(move || crate::run_seed(1, scenario)).join().unwrap().is_err());
 }

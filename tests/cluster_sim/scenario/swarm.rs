@@ -5,8 +5,8 @@
 use super::checks::final_check;
 use super::disasters::{layout, pause, random};
 use super::failures::start_workers_and_faults;
-use super::liveness::expect_within;
-use super::operator::{Conn, Operator, call, make_cluster, owner_of, shard_primary_of};
+use super::operator::{Conn, Operator, SlotMove, call, make_cluster, owner_of, shard_primary_of};
+use super::role_changes::{BUSY_OPTION, during_migration, start_busy_script};
 use super::run_in_world;
 use super::sessions::Connection;
 use crate::client::{CLIENT_TIMEOUT_US, KEYS, RETRYABLE_ERRORS, RespReply, command_for, numbers};
@@ -146,7 +146,8 @@ fn start_op(connection: &mut Connection) -> usize {
 
 /// Picks what must be known before the nodes start.
 fn pick_features(is_ha_mode: bool) {
-    let options = pick_some(if is_ha_mode { HA_OPTIONS } else { SHARD_OPTIONS });
+    let mut options = pick_some(if is_ha_mode { HA_OPTIONS } else { SHARD_OPTIONS });
+    options.push(BUSY_OPTION);
     let faults = COMMON_FAULTS.into_iter().chain([Fault::ClosedPort, Fault::SmallMtu]);
     let mut faults = Vec::from_iter(faults.filter(|_| random(2) == 0));
     faults.push(Fault::Reconnect);
@@ -178,10 +179,43 @@ fn pick_latencies() {
     });
 }
 
+/// Makes a primary busy, so that the operator's next step or a fault can end its term within a script.
+fn run_busy_script() {
+    let tag = TAGS[random(TAGS.len())];
+    if let Some(owner) = owner_of(key_slot(tag.as_bytes())) {
+        start_busy_script(owner, tag, random(1_500));
+        pause(100);
+    }
+}
+
+/// Lets a replica serve for a moment, and then returns the shard to its primary.
+fn fail_over_and_back(size: usize, primary: usize) {
+    let replicas =
+        Vec::from_iter((0..size).filter(|idx| *idx != primary && shard_primary_of(*idx) == Some(primary)));
+    if !replicas.is_empty() && call(replicas[random(replicas.len())], &["CLUSTER", "FAILOVER"]).is_ok() {
+        pause(300);
+        let _may_fail = call(primary, &["CLUSTER", "FAILOVER"]);
+    }
+}
+
+/// Fails over and back, if possible on one end of a new slot migration.
+fn run_failback(size: usize, operator: &mut Operator) {
+    let slot = key_slot(KEYS[random(KEYS.len())].as_bytes());
+    let Some(from) = owner_of(slot) else { return };
+    let others = Vec::from_iter((0..size).filter_map(shard_primary_of).filter(|idx| *idx != from));
+    if others.is_empty() || operator.moving.is_some() {
+        return fail_over_and_back(size, from);
+    }
+    let to = others[random(others.len())];
+    operator.moving = SlotMove::new(slot, true, from, to);
+    during_migration(slot, from, to, || fail_over_and_back(size, [from, from, to][random(3)]));
+}
+
 fn run_fault_phase(size: usize, operator: &mut Operator) -> Result<(), String> {
     let mut background = Background::new(pick_some(COMMANDS));
     let relayed_count = if world(|world| world.service.is_some()) { 2 } else { 0 };
     let mut relayed = Vec::from_iter((0..relayed_count).map(|_| RelayedWorker::default()));
+    let (has_busy_scripts, has_failbacks) = (random(3) > 0, random(3) > 0);
     start_workers_and_faults();
     let until = world(|world| world.now) + FAULT_DURATION_US;
     while world(|world| world.now < until && world.failure.is_none()) {
@@ -196,7 +230,14 @@ fn run_fault_phase(size: usize, operator: &mut Operator) -> Result<(), String> {
         for _ in 0..5 {
             background.send_command();
         }
-        operator.act();
+        if has_busy_scripts && random(4) == 0 {
+            run_busy_script();
+        }
+        if has_failbacks && random(3) == 0 {
+            run_failback(size, operator);
+        } else {
+            operator.act();
+        }
     }
     for worker in &mut relayed {
         worker.disconnect();
@@ -204,12 +245,8 @@ fn run_fault_phase(size: usize, operator: &mut Operator) -> Result<(), String> {
     Ok(())
 }
 
-/// Checks that all members of a shard have the same data, and that no transaction or script ran in part.
-pub fn check_digests(size: usize) -> Result<(), String> {
-    let digest = |idx: usize| call(idx, &["DEBUG", "DIGEST"]).map(|reply| reply.text()).ok();
-    let agrees =
-        |idx: usize| digest(idx).is_some_and(|own| Some(own) == shard_primary_of(idx).and_then(digest));
-    expect_within(5_000, "equal digests", || (0..size).all(agrees))?;
+/// Checks that no transaction or script ran in part.
+pub fn check_counters() -> Result<(), String> {
     for tag in TAGS {
         let owner = owner_of(key_slot(tag.as_bytes())).ok_or("no owner")?;
         let [a, b] = ["a", "b"].map(|name| call(owner, &["GET", &format!("{tag}{name}")]));
@@ -234,7 +271,7 @@ pub fn run(seed: u64) -> Result<SimStats, String> {
         world(World::heal);
         operator.finish_migration()?;
         final_check(size)?;
-        check_digests(size)
+        check_counters()
     })
 }
 

@@ -223,6 +223,8 @@ pub struct Network {
     pub small_mtu: Option<usize>,
     /// Messages from the first node to the second take 20 ms longer.
     pub slow_link: Option<(usize, usize)>,
+    /// The chunks of all slot migrations are lost.
+    pub loses_chunks: bool,
     pub loss_rate: u64,
     pub delay_rate: u64,
 }

@@ -42,6 +42,8 @@ impl World {
         }
         let to = self.link_to(idx, node_id).filter(|to| !self.network.cut_links.contains(&(idx, *to)));
         let to = to.filter(|_| self.rng.below(1000) >= self.network.loss_rate);
+        let to = to
+            .filter(|_| !self.network.loses_chunks || !matches!(message, ClusterMessage::MigrationChunk(_)));
         let mut to = to.filter(|to| !self.loses_large_packets(idx, *to) || fits_small_mtu(&message));
         let mut after = self.distance_us + 80 + self.rng.below(150);
         after += to.and_then(|to| self.link_us.get(&(idx, to))).unwrap_or(&0);

@@ -3,7 +3,8 @@
 use super::outages::DISK_BYTES;
 use super::relay::SimRelay;
 use super::{
-    ConnOwner, Connection, DiskJob, MAX_BUSY_ITERATIONS, MemberDisk, SimEvent, SimNode, TICK_US, World,
+    ConnOwner, Connection, DiskJob, MAX_BUSY_ITERATIONS, MemberDisk, START_US, SimEvent, SimNode, TICK_US,
+    World,
 };
 use crate::node::{LoopInput, LoopOutput, SimServer};
 use aikv::testing::net::Ticker;
@@ -299,6 +300,11 @@ impl World {
         self.nodes[idx].busy_iterations = busy_iterations;
         if busy_iterations > MAX_BUSY_ITERATIONS {
             self.failure.get_or_insert(format!("the server of node {idx} is in a busy loop"));
+        }
+        // `DEBUG SLEEP` moves only this node's clock, so its main thread waits for the rest of the world.
+        let slept_us = self.nodes[idx].clock.boot_time_us().saturating_sub(self.local_us(idx).max(START_US));
+        if slept_us > 0 {
+            self.nodes[idx].busy_until = self.nodes[idx].busy_until.max(self.now + slept_us);
         }
         self.wake_main_thread(idx, next_us);
     }
