@@ -274,18 +274,23 @@ miri:
 
 # The simulators of one Raft group and of declarative bootstrap run first, and then the scripted scenarios of whole
 # clusters. The random scenarios get the rest of the time. SCENARIO selects one of those, and skips all else.
+# A failure ends no later part, and decides the exit status at the end.
 SIM_MINUTES = $(or $(MINUTES),10)
 SIM = AIKV_FULL=1 $(SEEDED) $(CARGO) test --profile sim --package=aikv --package=aikv-cluster
 SIM_START = $(TARGET)/sim/start
+SIM_FAILED = $(TARGET)/sim/failed
+OR_RECORD_FAILURE = || touch $(SIM_FAILED)
 sim:
 	$(SIM) --lib --test cluster_sim --no-run
+	rm -f $(SIM_FAILED)
 	date +%s >$(SIM_START)
 ifndef SCENARIO
-	AIKV_SEEDS=$$((20 + 20 * $(SIM_MINUTES))) $(SIM) -p aikv-cluster --lib -- --include-ignored sim:: $(OR_SHOW_COMMAND)
-	$(SIM) --test cluster_sim -- --include-ignored --skip=explore:: $(OR_SHOW_COMMAND)
+	AIKV_SEEDS=$$((20 + 20 * $(SIM_MINUTES))) $(SIM) -p aikv-cluster --lib -- --include-ignored sim:: $(OR_RECORD_FAILURE)
+	$(SIM) --test cluster_sim -- --include-ignored --skip=explore:: $(OR_RECORD_FAILURE)
 endif
 	AIKV_SCENARIO=$(SCENARIO) AIKV_SECONDS=$$((60 * $(SIM_MINUTES) + $$(cat $(SIM_START)) - $$(date +%s))) \
 		$(SIM) --test cluster_sim -- --ignored --nocapture explore::
+	@test ! -e $(SIM_FAILED) $(OR_SHOW_COMMAND)
 
 clean:
 	$(CARGO) clean
