@@ -286,11 +286,16 @@ sim:
 	date +%s >$(SIM_START)
 ifndef SCENARIO
 	AIKV_SEEDS=$$((20 + 20 * $(SIM_MINUTES))) $(SIM) -p aikv-cluster --lib -- --include-ignored sim:: $(OR_RECORD_FAILURE)
-	$(SIM) --test cluster_sim -- --include-ignored --skip=explore:: $(OR_RECORD_FAILURE)
+	$(SIM) --test cluster_sim -- --include-ignored --skip=explore:: --skip=digest:: $(OR_RECORD_FAILURE)
 endif
 	AIKV_SCENARIO=$(SCENARIO) AIKV_SECONDS=$$((60 * $(SIM_MINUTES) + $$(cat $(SIM_START)) - $$(date +%s))) \
 		$(SIM) --test cluster_sim -- --ignored --nocapture explore::
 	@test ! -e $(SIM_FAILED) $(OR_SHOW_COMMAND)
+
+# A refactoring must keep this output. Compare it only between builds of one toolchain.
+.PHONY: sim-digest
+sim-digest:
+	$(SIM) --test cluster_sim -- --ignored --nocapture digest::
 
 clean:
 	$(CARGO) clean

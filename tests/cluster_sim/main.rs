@@ -13,10 +13,12 @@
 //! - `client`: the workers.
 //! - `scenario`: the scenarios, the operator and the final checks.
 //! - `explore`: runs new seeds of the random scenarios for a given time.
+//! - `digest`: shows whether a change has altered what the clients see.
 //! - `event_loop`: a separate simulation, of one server's real event loop on the same model of TCP.
 #![allow(clippy::unwrap_used)] // test helpers may unwrap
 
 mod client;
+mod digest;
 mod event_loop;
 mod explore;
 mod node;

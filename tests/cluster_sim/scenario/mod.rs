@@ -94,6 +94,7 @@ fn run_in_world(
     let size = config.shards * config.members;
     world::set_world(Some(World::new(seed, size, config.everysec, dir.path().to_owned())));
     let outcome = scenario(config, size);
+    world(|world| crate::digest::record_history(world));
     let (failure, stats) = world(|world| (world.failure.take(), world.final_stats()));
     world::set_world(None);
     match failure {
