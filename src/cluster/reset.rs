@@ -6,6 +6,7 @@
 use super::ClusterCtx;
 use super::data_files::standalone_data_files;
 use super::state::ClusterState;
+use super::state::proposals::Purpose;
 use crate::environment::NetOp;
 use aikv_cluster::health::{Departure, DepartureError, GroupHealth, LeaveError};
 use aikv_cluster::ids::{MemberId, NodeId, ProposalId, ShardId};
@@ -14,10 +15,10 @@ use aikv_cluster::node_file::FORGOTTEN_FILE;
 use aikv_cluster::topology::TopologyChange;
 use aikv_cluster::wal::ResetMode;
 use aikv_config::Config;
+use aikv_db::client_id::ClientId;
 use aikv_db::keyspace::Keyspace;
 use aikv_sys::clock::MonoMs;
 use aikv_sys::{file, log};
-use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
 /// In a two-node cluster, a node keeps running for at least this long after `CLUSTER RESET`. The other node
@@ -42,8 +43,8 @@ pub(crate) struct ResetRequest {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ResetStage {
-    /// Waits for this no-op proposal, after which the topology shows any earlier `CLUSTER FORGET`.
-    Syncing(ProposalId),
+    /// Waits for [`Purpose::ResetBarrier`].
+    Syncing,
     /// Waits until the health reports allow the removal.
     Checking,
     /// This node has proposed its own removal.
@@ -62,9 +63,9 @@ pub(crate) struct PendingReset {
 #[derive(Default)]
 pub(super) struct LeaveState {
     reset: Option<PendingReset>,
-    /// The proposals of `CLUSTER FORGET` whose reply waits for the Raft groups, with the time at which the
-    /// topology has applied them.
-    forgets: BTreeMap<ProposalId, Option<MonoMs>>,
+    /// The clients of `CLUSTER FORGET` whose reply waits for the Raft groups, with the time at which the
+    /// topology has applied their change.
+    forgets: Vec<(ClientId, MonoMs)>,
     /// The removal of this node by an operator has been logged and stored.
     is_removal_recorded: bool,
 }
@@ -88,21 +89,12 @@ impl ClusterState {
 
     /// Delays the reply to this `CLUSTER FORGET` until the node no longer counts toward any quorum. Before
     /// that, a stopped node is a failed voter, and the operator's next step could stop the cluster.
-    pub(crate) fn begin_forget(&mut self, proposal_id: ProposalId) {
-        self.leave.forgets.insert(proposal_id, None);
+    pub(crate) fn on_forget_applied(&mut self, client_id: ClientId, now: MonoMs) {
+        self.leave.forgets.push((client_id, now));
     }
 
-    /// Returns true if the reply to this proposal must wait for [`Self::take_due_forgets`].
-    pub(crate) fn on_forget_result(&mut self, proposal_id: ProposalId, is_ok: bool, now: MonoMs) -> bool {
-        let must_wait = self.leave.forgets.remove(&proposal_id).is_some() && is_ok;
-        if must_wait {
-            self.leave.forgets.insert(proposal_id, Some(now));
-        }
-        must_wait
-    }
-
-    /// Takes the proposals of `CLUSTER FORGET` that may be answered now.
-    pub(crate) fn take_due_forgets(&mut self, now: MonoMs) -> Vec<ProposalId> {
+    /// Takes the clients of `CLUSTER FORGET` that may be answered now.
+    pub(crate) fn take_due_forgets(&mut self, now: MonoMs) -> Vec<ClientId> {
         if self.leave.forgets.is_empty() {
             return Vec::new();
         }
@@ -111,7 +103,7 @@ impl ClusterState {
         let is_removed = voters.all(|voter| self.topology().nodes.contains_key(&voter.node_id));
         let timeout_ms = self.raft_status.timing().scale(FORGET_TIMEOUT_MS);
         let is_due = |since: MonoMs| is_removed || now.ms_since(since) >= timeout_ms;
-        self.leave.forgets.extract_if(.., |_, since| since.is_some_and(is_due)).map(|(id, _)| id).collect()
+        self.leave.forgets.extract_if(.., |(_, since)| is_due(*since)).map(|(id, _)| id).collect()
     }
 
     /// Checks that another available node has this node's keys, if there are any.
@@ -169,28 +161,28 @@ impl ClusterState {
         self.topology().nodes.keys().filter(|node_id| *node_id != self.my_id()).count()
     }
 
-    /// Starts `CLUSTER RESET` for the client that waits on `proposal_id`.
-    pub(crate) fn begin_reset(
-        &mut self,
-        ctx: &mut ClusterCtx<'_>,
-        request: ResetRequest,
-        proposal_id: ProposalId,
-    ) {
+    /// Starts `CLUSTER RESET` for the client of `purpose`.
+    pub(crate) fn begin_reset(&mut self, ctx: &mut ClusterCtx<'_>, request: ResetRequest, purpose: Purpose) {
+        let proposal_id = self.proposals.add(purpose);
         let ResetRequest { mode, is_forced } = request;
         if is_forced || self.other_node_count() == 0 {
             return ctx.env.request(NetOp::LeaveCluster { mode, proposal_id });
         }
-        let stage = ResetStage::Syncing(self.propose_tracked(TopologyChange::Noop));
+        self.propose_for(Purpose::ResetBarrier, TopologyChange::Noop);
+        let stage = ResetStage::Syncing;
         self.leave.reset = Some(PendingReset { mode, proposal_id, stage, since: ctx.time.now.mono() });
     }
 
-    /// Continues a reset that waits for this proposal.
-    pub(crate) fn on_reset_barrier(&mut self, proposal_id: ProposalId) {
-        if let Some(reset) =
-            self.leave.reset.as_mut().filter(|reset| reset.stage == ResetStage::Syncing(proposal_id))
-        {
+    pub(crate) fn on_reset_barrier(&mut self) {
+        if let Some(reset) = self.leave.reset.as_mut().filter(|reset| reset.stage == ResetStage::Syncing) {
             reset.stage = ResetStage::Checking;
         }
+    }
+
+    /// Returns the clients that would wait forever once this node has left its cluster.
+    pub(crate) fn waiting_clients(&self) -> impl Iterator<Item = ClientId> {
+        let forgets = self.leave.forgets.iter().map(|(client_id, _)| *client_id);
+        self.proposals.purposes().filter_map(Purpose::client_id).chain(forgets).chain(self.settings.clients())
     }
 
     /// Advances the pending reset, and takes it once it may complete or must fail.

@@ -14,15 +14,15 @@ use super::coordinator::{ClusterCall, Completion, Continuation, FinishedCall};
 use super::shard::step_job;
 use crate::cluster::route_error::{DISABLED, topology_error};
 use crate::cluster::state::ClusterState;
+use crate::cluster::state::proposals::Purpose;
 use crate::cluster::{Cluster, ClusterCtx};
 use aikv_cluster::byte_string::ByteString;
 use aikv_cluster::fan_out::Audience;
-use aikv_cluster::ids::ProposalId;
-use aikv_cluster::multi_raft::ClusterRequest;
 use aikv_cluster::topology::definitions::{DefinitionChange, DefinitionMap};
 use aikv_cluster::topology::{Topology, TopologyChange, TopologyError};
 use aikv_config::ClusterVersion;
 use aikv_db::budget::{Budget, request_limits};
+use aikv_db::client_id::ClientId;
 use aikv_db::command::cluster_scope::ClusterScope;
 use aikv_db::command::table::Handler;
 use aikv_db::command::task::Progress;
@@ -31,7 +31,6 @@ use aikv_db::resp::Reply;
 use aikv_db::search::saved::SavedCatalog;
 use aikv_db::search::{Catalog, CatalogEntry};
 use aikv_sys::log;
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// Number of times that a change may conflict with a concurrent change before its client gets `TRYAGAIN`.
@@ -51,23 +50,28 @@ struct Draft {
     change: Option<DefinitionChange>,
 }
 
-struct ProposedChange {
+pub(crate) struct ProposedChange {
     call: ClusterCall,
     step: Step,
     conflicts: u32,
 }
 
-/// The purpose of a proposal.
+impl ProposedChange {
+    pub(crate) fn client_id(&self) -> ClientId {
+        self.call.client_id
+    }
+}
+
+/// The part of a command that a proposal carries out.
 enum Step {
     /// The change of the command itself, with its reply.
     Command(Vec<u8>),
     DropFlushed,
 }
 
-/// The definition changes that this node has started, and the definitions that its catalog currently has.
+/// The definitions that this node's catalog currently has.
 #[derive(Default)]
 pub(crate) struct DefinitionState {
-    proposed: BTreeMap<ProposalId, ProposedChange>,
     /// The topology from which the catalog was last updated.
     applied: Option<Arc<Topology>>,
 }
@@ -103,17 +107,14 @@ impl Cluster {
         None
     }
 
-    /// If this proposal is a change to the definitions, continues the command that waits for it.
-    /// Returns that command if it has finished.
+    /// Continues the command that has proposed a change. Returns that command if it has finished.
     pub(crate) fn on_definition_result(
         &mut self,
         ctx: &ClusterCtx<'_>,
-        proposal_id: ProposalId,
+        ProposedChange { call, step, conflicts }: ProposedChange,
         result: &Result<(), TopologyError>,
     ) -> Option<FinishedCall> {
         let node = self.expect_node();
-        let ProposedChange { call, step, conflicts } = node.definitions.proposed.remove(&proposal_id)?;
-        node.proposals.take(proposal_id);
         let may_retry = *result == Err(TopologyError::DefinitionsChanged) && conflicts < MAX_CONFLICTS;
         let continuation = match (result, step) {
             (Ok(()), Step::Command(reply)) => Continuation::Reply(Audience::Nodes, reply),
@@ -224,10 +225,7 @@ impl ClusterState {
     }
 
     fn propose_definitions(&mut self, proposed: ProposedChange, change: DefinitionChange) {
-        let proposal_id = self.proposals.add(proposed.call.client_id);
-        self.definitions.proposed.insert(proposal_id, proposed);
-        let change = TopologyChange::Define(change);
-        self.send(ClusterRequest::Propose { proposal_id: Some(proposal_id), change });
+        self.propose_for(Purpose::Definition(Box::new(proposed)), TopologyChange::Define(change));
     }
 
     /// Updates the catalog if the definitions in the topology have changed.

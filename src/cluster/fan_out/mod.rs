@@ -10,7 +10,7 @@
 //! sleeps. As a result, no message is handled in the middle of another client's command.
 
 pub(crate) mod coordinator;
-pub(super) mod definitions;
+pub(crate) mod definitions;
 pub(crate) mod settings;
 pub(crate) mod shard;
 

@@ -12,11 +12,11 @@ use super::coordinator::{ClusterCall, Continuation};
 use super::definitions::MAX_CONFLICTS;
 use crate::cluster::route_error::topology_error;
 use crate::cluster::state::ClusterState;
+use crate::cluster::state::proposals::Purpose;
 use crate::cluster::{Cluster, ClusterCtx};
 use aikv_clients::acl::{UserChange, UserRecord};
 use aikv_cluster::fan_out::Audience;
-use aikv_cluster::ids::{ProposalId, Revision};
-use aikv_cluster::multi_raft::ClusterRequest;
+use aikv_cluster::ids::Revision;
 use aikv_cluster::topology::settings::{SettingsChange, SharedSettings};
 use aikv_cluster::topology::{Topology, TopologyChange, TopologyError};
 use aikv_db::client_id::ClientId;
@@ -99,13 +99,11 @@ impl Draft {
 struct QueuedCommand {
     call: ClusterCall,
     drafter: Drafter,
-    /// Serves all attempts of the command.
-    proposal_id: ProposalId,
     conflicts: u32,
 }
 
 /// The proposal for the first command in the queue.
-enum Attempt {
+pub(crate) enum Attempt {
     /// A no-op, after which the topology is current.
     Barrier,
     Change(Box<Draft>),
@@ -121,7 +119,6 @@ pub(crate) enum Decision {
 #[derive(Default)]
 pub(crate) struct SettingsState {
     queue: VecDeque<QueuedCommand>,
-    attempt: Option<Attempt>,
     /// The topology whose settings were last put into effect.
     applied: Option<Arc<Topology>>,
     /// The topology has all changes that were committed before this node started.
@@ -131,6 +128,13 @@ pub(crate) struct SettingsState {
     is_following: bool,
     /// When a request first found that this node does not know its users, in either cluster mode.
     users_awaited_since: Option<MonoMs>,
+}
+
+impl SettingsState {
+    /// Returns the clients of the queued commands.
+    pub(crate) fn clients(&self) -> impl Iterator<Item = ClientId> {
+        self.queue.iter().map(|command| command.call.client_id)
+    }
 }
 
 impl ClusterState {
@@ -204,14 +208,13 @@ impl ClusterState {
     pub(crate) fn propose_next_settings(&mut self, ctx: &ClusterCtx<'_>) -> Option<Decision> {
         let command = self.settings.queue.front()?;
         match self.draft_settings(ctx, command.drafter, &command.call) {
-            Ok(draft) => self.propose_settings(command.proposal_id, draft),
+            Ok(draft) => self.propose_settings(draft),
             Err(error) => return Some(Decision::Failed(self.dequeue_settings().client_id, error)),
         }
         None
     }
 
-    fn propose_settings(&mut self, proposal_id: ProposalId, draft: Option<Draft>) {
-        assert!(self.settings.attempt.is_none(), "one command is proposed at a time");
+    fn propose_settings(&mut self, draft: Option<Draft>) {
         let (attempt, change) = match draft {
             Some(draft) => {
                 let change = draft.to_change(&self.topology().settings);
@@ -219,24 +222,19 @@ impl ClusterState {
             }
             None => (Attempt::Barrier, TopologyChange::Noop),
         };
-        self.settings.attempt = Some(attempt);
-        self.send(ClusterRequest::Propose { proposal_id: Some(proposal_id), change });
+        self.propose_for(Purpose::Settings(attempt), change);
     }
 
     fn dequeue_settings(&mut self) -> ClusterCall {
-        let command = self.settings.queue.pop_front().expect("a command is being decided");
-        self.proposals.take(command.proposal_id);
-        command.call
+        self.settings.queue.pop_front().expect("a command is being decided").call
     }
 
-    /// Returns true if this is the proposal of the first command in the queue.
-    pub(crate) fn is_settings_proposal(&self, proposal_id: ProposalId) -> bool {
-        self.settings.queue.front().is_some_and(|command| command.proposal_id == proposal_id)
-    }
-
-    /// Handles the result of that proposal. Returns `None` if the command needs another attempt.
-    pub(crate) fn on_settings_result(&mut self, result: &Result<(), TopologyError>) -> Option<Decision> {
-        let attempt = self.settings.attempt.take().expect("the command was proposed");
+    /// Handles the result for the first command in the queue. Returns `None` if it needs another attempt.
+    pub(crate) fn on_settings_result(
+        &mut self,
+        attempt: Attempt,
+        result: &Result<(), TopologyError>,
+    ) -> Option<Decision> {
         let command = self.settings.queue.front_mut().expect("the command is still queued");
         let error = match (result, attempt) {
             (Ok(()), Attempt::Barrier) => return None,
@@ -270,11 +268,10 @@ impl Cluster {
         }
         let node = self.expect_node();
         let draft = node.draft_settings(ctx, drafter, &call)?;
-        let proposal_id = node.proposals.add(call.client_id);
         if node.settings.queue.is_empty() {
-            node.propose_settings(proposal_id, draft);
+            node.propose_settings(draft);
         }
-        node.settings.queue.push_back(QueuedCommand { call, drafter, proposal_id, conflicts: 0 });
+        node.settings.queue.push_back(QueuedCommand { call, drafter, conflicts: 0 });
         Ok(())
     }
 
@@ -291,8 +288,7 @@ impl Cluster {
 
     /// Returns true if the client waits for the result of its change of the settings.
     pub(crate) fn is_changing_settings(&self, client_id: ClientId) -> bool {
-        let is_queued =
-            |node: &ClusterState| node.settings.queue.iter().any(|it| it.call.client_id == client_id);
+        let is_queued = |node: &ClusterState| node.settings.clients().any(|id| id == client_id);
         self.node().is_some_and(is_queued)
             || self.fan_out.coordinations.values().any(|it| it.confirms_settings_of(client_id))
     }

@@ -5,7 +5,8 @@ use super::key_command::{LargeKey, restore_command};
 use super::state::SlotExport;
 use crate::cluster::ClusterCtx;
 use crate::cluster::state::ClusterState;
-use aikv_cluster::ids::{MigrationId, NodeId, ProposalId};
+use crate::cluster::state::proposals::Purpose;
+use aikv_cluster::ids::{MigrationId, NodeId};
 use aikv_cluster::message::ClusterMessage;
 use aikv_cluster::multi_raft::ClusterRequest;
 use aikv_cluster::topology::TopologyChange;
@@ -185,18 +186,15 @@ impl ClusterState {
             migration_id: export.id,
             attempt: export.state.attempt() + 1,
         };
-        export.state.begin_abort(self.propose_tracked(change));
+        self.propose_for(Purpose::CutoverAbort, change);
+        export.state.begin_abort();
     }
 
-    /// Resumes serving the slots if the given proposal has aborted the cutover attempt. If the proposal's
-    /// outcome is unknown, proposes the abort again. Returns true if the slots are served again.
-    pub(crate) fn on_abort_result(
-        &mut self,
-        ctx: &mut ClusterCtx<'_>,
-        proposal_id: ProposalId,
-        is_unknown: bool,
-    ) -> bool {
-        let aborted = self.slot_migrations.export.take_if(|export| export.state.is_aborted_by(proposal_id));
+    /// Resumes serving the slots after the abort of a cutover attempt. If the proposal's outcome is unknown,
+    /// proposes the abort again. Returns true if the slots are served again.
+    #[must_use]
+    pub(crate) fn on_abort_result(&mut self, ctx: &mut ClusterCtx<'_>, is_unknown: bool) -> bool {
+        let aborted = self.slot_migrations.export.take_if(|export| export.state.is_aborting());
         let Some(mut export) = aborted else { return false };
         if is_unknown {
             self.abort_cutover(&mut export);

@@ -1,7 +1,6 @@
 //! The phases of a slot export. Decides when to start, abort and retry a cutover.
 
 use super::send_window::{RETRANSMIT_INTERVAL_MS, SendWindow};
-use aikv_cluster::ids::ProposalId;
 use aikv_cluster::timing::Timing;
 use aikv_sys::clock::MonoMs;
 
@@ -23,7 +22,7 @@ enum Phase {
     Paused { since: MonoMs, final_chunk_due: MonoMs },
     /// Waiting for the result of the proposal that invalidates the cutover attempt. Requests remain
     /// postponed.
-    Aborting { proposal_id: ProposalId },
+    Aborting,
 }
 
 /// The source's next action in a cutover.
@@ -72,7 +71,7 @@ impl ExportState {
     pub(crate) fn earliest_cutover(&self) -> Option<MonoMs> {
         match self.phase {
             Phase::Streaming { earliest_cutover } => Some(earliest_cutover),
-            Phase::Paused { .. } | Phase::Aborting { .. } => None,
+            Phase::Paused { .. } | Phase::Aborting => None,
         }
     }
 
@@ -115,16 +114,16 @@ impl ExportState {
                 *final_chunk_due = now.plus_ms(RETRANSMIT_INTERVAL_MS);
                 Some(CutoverStep::SendFinalChunk)
             }
-            Phase::Paused { .. } | Phase::Aborting { .. } => None,
+            Phase::Paused { .. } | Phase::Aborting => None,
         }
     }
 
-    pub(crate) fn begin_abort(&mut self, proposal_id: ProposalId) {
-        self.phase = Phase::Aborting { proposal_id };
+    pub(crate) fn begin_abort(&mut self) {
+        self.phase = Phase::Aborting;
     }
 
-    pub(super) fn is_aborted_by(&self, id: ProposalId) -> bool {
-        matches!(self.phase, Phase::Aborting { proposal_id } if proposal_id == id)
+    pub(super) fn is_aborting(&self) -> bool {
+        matches!(self.phase, Phase::Aborting)
     }
 
     /// Returns to streaming after an abort. Backs off exponentially, because the target may remain unable to

@@ -2,9 +2,10 @@
 
 use crate::cluster::ClusterCtx;
 use crate::cluster::state::ClusterState;
+use crate::cluster::state::proposals::Purpose;
 use crate::lifecycle::PauseReason;
 use aikv_clients::client::{Client, ClientRole, Clients};
-use aikv_cluster::ids::{MigrationId, NodeId, ProposalId};
+use aikv_cluster::ids::{MigrationId, NodeId};
 use aikv_cluster::message::ClusterMessage;
 use aikv_cluster::multi_raft::ClusterRequest;
 use aikv_cluster::topology::TopologyChange;
@@ -27,8 +28,8 @@ pub(crate) struct SlotImport {
     pub input: QueryBuffer,
     /// The cutover to propose once this shard has committed its writes up to the given offset.
     pending_cutover: Option<(ReplOffset, Cutover)>,
-    /// The cutover proposal in flight, and its ID.
-    proposed_cutover: Option<(ProposalId, Cutover)>,
+    /// The cutover proposal in flight.
+    proposed_cutover: Option<Cutover>,
 }
 
 impl SlotImport {
@@ -207,23 +208,19 @@ impl ClusterState {
         if let Some((_, cutover)) = import.pending_cutover.take_if(|(offset, _)| *offset <= committed) {
             let change =
                 TopologyChange::Cutover { migration_id: import.id, cutover, time: ctx.time.now.unix() };
-            import.proposed_cutover = Some((self.propose_tracked(change), cutover));
+            self.propose_for(Purpose::Cutover, change);
+            import.proposed_cutover = Some(cutover);
             self.routing.set_import_cutover_pending(true);
         }
         self.slot_migrations.import = Some(import);
     }
 
-    /// Handles the result of the cutover proposal and ignores other proposals. If the outcome is unknown, the
-    /// cutover is proposed again. Returns true if the requests that wait for it must be routed again.
+    /// Handles the result of the cutover proposal. If the outcome is unknown, the cutover is proposed again.
+    /// Returns true if the requests that wait for it must be routed again.
     #[must_use]
-    pub(crate) fn on_cutover_result(
-        &mut self,
-        ctx: &ClusterCtx<'_>,
-        proposal_id: ProposalId,
-        is_unknown: bool,
-    ) -> bool {
+    pub(crate) fn on_cutover_result(&mut self, ctx: &ClusterCtx<'_>, is_unknown: bool) -> bool {
         let Some(import) = &mut self.slot_migrations.import else { return false };
-        let Some((_, cutover)) = import.proposed_cutover.take_if(|(id, _)| *id == proposal_id) else {
+        let Some(cutover) = import.proposed_cutover.take() else {
             return false;
         };
         import.pending_cutover = is_unknown.then(|| (ReplOffset::default(), cutover));

@@ -4,7 +4,7 @@
 mod history;
 mod leader_change;
 pub(crate) mod messages;
-mod proposals;
+pub(crate) mod proposals;
 mod replica_migration;
 mod routing_cache;
 mod shard;
@@ -17,7 +17,7 @@ use crate::cluster::fan_out::definitions::DefinitionState;
 use crate::cluster::fan_out::settings::SettingsState;
 use crate::cluster::reset::LeaveState;
 use crate::cluster::slot_migration::state::SlotMigrationState;
-use aikv_cluster::ids::{MemberId, NodeId, ProposalId, ShardId, Term};
+use aikv_cluster::ids::{MemberId, NodeId, ShardId, Term};
 use aikv_cluster::multi_raft::{ClusterRequest, SharedRaftStatus};
 use aikv_cluster::node_file::NodeIdentity;
 use aikv_cluster::topology::{ClientAddress, NodeAddress, Topology, TopologyChange};
@@ -25,7 +25,7 @@ use aikv_cluster::version::NodeVersions;
 use aikv_sys::clock::MonoMs;
 use aikv_sys::util::rng::Rng;
 use history::NodeHistory;
-use proposals::PendingProposals;
+use proposals::{PendingProposals, Purpose};
 use replica_migration::ReplicaMigrationState;
 use routing_cache::RoutingCache;
 use shard::ShardState;
@@ -46,7 +46,7 @@ pub struct ClusterState {
     /// A client of the node port has written a key in HA mode, and the warning has been logged.
     pub(super) has_logged_node_port_write: bool,
     pub shard: ShardState,
-    pub proposals: PendingProposals,
+    pub(crate) proposals: PendingProposals,
     pub(crate) transactions: Transactions,
     pub(super) definitions: DefinitionState,
     pub(super) settings: SettingsState,
@@ -359,16 +359,15 @@ impl ClusterState {
     /// Proposes a no-op as a read barrier if there are slots to trim. The local topology may be stale, so no
     /// key is deleted before the no-op is applied. See [`ClusterState::take_slots_to_trim`].
     pub(crate) fn propose_trim_barrier(&mut self) {
-        if self.is_primary() && self.trim.needs_barrier() {
-            let proposal_id = self.propose_tracked(TopologyChange::Noop);
-            self.trim.begin_barrier(proposal_id);
+        let is_barrier = |purpose: &Purpose| matches!(purpose, Purpose::TrimBarrier);
+        if self.is_primary() && self.has_slots_to_trim() && !self.proposals.purposes().any(is_barrier) {
+            self.propose_for(Purpose::TrimBarrier, TopologyChange::Noop);
         }
     }
 
-    /// Returns the slots whose keys can now be deleted. The list is empty unless three conditions hold:
-    /// `proposal_id` is the trim barrier, the barrier was applied, and this node is still primary.
-    pub(crate) fn take_slots_to_trim(&mut self, proposal_id: ProposalId, is_applied: bool) -> Vec<u16> {
-        if !self.trim.end_barrier(proposal_id) || !is_applied || !self.is_primary() {
+    /// Returns the slots whose keys can be deleted, now that the trim barrier has been applied.
+    pub(crate) fn take_slots_to_trim(&mut self) -> Vec<u16> {
+        if !self.is_primary() {
             return Vec::new();
         }
         self.trim.take_slots().into_iter().filter(|slot| !self.may_hold_keys(*slot)).collect()
@@ -398,17 +397,15 @@ impl ClusterState {
                 }
                 None => TopologyChange::Noop,
             };
-            let proposal_id = self.propose_tracked(change);
-            self.shard.begin_promotion(term, proposal_id);
+            self.propose_for(Purpose::Promotion, change);
+            self.shard.begin_promotion(term);
         }
         is_new
     }
 
-    /// Handles a proposal result for the pending promotion. Returns the term in which this node may now serve
-    /// as primary, or `None` if the result is for another proposal. If the promotion failed, proposes it
-    /// again and returns `None`.
-    pub(crate) fn on_promotion_result(&mut self, proposal_id: ProposalId, is_applied: bool) -> Option<Term> {
-        let term = self.shard.promotion_term(proposal_id)?;
+    /// Returns the term in which this node may now serve as primary. Proposes a failed promotion again.
+    pub(crate) fn on_promotion_result(&mut self, is_applied: bool) -> Option<Term> {
+        let term = self.shard.promotion_term()?;
         if !is_applied {
             self.propose_promotion(term);
             return None;
@@ -468,10 +465,9 @@ impl ClusterState {
         self.send(ClusterRequest::Propose { proposal_id: None, change });
     }
 
-    /// Proposes a topology change and returns the ID under which its result will be reported.
-    pub(super) fn propose_tracked(&mut self, change: TopologyChange) -> ProposalId {
-        let proposal_id = self.proposals.next_id();
-        self.send(ClusterRequest::Propose { proposal_id: Some(proposal_id), change });
-        proposal_id
+    /// Proposes a topology change whose result the server handles according to `purpose`.
+    pub(crate) fn propose_for(&mut self, purpose: Purpose, change: TopologyChange) {
+        let proposal_id = Some(self.proposals.add(purpose));
+        self.send(ClusterRequest::Propose { proposal_id, change });
     }
 }

@@ -1,50 +1,94 @@
-//! Proposal IDs, and the clients that wait for the result of a topology proposal.
+//! The topology proposals whose results this node waits for, each with its [`Purpose`].
 
+use super::transactions::DeferredReply;
+use crate::cluster::fan_out::definitions::ProposedChange;
+use crate::cluster::fan_out::settings::Attempt;
 use aikv_cluster::ids::ProposalId;
 use aikv_db::client_id::ClientId;
 use std::collections::BTreeMap;
+use std::mem::discriminant;
 
-/// Allocates proposal IDs and tracks the clients that wait for a result.
+/// Why a proposal was made. `Server::on_proposal_result` has the next step for each purpose.
+pub(crate) enum Purpose {
+    /// A command that replies with OK.
+    Command(ClientId),
+    /// A command that starts a slot migration, and replies with this ID of the migration.
+    Migration(ClientId, String),
+    /// `CLUSTER FORGET`, whose reply also waits for the Raft groups.
+    Forget(ClientId),
+    /// The topology changes of a transaction.
+    Transaction(DeferredReply),
+    /// A change of the index definitions.
+    Definition(Box<ProposedChange>),
+    /// The first command in the queue of changes to users and options.
+    Settings(Attempt),
+    /// Records this node as the primary of its shard.
+    Promotion,
+    /// A no-op that precedes the deletion of the keys in migrated slots.
+    TrimBarrier,
+    /// A no-op after which the topology shows any `CLUSTER FORGET` from before a `CLUSTER RESET`.
+    ResetBarrier,
+    /// Gives the slots of the running import to this shard.
+    Cutover,
+    /// Invalidates the cutover attempt of the running export.
+    CutoverAbort,
+}
+
+impl Purpose {
+    /// Returns `None` for the purposes of which a node pursues only one at a time.
+    pub(crate) fn client_id(&self) -> Option<ClientId> {
+        match self {
+            Purpose::Command(id) | Purpose::Migration(id, _) | Purpose::Forget(id) => Some(*id),
+            Purpose::Transaction(reply) => Some(reply.client_id),
+            Purpose::Definition(change) => Some(change.client_id()),
+            Purpose::Settings(_)
+            | Purpose::Promotion
+            | Purpose::TrimBarrier
+            | Purpose::ResetBarrier
+            | Purpose::Cutover
+            | Purpose::CutoverAbort => None,
+        }
+    }
+}
+
 #[derive(Default)]
-pub struct PendingProposals {
-    clients: BTreeMap<ProposalId, ClientId>,
-    /// The reply after success, for the proposals where that is not OK.
-    replies: BTreeMap<ProposalId, String>,
+pub(crate) struct PendingProposals {
+    purposes: BTreeMap<ProposalId, Purpose>,
     last_id: u64,
 }
 
 impl PendingProposals {
-    /// Allocates a proposal ID. IDs start at 1.
-    pub(super) fn next_id(&mut self) -> ProposalId {
+    /// Returns the ID for a new proposal. A proposal without a client supersedes an earlier one with the same
+    /// purpose. So the late result for an abandoned promotion, reset or cutover cannot advance the next one.
+    pub(crate) fn add(&mut self, purpose: Purpose) -> ProposalId {
+        if purpose.client_id().is_none() {
+            self.purposes.retain(|_, earlier| discriminant(earlier) != discriminant(&purpose));
+        }
         self.last_id += 1;
+        self.purposes.insert(ProposalId(self.last_id), purpose);
         ProposalId(self.last_id)
     }
 
-    /// Registers `client` as waiting for a proposal result and returns the new proposal ID.
-    pub fn add(&mut self, client: ClientId) -> ProposalId {
-        let id = self.next_id();
-        self.clients.insert(id, client);
-        id
+    /// Returns `None` if the proposal has been superseded.
+    pub(crate) fn take(&mut self, proposal_id: ProposalId) -> Option<Purpose> {
+        self.purposes.remove(&proposal_id)
     }
 
-    /// Makes `text` the reply to a waiting client if its proposal is applied.
-    pub(crate) fn set_reply(&mut self, proposal_id: ProposalId, text: String) {
-        self.replies.insert(proposal_id, text);
+    pub(crate) fn purposes(&self) -> impl Iterator<Item = &Purpose> {
+        self.purposes.values()
     }
+}
 
-    /// Returns the text from [`PendingProposals::set_reply`], while the client waits.
-    pub(crate) fn reply(&self, proposal_id: ProposalId) -> Option<&String> {
-        self.replies.get(&proposal_id)
-    }
+#[cfg(test)]
+mod tests {
+    use super::*;
 
-    /// Removes and returns the client that waits for the given proposal.
-    pub(crate) fn take(&mut self, proposal_id: ProposalId) -> Option<ClientId> {
-        self.replies.remove(&proposal_id);
-        self.clients.remove(&proposal_id)
-    }
-
-    /// Returns each waiting client with the ID of its proposal.
-    pub(crate) fn blocked_clients(&self) -> impl Iterator<Item = (ProposalId, ClientId)> {
-        self.clients.iter().map(|(proposal_id, client)| (*proposal_id, *client))
+    #[test]
+    fn only_a_proposal_without_a_client_supersedes_its_predecessor() {
+        let (mut proposals, command) =
+            (PendingProposals::default(), |id| Purpose::Command(ClientId::new(id)));
+        let ids = [Purpose::Promotion, Purpose::Cutover, command(1), command(2), Purpose::Promotion]
+            .map(|purpose| proposals.add(purpose));
+        assert_eq!(ids.map(|id| proposals.take(id).is_some()), [false, true, true, true, true]);
     }
 }

@@ -1,6 +1,6 @@
 //! This node's role in its shard, and its progress in the shard's Raft log.
 
-use aikv_cluster::ids::{LogIndex, MemberId, ProposalId, Term};
+use aikv_cluster::ids::{LogIndex, MemberId, Term};
 use aikv_cluster::raft_group::{ApplyTask, SnapshotSource};
 use aikv_db::propagation::{ReplOffset, SinkId};
 use aikv_sys::clock::MonoMs;
@@ -16,13 +16,6 @@ enum ShardRole {
     Transferring { term: Term, is_pause_reported: bool },
 }
 
-/// This node becomes primary in `term` once the proposal is applied.
-#[derive(Clone, Copy)]
-struct PendingPromotion {
-    term: Term,
-    proposal_id: ProposalId,
-}
-
 /// The main thread's view of this node's membership in the data group, which is the shard's Raft group.
 pub struct ShardState {
     member_id: MemberId,
@@ -31,7 +24,7 @@ pub struct ShardState {
     /// The primary stepped down before its last writes were committed, and it is still unknown whether they
     /// will commit.
     has_unresolved_writes: bool,
-    pending_promotion: Option<PendingPromotion>,
+    pending_promotion: Option<Term>,
     leaderless_since: Option<MonoMs>,
     sink: Option<SinkId>,
     term_start_offset: ReplOffset,
@@ -109,16 +102,13 @@ impl ShardState {
         }
     }
 
-    pub(super) fn begin_promotion(&mut self, term: Term, proposal_id: ProposalId) {
+    pub(super) fn begin_promotion(&mut self, term: Term) {
         assert_eq!(self.role, ShardRole::Replica, "a primary steps down before its next term");
-        self.pending_promotion = Some(PendingPromotion { term, proposal_id });
+        self.pending_promotion = Some(term);
     }
 
-    /// Returns the term of the pending promotion if `proposal_id` identifies that promotion's proposal.
-    pub(super) fn promotion_term(&self, proposal_id: ProposalId) -> Option<Term> {
+    pub(super) fn promotion_term(&self) -> Option<Term> {
         self.pending_promotion
-            .filter(|pending| pending.proposal_id == proposal_id)
-            .map(|pending| pending.term)
     }
 
     pub(super) fn end_promotion(&mut self) {

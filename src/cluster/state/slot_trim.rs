@@ -1,6 +1,6 @@
 //! Slots that have migrated to another shard and whose remaining keys must be deleted here.
 
-use aikv_cluster::ids::{ProposalId, ShardId};
+use aikv_cluster::ids::ShardId;
 use aikv_cluster::topology::Topology;
 
 /// The slots whose keys must be deleted ("trimmed"). The local topology may be stale, so the node first
@@ -8,8 +8,6 @@ use aikv_cluster::topology::Topology;
 #[derive(Default)]
 pub(super) struct SlotTrim {
     slots: Vec<u16>,
-    /// Proposal ID of the barrier in flight.
-    barrier_id: Option<ProposalId>,
 }
 
 impl SlotTrim {
@@ -42,20 +40,5 @@ impl SlotTrim {
         self.slots.retain(needs_trim);
         self.slots.sort_unstable();
         self.slots.dedup();
-    }
-
-    /// Returns true if there are slots to trim and no barrier is in flight.
-    pub(super) fn needs_barrier(&self) -> bool {
-        !self.slots.is_empty() && self.barrier_id.is_none()
-    }
-
-    pub(super) fn begin_barrier(&mut self, proposal_id: ProposalId) {
-        assert!(self.needs_barrier(), "there are slots to trim, and no other barrier is in flight");
-        self.barrier_id = Some(proposal_id);
-    }
-
-    /// If `proposal_id` identifies the barrier in flight, ends the barrier and returns true.
-    pub(super) fn end_barrier(&mut self, proposal_id: ProposalId) -> bool {
-        self.barrier_id.take_if(|id| *id == proposal_id).is_some()
     }
 }

@@ -1,14 +1,12 @@
-//! Tracks the topology changes that a transaction makes, and holds its EXEC reply until the results of those
-//! changes are known.
+//! Tracks the topology changes that a transaction makes. Its EXEC reply waits for their results.
 
 use crate::cluster::reset::ResetRequest;
-use aikv_cluster::ids::{ProposalId, Term};
+use aikv_cluster::ids::Term;
 use aikv_cluster::topology::TopologyChange;
 use aikv_db::client_id::ClientId;
 use aikv_db::command::error::CmdError;
 use aikv_db::propagation::ReplOffset;
 use aikv_db::resp::{Reply, ReplyMark};
-use std::collections::BTreeMap;
 
 const CANNOT_WAIT: CmdError = CmdError::new(
     "ERR The cluster topology cannot be changed by a script, or by a transaction that runs a script",
@@ -49,7 +47,6 @@ pub(crate) struct DeferredReply {
 #[derive(Default)]
 pub(crate) struct Transactions {
     open: Option<OpenTransaction>,
-    deferred: BTreeMap<ProposalId, DeferredReply>,
 }
 
 impl Transactions {
@@ -96,14 +93,5 @@ impl Transactions {
     /// Ends the transaction. Returns `None` if it made no change.
     pub(crate) fn end(&mut self) -> Option<OpenTransaction> {
         self.open.take().filter(|open| !open.result_offsets.is_empty())
-    }
-
-    pub(crate) fn defer(&mut self, proposal_id: ProposalId, reply: DeferredReply) {
-        let replaced = self.deferred.insert(proposal_id, reply);
-        assert!(replaced.is_none(), "each transaction has its own proposal");
-    }
-
-    pub(crate) fn take_deferred(&mut self, proposal_id: ProposalId) -> Option<DeferredReply> {
-        self.deferred.remove(&proposal_id)
     }
 }

@@ -13,7 +13,7 @@ use crate::server::persistence::state::{LoadInput, LoadJob, LoadRequester};
 use crate::server::replication::primary::new_repl_id;
 use aikv_clients::acl::ReplicatedUsers;
 use aikv_clients::client::{Client, ClientRole, Clients};
-use aikv_cluster::ids::{LogIndex, ProposalId, Term};
+use aikv_cluster::ids::{LogIndex, Term};
 use aikv_cluster::multi_raft::ClusterRequest;
 use aikv_cluster::raft_group::{ApplyResult, ApplyTask, FsyncedOffsets, GroupSnapshot, Payload};
 use aikv_cluster::wal;
@@ -138,26 +138,6 @@ impl Server {
         self.cluster.expect_node().shard.seal_log(self.repl_stream.end_offset());
         self.submit_executed_writes();
         self.with_node(|node, ctx| node.maybe_report_pause(ctx));
-    }
-
-    /// Handles a proposal result. If the proposal is the *trim barrier* and was applied, deletes the
-    /// remaining keys of migrated slots. The trim barrier is a no-op proposal. Once it is applied, the local
-    /// topology is known to be current, so the deletion is not based on stale slot owners.
-    pub(super) fn trim_migrated_slots(&mut self, proposal_id: ProposalId, is_applied: bool) {
-        let slots = self.cluster.expect_node().take_slots_to_trim(proposal_id, is_applied);
-        if slots.is_empty() {
-            return;
-        }
-        for slot in &slots {
-            self.stats.slots.reset_slot(*slot);
-        }
-        let keys: usize = slots.iter().map(|slot| self.keyspace.db(0).slot_len(*slot)).sum();
-        if keys > 0 {
-            let count = slots.len();
-            log::info!("Deleting {keys} keys in {count} slots now owned by another shard");
-        }
-        self.trim_slots(&slots);
-        self.reconcile_slot_migrations();
     }
 
     /// Makes this node a replica. Clients with held replies are disconnected, because it is unknown whether

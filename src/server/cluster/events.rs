@@ -4,6 +4,7 @@ use crate::cluster::Cluster;
 use crate::cluster::service::check_topology_mode;
 use crate::cluster::state::ClusterState;
 use crate::cluster::state::messages::Continuity;
+use crate::cluster::state::proposals::Purpose;
 use crate::cluster::version::check_release;
 use crate::lifecycle::{Pause, PauseReason};
 use crate::server::Server;
@@ -141,25 +142,42 @@ impl Server {
         if result.is_ok() {
             self.on_topology_caught_up();
         }
-        if self.cluster.expect_node().is_settings_proposal(proposal_id) {
-            return self.on_settings_result(result);
-        }
-        if let Some(term) = self.cluster.expect_node().on_promotion_result(proposal_id, result.is_ok()) {
-            self.become_shard_primary(term);
-        }
-        if self.cluster.expect_node().on_forget_result(proposal_id, result.is_ok(), self.time.now.mono()) {
-            return;
-        }
-        self.cluster.expect_node().on_reset_barrier(proposal_id);
-        self.trim_migrated_slots(proposal_id, result.is_ok());
-        self.on_migration_proposal_result(proposal_id, result);
-        let finished =
-            self.with_cluster(|cluster, ctx| cluster.on_definition_result(ctx, proposal_id, result));
-        if let Some(finished) = finished {
-            self.complete_call(finished);
-        }
-        if !self.complete_transaction(proposal_id, result) {
-            self.complete_proposal(proposal_id, &result.clone().map_err(|error| error.to_string()));
+        // Without a quorum, the proposal may or may not have been applied.
+        let is_unknown = *result == Err(TopologyError::NoQuorum);
+        let node = self.cluster.expect_node();
+        let Some(purpose) = node.proposals.take(proposal_id) else { return };
+        match purpose {
+            Purpose::Migration(client_id, name) if result.is_ok() => {
+                self.unblock_with_reply(client_id, is_proposer, |_, client, _| client.reply.bulk_str(&name));
+            }
+            Purpose::Forget(client_id) if result.is_ok() => {
+                node.on_forget_applied(client_id, self.time.now.mono());
+            }
+            Purpose::Command(client_id) | Purpose::Migration(client_id, _) | Purpose::Forget(client_id) => {
+                self.reply_to_proposer(client_id, &result.clone().map_err(|error| error.to_string()));
+            }
+            Purpose::Transaction(reply) => self.complete_transaction(&reply, result),
+            Purpose::Definition(change) => self.on_definition_result(*change, result),
+            Purpose::Settings(attempt) => self.on_settings_result(attempt, result),
+            Purpose::Promotion => {
+                if let Some(term) = node.on_promotion_result(result.is_ok()) {
+                    self.become_shard_primary(term);
+                }
+            }
+            Purpose::TrimBarrier if result.is_ok() => self.trim_migrated_slots(),
+            // The next topology change proposes another barrier.
+            Purpose::TrimBarrier => {}
+            Purpose::ResetBarrier => node.on_reset_barrier(),
+            Purpose::Cutover => {
+                if self.with_node(|node, ctx| node.on_cutover_result(ctx, is_unknown)) {
+                    self.waits().resume_postponed_clients();
+                }
+            }
+            Purpose::CutoverAbort => {
+                if self.with_node(|node, ctx| node.on_abort_result(ctx, is_unknown)) {
+                    self.waits().resume_postponed_clients();
+                }
+            }
         }
     }
 
@@ -192,21 +210,8 @@ impl Server {
     /// Replies to `CLUSTER FORGET` once the Raft groups have removed the node.
     pub(crate) fn forget_cron(&mut self) {
         let Some(node) = self.cluster.node_mut() else { return };
-        for proposal_id in node.take_due_forgets(self.time.now.mono()) {
-            self.complete_proposal(proposal_id, &Ok(()));
-        }
-    }
-
-    /// Replies to the client that waits for the given proposal, if there is one.
-    fn complete_proposal(&mut self, proposal_id: ProposalId, result: &Result<(), String>) {
-        let proposals = &mut self.cluster.expect_node().proposals;
-        let text = proposals.reply(proposal_id).filter(|_| result.is_ok()).cloned();
-        let Some(id) = proposals.take(proposal_id) else { return };
-        if let Some(text) = text {
-            let is_proposer = |reason: &BlockReason| matches!(reason, BlockReason::Cluster);
-            self.unblock_with_reply(id, is_proposer, |_, client, _| client.reply.bulk_str(&text));
-        } else {
-            self.reply_to_proposer(id, result);
+        for client_id in node.take_due_forgets(self.time.now.mono()) {
+            self.reply_to_proposer(client_id, &Ok(()));
         }
     }
 
@@ -215,6 +220,10 @@ impl Server {
             Ok(()) => client.reply.ok(),
             Err(error) => server.reply_error(client, &CmdError::text(error.clone())),
         };
-        self.unblock_with_reply(id, |reason| matches!(reason, BlockReason::Cluster), write);
+        self.unblock_with_reply(id, is_proposer, write);
     }
+}
+
+fn is_proposer(reason: &BlockReason) -> bool {
+    matches!(reason, BlockReason::Cluster)
 }

@@ -1,10 +1,12 @@
 //! The steps of a cluster-wide command that block its client, write its reply or open an execution unit.
 
 use crate::cluster::fan_out::coordinator::{ClusterCall, Completion, FinishedCall};
+use crate::cluster::fan_out::definitions::ProposedChange;
 use crate::cluster::fan_out::shard::Job;
 use crate::rejection::Rejection;
 use crate::server::Server;
 use aikv_clients::client::{BlockReason, Client};
+use aikv_cluster::topology::TopologyError;
 use aikv_db::command::Outcome;
 use aikv_db::command::spec::Flags;
 use aikv_db::command::table::Command;
@@ -53,8 +55,20 @@ impl Server {
         Outcome::Done
     }
 
+    pub(super) fn on_definition_result(
+        &mut self,
+        change: ProposedChange,
+        result: &Result<(), TopologyError>,
+    ) {
+        if let Some(finished) =
+            self.with_cluster(|cluster, ctx| cluster.on_definition_result(ctx, change, result))
+        {
+            self.complete_call(finished);
+        }
+    }
+
     /// Unblocks the client and writes its reply.
-    pub(super) fn complete_call(&mut self, FinishedCall { call, mut completion }: FinishedCall) {
+    fn complete_call(&mut self, FinishedCall { call, mut completion }: FinishedCall) {
         if let Completion::Settings(reply) = completion {
             return self.reply_to_settings_change(call.client_id, Ok(reply));
         }

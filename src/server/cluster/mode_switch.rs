@@ -173,11 +173,8 @@ impl Server {
     }
 
     fn fail_reset(&mut self, proposal_id: ProposalId, error: &str) {
-        let node = self.cluster.expect_node();
-        let exec_reply = node.transactions.take_deferred(proposal_id);
-        if let Some(client_id) = node.proposals.take(proposal_id) {
-            self.reply_to_reset(client_id, exec_reply, &Err(error.to_owned()));
-        }
+        let purpose = self.cluster.expect_node().proposals.take(proposal_id);
+        self.reply_to_reset(purpose, &Err(error.to_owned()));
     }
 
     fn restart_node(&mut self, dir: PathBuf) -> Result<(), String> {
@@ -202,7 +199,6 @@ impl Server {
         self.step_down(None);
         self.waits().resume_postponed_clients();
         let Some(mut node) = self.cluster.take_node() else { return };
-        let mut exec_reply = node.transactions.take_deferred(proposal_id);
         if !was_primary || !self.config.cluster_seeds.is_empty() {
             self.empty_for_full_resync();
         }
@@ -224,12 +220,9 @@ impl Server {
         for meet in self.cluster.meets_mut().cancel_meets() {
             self.reply_to_proposer(meet.client, &meet.result);
         }
-        for (pending_id, client_id) in node.proposals.blocked_clients() {
-            if pending_id == proposal_id {
-                self.reply_to_reset(client_id, exec_reply.take(), &result);
-            } else {
-                self.reply_to_proposer(client_id, &Err("ERR The node has left its cluster".to_owned()));
-            }
+        self.reply_to_reset(node.proposals.take(proposal_id), &result);
+        for client_id in node.waiting_clients() {
+            self.reply_to_proposer(client_id, &Err("ERR The node has left its cluster".to_owned()));
         }
     }
 }

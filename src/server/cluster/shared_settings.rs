@@ -4,7 +4,7 @@
 
 use super::settings::put_into_effect;
 use crate::cluster::fan_out::coordinator::ClusterCall;
-use crate::cluster::fan_out::settings::{Decision, Draft, Drafter};
+use crate::cluster::fan_out::settings::{Attempt, Decision, Draft, Drafter};
 use crate::cluster::options::OptionValues;
 use crate::server::commands::config::set_options;
 use crate::server::{Server, ServerCtx};
@@ -108,8 +108,8 @@ impl Server {
         self.with_users(|admin| admin.update_stored_users());
     }
 
-    pub(super) fn on_settings_result(&mut self, result: &Result<(), TopologyError>) {
-        if let Some(decision) = self.cluster.expect_node().on_settings_result(result) {
+    pub(super) fn on_settings_result(&mut self, attempt: Attempt, result: &Result<(), TopologyError>) {
+        if let Some(decision) = self.cluster.expect_node().on_settings_result(attempt, result) {
             self.on_settings_decided(decision);
         }
         while let Some(decision) = self.with_node(|node, ctx| node.propose_next_settings(ctx)) {

@@ -2,15 +2,13 @@
 //! usual. The changes are then proposed as one batch. When the batch has been decided, the result of each
 //! change is inserted into the EXEC reply, and the reply is sent.
 
+use crate::cluster::state::proposals::Purpose;
 use crate::cluster::state::transactions::{DataAccess, DeferredReply};
 use crate::rejection::reveals_data;
 use crate::server::Server;
 use aikv_clients::client::multi::MultiQueue;
 use aikv_clients::client::{BlockReason, Client, CloseMode};
-use aikv_cluster::ids::ProposalId;
-use aikv_cluster::multi_raft::ClusterRequest;
 use aikv_cluster::topology::{TopologyChange, TopologyError};
-use aikv_db::client_id::ClientId;
 use aikv_db::command::{CmdError, Outcome};
 
 impl Server {
@@ -46,25 +44,18 @@ impl Server {
             data_access: accesses_data.then_some(access),
         };
         client.reply.rewind(start);
-        let proposal_id = node.proposals.add(client.id);
-        node.transactions.defer(proposal_id, reply);
+        let purpose = Purpose::Transaction(reply);
         match transaction.reset {
-            Some(request) => self.with_node(|node, ctx| node.begin_reset(ctx, request, proposal_id)),
-            None => node.send(ClusterRequest::Propose { proposal_id: Some(proposal_id), change }),
+            Some(request) => self.with_node(|node, ctx| node.begin_reset(ctx, request, purpose)),
+            None => node.propose_for(purpose, change),
         }
         self.blocked.block(client, BlockReason::Cluster);
         outcome
     }
 
-    /// Sends the EXEC reply that waits for this proposal. Returns false if there is none.
-    pub(super) fn complete_transaction(
-        &mut self,
-        proposal_id: ProposalId,
-        result: &Result<(), TopologyError>,
-    ) -> bool {
+    /// Sends the EXEC reply once the transaction's topology changes have been decided.
+    pub(super) fn complete_transaction(&mut self, reply: &DeferredReply, result: &Result<(), TopologyError>) {
         let node = self.cluster.expect_node();
-        let Some(reply) = node.transactions.take_deferred(proposal_id) else { return false };
-        node.proposals.take(proposal_id);
         if reply.data_access.is_some_and(|access| access.term != node.shard.term()) {
             // This node's role or term has changed since EXEC, so it is unknown whether the transaction's
             // writes have committed. Disconnect the client, like any other client whose reply still waits for
@@ -72,10 +63,10 @@ impl Server {
             if let Some(index) = self.clients.index_of(reply.client_id) {
                 self.close_client(index, CloseMode::Now);
             }
-            return true;
+            return;
         }
         let write = |server: &mut Server, client: &mut Client, _: &BlockReason| {
-            server.write_exec_reply(client, &reply, |index| {
+            server.write_exec_reply(client, reply, |index| {
                 let own_result = match result {
                     Err(TopologyError::InBatch(results)) => &results[index],
                     same_for_all => same_for_all,
@@ -89,21 +80,18 @@ impl Server {
             }
         };
         self.unblock_with_reply(reply.client_id, |reason| matches!(reason, BlockReason::Cluster), write);
-        true
     }
 
     /// Sends the result of a `CLUSTER RESET`, as part of the EXEC reply if it ran in a transaction.
-    pub(super) fn reply_to_reset(
-        &mut self,
-        client_id: ClientId,
-        exec_reply: Option<DeferredReply>,
-        result: &Result<(), String>,
-    ) {
-        let Some(reply) = exec_reply else { return self.reply_to_proposer(client_id, result) };
-        let write = |server: &mut Server, client: &mut Client, _: &BlockReason| {
-            server.write_exec_reply(client, &reply, |_| result.clone());
-        };
-        self.unblock_with_reply(client_id, |reason| matches!(reason, BlockReason::Cluster), write);
+    pub(super) fn reply_to_reset(&mut self, purpose: Option<Purpose>, result: &Result<(), String>) {
+        if let Some(Purpose::Transaction(reply)) = &purpose {
+            let write = |server: &mut Server, client: &mut Client, _: &BlockReason| {
+                server.write_exec_reply(client, reply, |_| result.clone());
+            };
+            self.unblock_with_reply(reply.client_id, |reason| matches!(reason, BlockReason::Cluster), write);
+        } else if let Some(client_id) = purpose.as_ref().and_then(Purpose::client_id) {
+            self.reply_to_proposer(client_id, result);
+        }
     }
 
     /// Writes the deferred EXEC reply, and inserts the result of each topology change. `result_of` returns

@@ -8,13 +8,13 @@ use crate::cluster::slot_migration::import::{AdmittedChunk, SlotImport};
 use crate::cluster::state::ClusterState;
 use crate::server::Server;
 use crate::server::memory::MemoryStatus;
-use aikv_cluster::ids::{NodeId, ProposalId};
-use aikv_cluster::topology::TopologyError;
+use aikv_cluster::ids::NodeId;
 use aikv_cluster::topology::slot_migration::MigrationChunk;
 use aikv_db::keyspace::room::Eviction;
 use aikv_db::resp::OwnedArgs;
 use aikv_sys::alloc;
 use aikv_sys::alloc::headroom::Pressure;
+use aikv_sys::log;
 
 /// Except in a cache, an import is rejected if it would fill more than this percentage of `maxmemory`.
 const IMPORT_MEMORY_PERCENT: usize = 95;
@@ -27,18 +27,23 @@ impl Server {
         }
     }
 
-    /// Handles the result of a cutover proposal (on the target) or an abort proposal (on the source).
-    pub(super) fn on_migration_proposal_result(
-        &mut self,
-        proposal_id: ProposalId,
-        result: &Result<(), TopologyError>,
-    ) {
-        // Without a quorum, the proposal may or may not have been applied.
-        let is_unknown = *result == Err(TopologyError::NoQuorum);
-        let has_ended = self.with_node(|node, ctx| node.on_cutover_result(ctx, proposal_id, is_unknown));
-        if self.with_node(|node, ctx| node.on_abort_result(ctx, proposal_id, is_unknown)) || has_ended {
-            self.waits().resume_postponed_clients();
+    /// Deletes the remaining keys of migrated slots. Runs once the trim barrier has been applied, so the
+    /// deletion is not based on stale slot owners.
+    pub(super) fn trim_migrated_slots(&mut self) {
+        let slots = self.cluster.expect_node().take_slots_to_trim();
+        if slots.is_empty() {
+            return;
         }
+        for slot in &slots {
+            self.stats.slots.reset_slot(*slot);
+        }
+        let keys: usize = slots.iter().map(|slot| self.keyspace.db(0).slot_len(*slot)).sum();
+        if keys > 0 {
+            let count = slots.len();
+            log::info!("Deleting {keys} keys in {count} slots now owned by another shard");
+        }
+        self.trim_slots(&slots);
+        self.reconcile_slot_migrations();
     }
 
     /// Deletes all keys in `slots` and propagates the deletion as `CLUSTER TRIMSLOTS`.

@@ -8,7 +8,7 @@ use crate::scripting::functions::RestorePolicy;
 use crate::server::Server;
 use crate::testing::TestServer;
 use aikv_clients::client::{ClientRole, Clients};
-use aikv_cluster::ids::{MigrationId, ProposalId, ShardId, SlotRange, Term};
+use aikv_cluster::ids::{MigrationId, ShardId, SlotRange, Term};
 use aikv_cluster::message::ClusterMessage;
 use aikv_cluster::multi_raft::ClusterRequest;
 use aikv_cluster::node_file::NodeIdentity;
@@ -312,10 +312,10 @@ fn aborted_cutover_backs_off_exponentially() {
     *export_of(&mut server) =
         Some(Box::new(SlotExport::new(&all_slots_migration(1, 3), 1, MonoMs::default())));
     let now = server.time.now.mono();
-    let pauses = (1..9).map(ProposalId).map(|proposal_id| {
+    let pauses = (1..9).map(|_| {
         let export = export_of(&mut server).as_mut().unwrap();
-        export.state.begin_abort(proposal_id);
-        server.on_migration_proposal_result(proposal_id, &Ok(()));
+        export.state.begin_abort();
+        assert!(server.with_node(|node, ctx| node.on_abort_result(ctx, false)));
         let state = &export_of(&mut server).as_ref().unwrap().state;
         state.earliest_cutover().map_or(0, |at| at.ms_since(now) / CUTOVER_TIMEOUT_MS)
     });

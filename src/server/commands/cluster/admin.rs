@@ -5,9 +5,10 @@ use super::info::parse_slot;
 use super::{DISABLED, cluster_state, sharded_state, topology_error};
 use crate::cluster::reset::ResetRequest;
 use crate::cluster::state::ClusterState;
+use crate::cluster::state::proposals::Purpose;
 use crate::server::ServerCtx;
 use aikv_clients::client::BlockReason;
-use aikv_cluster::ids::{NodeId, ProposalId, ShardId, SlotRange};
+use aikv_cluster::ids::{NodeId, ShardId, SlotRange};
 use aikv_cluster::meet::auth::{MAX_ARGUMENT_BYTES, MAX_REQUEST_BYTES};
 use aikv_cluster::multi_raft::{ClusterRequest, FailoverMode, FailoverOverride, FailoverWait};
 use aikv_cluster::topology::{SlotState, TopologyChange, TopologyError};
@@ -33,17 +34,14 @@ pub(super) fn propose(ctx: &mut ServerCtx<'_>, change: TopologyChange) -> CmdRes
     if ctx.server.unit.deny_blocking {
         cluster.transactions.record(change, &ctx.client.reply)?;
     } else {
-        propose_and_block(ctx, change);
+        propose_and_block(ctx, Purpose::Command(ctx.client.id), change);
     }
     Ok(Outcome::Done)
 }
 
-pub(super) fn propose_and_block(ctx: &mut ServerCtx<'_>, change: TopologyChange) -> ProposalId {
-    let cluster = ctx.server.cluster.expect_node();
-    let proposal_id = cluster.proposals.add(ctx.client.id);
-    cluster.send(ClusterRequest::Propose { proposal_id: Some(proposal_id), change });
+pub(super) fn propose_and_block(ctx: &mut ServerCtx<'_>, purpose: Purpose, change: TopologyChange) {
+    ctx.server.cluster.expect_node().propose_for(purpose, change);
     ctx.server.blocked.block(ctx.client, BlockReason::Cluster);
-    proposal_id
 }
 
 /// Returns this node's shard. Fails if the node was removed with `CLUSTER FORGET`, because it then belongs to
@@ -311,8 +309,7 @@ pub(super) fn forget(ctx: &mut ServerCtx<'_>) -> CmdResult {
     if is_forced || ctx.server.unit.deny_blocking || !cluster.topology().nodes.contains_key(&name) {
         return propose(ctx, TopologyChange::ForgetNode(name));
     }
-    let proposal_id = propose_and_block(ctx, TopologyChange::ForgetNode(name));
-    ctx.server.cluster.expect_node().begin_forget(proposal_id);
+    propose_and_block(ctx, Purpose::Forget(ctx.client.id), TopologyChange::ForgetNode(name));
     Ok(Outcome::Done)
 }
 
@@ -382,7 +379,7 @@ pub(super) fn failover(ctx: &mut ServerCtx<'_>) -> CmdResult {
     if !can_block {
         return Err(CmdError::new("ERR CLUSTER FAILOVER is not allowed inside a transaction"));
     }
-    let proposal_id = cluster.proposals.add(ctx.client.id);
+    let proposal_id = cluster.proposals.add(Purpose::Command(ctx.client.id));
     let timeout_us = cluster.manual_failover_timeout_us(&ctx.server.config);
     let overrides = if is_forced {
         FailoverOverride::RunningCommand
@@ -427,8 +424,8 @@ pub(super) fn reset(ctx: &mut ServerCtx<'_>) -> CmdResult {
             .record_reset(request, &ctx.client.reply)?;
         return Ok(Outcome::Done);
     }
-    let proposal_id = ctx.server.cluster.node_mut().ok_or(DISABLED)?.proposals.add(ctx.client.id);
-    ctx.server.if_node(|node, cluster_ctx| node.begin_reset(cluster_ctx, request, proposal_id));
+    let purpose = Purpose::Command(ctx.client.id);
+    ctx.server.if_node(|node, cluster_ctx| node.begin_reset(cluster_ctx, request, purpose));
     ctx.server.blocked.block(ctx.client, BlockReason::Cluster);
     Ok(Outcome::Done)
 }

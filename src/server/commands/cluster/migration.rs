@@ -5,6 +5,7 @@ use super::cluster_state;
 use super::info::{format_id, parse_slot};
 use super::topology_error;
 use crate::cluster::state::ClusterState;
+use crate::cluster::state::proposals::Purpose;
 use crate::server::ServerCtx;
 use aikv_clients::client::ClientRole;
 use aikv_cluster::ids::{MigrationId, NodeId, SlotRange};
@@ -292,8 +293,7 @@ fn import(ctx: &mut ServerCtx<'_>) -> CmdResult {
         ctx.client.reply.bulk_str(&name);
     } else {
         // A client that finds no active migration after the reply concludes that the slots have moved.
-        let proposal_id = super::admin::propose_and_block(ctx, change);
-        ctx.server.cluster.expect_node().proposals.set_reply(proposal_id, name);
+        super::admin::propose_and_block(ctx, Purpose::Migration(ctx.client.id, name), change);
     }
     Ok(Outcome::Done)
 }
