@@ -30,7 +30,6 @@ pub(crate) struct RaftStats {
     pub snapshots_saved: u64,
     pub snapshots_failed: u64,
     pub snapshots_loaded: u64,
-    uncommitted: VecDeque<SubmittedEntry>,
     /// Whether the cluster state that was last logged is `ok`. `None` before the first check.
     was_ok: Option<bool>,
     next_fsync_warning: MonoMs,
@@ -43,22 +42,28 @@ struct SubmittedEntry {
     submitted_ns: u64,
 }
 
-impl RaftStats {
+/// The submission times of a primary's uncommitted entries.
+#[derive(Default)]
+pub(crate) struct CommitTimes(VecDeque<SubmittedEntry>);
+
+impl CommitTimes {
     pub(super) fn on_submitted(&mut self, end_offset: ReplOffset, now_ns: u64) {
-        self.uncommitted.push_back(SubmittedEntry { end_offset, submitted_ns: now_ns });
+        self.0.push_back(SubmittedEntry { end_offset, submitted_ns: now_ns });
     }
 
     /// Records the commit of the entries up to `offset`, and returns the longest latency in nanoseconds.
-    pub(crate) fn on_committed(&mut self, offset: ReplOffset, now_ns: u64) -> u64 {
+    pub(crate) fn on_committed(&mut self, offset: ReplOffset, now_ns: u64, commits: &mut Durations) -> u64 {
         let mut longest_ns = 0;
-        while let Some(entry) = self.uncommitted.pop_front_if(|entry| entry.end_offset <= offset) {
+        while let Some(entry) = self.0.pop_front_if(|entry| entry.end_offset <= offset) {
             let latency_ns = now_ns.saturating_sub(entry.submitted_ns);
-            self.commits.record(latency_ns);
+            commits.record(latency_ns);
             longest_ns = longest_ns.max(latency_ns);
         }
         longest_ns
     }
+}
 
+impl RaftStats {
     fn warn_if_fsync_is_slow(&mut self, ms: u64, now: MonoMs) {
         if ms >= SLOW_FSYNC_MS && now >= self.next_fsync_warning {
             self.next_fsync_warning = now.plus_ms(FSYNC_WARNING_INTERVAL_MS);
@@ -67,10 +72,6 @@ impl RaftStats {
                  writes. Check the disk's load and its IOPS limit"
             );
         }
-    }
-
-    pub(crate) fn on_step_down(&mut self) {
-        self.uncommitted.clear();
     }
 }
 
@@ -183,7 +184,10 @@ impl Cluster {
     /// Returns true if [`Cluster::lacks_applying_follower`] has held since this node became the primary. Each
     /// snapshot repairs the followers for a moment, and the report of their next halt arrives with a delay.
     pub(crate) fn has_had_halted_followers(&self) -> bool {
-        let has_noticed = |node: &ClusterState| node.is_primary() && node.has_had_halted_followers;
+        let has_noticed = |node: &ClusterState| {
+            node.is_primary()
+                && node.shard.primary_term().is_some_and(|primary| primary.has_had_halted_followers)
+        };
         self.node().is_some_and(has_noticed) || self.lacks_applying_follower()
     }
 
@@ -253,7 +257,9 @@ impl Cluster {
         let is_link_up = self.is_shard_link_up(ctx.config, ctx.lifecycle);
         let has_had_halted_followers = self.has_had_halted_followers();
         let Some(node) = &mut self.node else { return };
-        node.has_had_halted_followers = has_had_halted_followers;
+        if let Some(primary) = node.shard.primary_term_mut() {
+            primary.has_had_halted_followers = has_had_halted_followers;
+        }
         if is_link_up || node.is_primary() {
             node.stats.link_down_since = None;
         } else {

@@ -72,7 +72,10 @@ use formation::Formation;
 use meet::Meets;
 use options::ClusterOptions;
 use service::ServiceState;
+use session_move::SessionPause;
+use slot_migration::state::RunningMigrations;
 use state::ClusterState;
+use state::primary_term::PrimaryTerm;
 
 /// The cluster subsystem: the node, and the state that exists before the node or outlives `CLUSTER RESET`.
 #[derive(Default)]
@@ -159,10 +162,33 @@ impl Cluster {
         &mut self.service
     }
 
-    /// Returns true once per leadership transfer, as soon as all writes are committed.
+    /// Returns the state of this node's term as primary, which lasts through a leadership transfer.
+    #[inline]
+    pub(crate) fn primary_term(&self) -> Option<&PrimaryTerm> {
+        self.node()?.shard.primary_term()
+    }
+
+    pub(crate) fn primary_term_mut(&mut self) -> Option<&mut PrimaryTerm> {
+        self.node_mut()?.shard.primary_term_mut()
+    }
+
+    /// # Panics
+    /// Panics unless this node has a term as primary.
+    pub(crate) fn expect_primary_term(&mut self) -> &mut PrimaryTerm {
+        self.primary_term_mut().expect("the caller runs within a term")
+    }
+
+    pub(crate) fn session_pause_mut(&mut self) -> Option<&mut SessionPause> {
+        self.primary_term_mut()?.session_pause.as_mut()
+    }
+
+    #[inline]
+    pub(crate) fn migrations(&self) -> Option<&RunningMigrations> {
+        self.node()?.migrations()
+    }
+
     pub(crate) fn are_departures_due(&self) -> bool {
-        self.service.moves.outgoing.is_some()
-            && self.node().is_some_and(|node| node.shard.is_pause_reported())
+        self.primary_term().is_some_and(PrimaryTerm::are_departures_due)
     }
 
     pub(crate) fn meets_mut(&mut self) -> &mut Meets {

@@ -67,8 +67,9 @@ impl ClusterState {
     /// Submits newly executed writes to the Raft thread as log entries. Does nothing on a replica.
     pub(crate) fn submit_writes(&mut self, ctx: &mut ClusterCtx<'_>) {
         self.append_fsync_barrier(ctx.repl_stream);
-        let (Some(sink), Some(term)) = (self.shard.sink(), self.shard.term()) else { return };
-        debug_assert!(self.shard.can_log_reach(ctx.repl_stream.end_offset()), "a write follows a handover");
+        let Some(primary) = self.shard.primary_term() else { return };
+        let (sink, term) = (primary.sink(), primary.term());
+        debug_assert!(primary.can_log_reach(ctx.repl_stream.end_offset()), "a write follows a handover");
         let mut entry = Vec::new();
         while let Some(chunk) = ctx.repl_stream.read_chunk(sink, usize::MAX) {
             let offset = ctx.repl_stream.read_offset(sink);
@@ -81,7 +82,9 @@ impl ClusterState {
                 entry.shrink_to_fit();
                 let commands = Bytes::from(Buffer::from(std::mem::take(&mut entry)));
                 self.track_writes_for_export(ctx, &commands);
-                self.stats.on_submitted(offset, ctx.time.now.mono_ns);
+                if let Some(primary) = self.shard.primary_term_mut() {
+                    primary.commit_times.on_submitted(offset, ctx.time.now.mono_ns);
+                }
                 self.send_apply_result(ApplyResult::Executed { term, commands, end_offset: offset.0 });
                 drop(chunk);
                 if offset < ctx.repl_stream.end_offset() {
@@ -98,12 +101,13 @@ impl ClusterState {
     /// its writes are committed, so that every executed request gets its reply first. An import needs
     /// those replies in either mode, to know which writes it must send again.
     pub(crate) fn maybe_report_pause(&mut self, ctx: &ClusterCtx<'_>) {
-        let is_uncommitted = |sink| ctx.repl_stream.fsynced_offset(sink) < ctx.repl_stream.end_offset();
+        let Some(primary) = self.shard.primary_term_mut() else { return };
         let needs_replies = ctx.config.is_ha_mode() || ctx.config.import_mode;
-        if needs_replies && self.shard.sink().is_some_and(is_uncommitted) {
+        if needs_replies && primary.has_uncommitted_writes(ctx.repl_stream) {
             return;
         }
-        if let Some(term) = self.shard.take_unreported_pause() {
+        if primary.take_unreported_pause() {
+            let term = primary.term();
             self.send_apply_result(ApplyResult::Paused(term));
         }
     }
@@ -115,7 +119,9 @@ impl ClusterState {
         self.raft_status.has_local_acks.store(!needs_quorum, Ordering::Relaxed);
         let is_required = needs_quorum && self.shard.sink().is_some();
         ctx.repl_stream.set_quorum_required(is_required);
-        self.set_holding_messages(is_required && ctx.config.is_ha_mode());
+        if let Some(primary) = self.shard.primary_term_mut() {
+            primary.held_messages.is_holding = is_required && ctx.config.is_ha_mode();
+        }
     }
 
     /// Schedules the deletion of keys in slots that have migrated to another shard. A previous primary may

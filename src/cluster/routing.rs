@@ -256,7 +256,7 @@ impl Router<'_> {
         }
         let request = RoutedRequest { client, command, args };
         let KeySlots::One(slot) = slot_of(request.calls()) else { return Ok(()) };
-        if self.node.routing.is_slot_paused(slot) {
+        if self.node.is_slot_paused(slot) {
             return Err(Rejection::Wait(WaitCause::Routing));
         }
         match self.route_slot(request, slot, request.access()) {
@@ -336,10 +336,12 @@ impl Router<'_> {
         access: SlotAccess,
     ) -> Result<(), Rejection> {
         let is_up = self.node.is_cluster_up(self.config);
-        if self.node.slot_migrations.is_delaying_writes() && self.must_wait_for_export(request) {
+        if self.node.migrations().is_some_and(|running| running.is_delaying_writes())
+            && self.must_wait_for_export(request)
+        {
             return Err(Rejection::Wait(WaitCause::Throttle));
         }
-        if self.node.routing.is_slot_paused(slot) {
+        if self.node.is_slot_paused(slot) {
             return Err(Rejection::Wait(WaitCause::Routing));
         }
         if is_up && self.node.serves_stable_slot(slot) {
@@ -389,14 +391,13 @@ impl Router<'_> {
     /// Returns true if the request may write to a key whose writers a slot export is delaying.
     #[cold]
     fn must_wait_for_export(&mut self, request: RoutedRequest<'_>) -> bool {
-        let migrations = &mut self.node.slot_migrations;
         request.calls().any(|(command, args)| {
             let mut keys: Vec<KeyRef> = Vec::new();
             find_keys(command.spec, &args, &mut keys);
             command.spec.flags.any(Flags::WRITE | Flags::MAY_REPLICATE | Flags::SCRIPT_RUNNER)
                 && keys.iter().any(|(index, access)| {
                     effective_access(command.spec, *access) & RO == 0
-                        && migrations.postpone_write(args.get(*index))
+                        && self.node.postpone_write(args.get(*index))
                 })
         })
     }
@@ -405,7 +406,7 @@ impl Router<'_> {
     /// slot migration, and while it is unclear which node is primary.
     fn route_keyless_write(&mut self, request: RoutedRequest<'_>) -> Result<(), Rejection> {
         let is_primary = self.node.is_primary();
-        if (is_primary && !self.node.routing.is_in_cutover())
+        if (is_primary && !self.node.is_in_cutover())
             || !request.calls().any(|(command, args)| is_keyless_write(command, args))
         {
             return Ok(());
@@ -534,7 +535,7 @@ impl Router<'_> {
         slot: u16,
     ) -> RouteError<'a> {
         let is_other =
-            |primary: &&NodeId| *primary != self.node.my_id() && !self.node.shard.is_promotion_pending();
+            |primary: &&NodeId| *primary != self.node.my_id() && self.node.shard.promotion_term().is_none();
         let primary = self.node.recorded_primary().filter(is_other).or_else(|| self.unannounced_leader());
         primary.map_or(RouteError::NoPrimary, |to| self.node.redirect(self.config, kind, slot, to, client))
     }
@@ -616,7 +617,7 @@ impl Router<'_> {
         }
         let request = RoutedRequest { client, command, args };
         let slot = match slot_of(request.calls()) {
-            KeySlots::None if command.has_flag(Flags::WRITE) && self.node.routing.is_in_cutover() => {
+            KeySlots::None if command.has_flag(Flags::WRITE) && self.node.is_in_cutover() => {
                 return Err(RouteError::TryAgain);
             }
             KeySlots::None => return Ok(()),
@@ -631,7 +632,7 @@ impl Router<'_> {
         }
         // A script cannot wait, so only the slot with which it was admitted is confirmed.
         let is_confirmed = || self.scripts.run.as_ref().is_some_and(|run| run.slot == Some(slot));
-        if self.node.routing.is_slot_paused(slot)
+        if self.node.is_slot_paused(slot)
             || (self.needs_read_round(request)
                 && !is_confirmed()
                 && self.node.has_explicit_consistent_reads(self.config))

@@ -47,6 +47,11 @@ pub(crate) struct SessionPause {
 }
 
 impl SessionPause {
+    /// Returns true if each announced relay has reported to the leader of `term`.
+    pub(crate) fn is_complete(&self, moves: &SessionMoves, term: Term) -> bool {
+        self.announcement.relays.iter().all(|relay| moves.reports.get(relay) == Some(&term))
+    }
+
     pub(crate) fn is_overdue(&self, now: MonoMs, timing: Timing) -> bool {
         now.ms_since(self.progress_at) >= timing.scale(MOVE_SILENCE_MS)
             || now.ms_since(self.started_at) >= timing.scale(MOVE_WAIT_MS)
@@ -55,8 +60,6 @@ impl SessionPause {
 
 #[derive(Default)]
 pub(crate) struct SessionMoves {
-    /// The handover for which this leader has paused, until the sessions have left.
-    pub outgoing: Option<Announcement>,
     /// The last term for which each relay has reported that it has no awaited session left to move. A
     /// report can arrive before this node serves.
     pub reports: BTreeMap<NodeId, Term>,
@@ -64,7 +67,6 @@ pub(crate) struct SessionMoves {
     pub announced: Option<Announcement>,
     /// Whether the log ends with a handover in import mode. Unlike the rest, this also applies to shards.
     pub is_import_announced: bool,
-    pub pause: Option<SessionPause>,
     /// The number of sessions that this node has continued.
     pub resumed: u64,
     /// The last handovers whose scripts this node has, oldest first.
@@ -76,12 +78,6 @@ impl SessionMoves {
     pub(crate) fn forget_announcements(&mut self) {
         self.announced = None;
         self.is_import_announced = false;
-    }
-
-    /// Returns true if this leader of `term` pauses, and each announced relay has reported.
-    pub(crate) fn is_pause_complete(&self, term: Option<Term>) -> bool {
-        let has_reported = |relay| self.reports.get(relay).copied() == term;
-        self.pause.as_ref().is_some_and(|pause| pause.announcement.relays.iter().all(has_reported))
     }
 
     pub(crate) fn record_scripts_of(&mut self, id: HandoverId) {

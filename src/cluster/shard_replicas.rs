@@ -63,7 +63,7 @@ impl Cluster {
             let address = &node.topology().nodes.get(members?.get(&follower.id)?)?.address;
             let host = address.host.clone();
             let port = address.port_for(config.tls_replication);
-            let offset = follower.acked_offset.map_or(node.shard.term_start_offset(), ReplOffset);
+            let offset = follower.acked_offset.map_or(node.shard.primary_term()?.start_offset(), ReplOffset);
             let (idle_ms, is_online) = (follower.idle_us / 1000, follower.is_online);
             (idle_ms < node.raft_status.timing().scale(REPLICA_TIMEOUT_MS)).then_some(ShardReplica {
                 host,

@@ -15,29 +15,34 @@ pub(crate) struct WalFsyncs {
     offsets: FsyncedOffsets,
 }
 
-impl ClusterState {
+impl WalFsyncs {
     /// Requests that all members of the shard fsync all writes made so far.
-    pub(crate) fn request_wal_fsync(&mut self) {
-        self.wal_fsyncs.needs_barrier = true;
+    pub(crate) fn request_barrier(&mut self) {
+        self.needs_barrier = true;
     }
+}
 
+impl ClusterState {
     /// Appends a requested barrier. Must run immediately before the writes are submitted, so that the barrier
     /// is the last command of a Raft entry.
     pub(super) fn append_fsync_barrier(&mut self, repl_stream: &mut ReplStream) {
-        if std::mem::take(&mut self.wal_fsyncs.needs_barrier) && self.is_primary() {
+        let Some(primary) = self.shard.primary_term_mut() else { return };
+        if std::mem::take(&mut primary.wal_fsyncs.needs_barrier) && self.is_primary() {
             repl_stream.append_control_command(&[b"PING", b"fsync"]);
         }
-    }
-
-    pub(crate) fn record_wal_fsync(&mut self, offsets: FsyncedOffsets) {
-        self.wal_fsyncs.offsets = offsets;
     }
 }
 
 impl Cluster {
+    /// Ignores a late report for a term that has ended.
+    pub(crate) fn record_wal_fsync(&mut self, offsets: FsyncedOffsets) {
+        if let Some(primary) = self.primary_term_mut().filter(|primary| primary.term() == offsets.term) {
+            primary.wal_fsyncs.offsets = offsets;
+        }
+    }
+
     fn fsynced_offsets(&self) -> Option<&FsyncedOffsets> {
-        let node = self.node.as_ref()?;
-        Some(&node.wal_fsyncs.offsets).filter(|offsets| node.shard.term() == Some(offsets.term))
+        Some(&self.primary_term()?.wal_fsyncs.offsets)
     }
 
     /// Returns the offset up to which this node's WAL is known to be fsynced.

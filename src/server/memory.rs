@@ -65,7 +65,7 @@ impl Server {
 
     fn evict_keys(&mut self) -> MemoryStatus {
         self.memory.eviction.import_bytes =
-            self.cluster.node().map_or(0, |node| node.slot_migrations.import_headroom_bytes());
+            self.cluster.migrations().map_or(0, |running| running.import_headroom_bytes());
         if !self.memory.eviction.start_round(&self.keyspace, &self.time.clock) {
             return MemoryStatus::Available;
         }

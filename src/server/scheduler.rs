@@ -284,8 +284,8 @@ fn expiry_due(s: &Server) -> Due {
 }
 
 fn propagation_due(s: &Server) -> Due {
-    let is_exporting = s.cluster.node().is_some_and(|node| node.slot_migrations.has_work());
-    let is_serializing = s.cluster.node().is_some_and(|node| node.slot_migrations.is_serializing());
+    let is_exporting = s.cluster.migrations().is_some_and(|running| running.has_work());
+    let is_serializing = s.cluster.migrations().is_some_and(|running| running.is_serializing());
     let idle = if is_serializing { Due::WithinMs(1) } else { Due::POLLED };
     Due::now_if(s.persistence.aof.is_delaying_batch() || is_exporting, idle)
 }

@@ -187,8 +187,8 @@ impl Cluster {
             return Err(Refusal::OtherRevision);
         }
         let open_slots = job.request.scope.check(node.topology(), shard_id)?;
-        let is_in_cutover = node.routing.is_in_cutover()
-            && slots_in(job.request.scope.slots()).any(|slot| node.routing.is_slot_paused(slot));
+        let is_in_cutover =
+            node.is_in_cutover() && slots_in(job.request.scope.slots()).any(|slot| node.is_slot_paused(slot));
         if is_in_cutover || (job.run.is_some() && !open_slots.is_empty()) {
             return Err(Refusal::SlotsMoved);
         }

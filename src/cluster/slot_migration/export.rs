@@ -46,6 +46,10 @@ fn linked_series(keyspace: &Keyspace, key: &[u8]) -> Vec<Vec<u8>> {
 }
 
 impl ClusterState {
+    fn export_mut(&mut self) -> Option<&mut SlotExport> {
+        self.migrations_mut()?.export.as_deref_mut()
+    }
+
     /// Starts or advances the export. Called once per event loop iteration, after the iteration's writes have
     /// been tracked. Adds keys to the stream until the monotonic time `deadline_ns`.
     pub(crate) fn advance_slot_export(&mut self, ctx: &mut ClusterCtx<'_>, deadline_ns: u64) {
@@ -55,10 +59,8 @@ impl ClusterState {
         if ctx.is_script_suspended {
             return;
         }
-        if self.slot_migrations.export.is_none() {
-            self.start_slot_export(ctx.time.now.mono());
-        }
-        let Some(mut export) = self.slot_migrations.export.take() else {
+        let running = self.migrations_mut().and_then(|running| running.export.take());
+        let Some(mut export) = running.or_else(|| self.start_slot_export(ctx.time.now.mono())) else {
             return ctx.keyspace.stop_linked_write_log();
         };
         ctx.keyspace.restart_linked_write_log();
@@ -70,19 +72,21 @@ impl ClusterState {
         if let Some(reason) = export.state.failure() {
             self.slot_migrations.errors.insert(export.id, reason.to_owned());
             self.propose_cancel_export(ctx, &mut export);
-            self.slot_migrations.export = Some(export);
-            return;
-        }
-        export.export_libraries(ctx.functions);
-        self.send_export_chunks(ctx, &mut export);
-        // A target that responds gets the full limit, so that one large write does not restart the export.
-        let is_silent = export.window.is_target_silent(now, timing);
-        let lag_bytes_max = if is_silent { scale_buffer(ctx.config, LAG_BYTES_MAX) } else { LAG_BYTES_MAX };
-        if export.window.lag_bytes() < lag_bytes_max as u64 || !export.state.is_streaming() {
-            self.slot_migrations.export = Some(export);
         } else {
-            log::warn!("Restarting slot migration {:040x}, because its target is too far behind", export.id);
+            export.export_libraries(ctx.functions);
+            self.send_export_chunks(ctx, &mut export);
+            // A target that responds gets the full limit, so that one large write restarts nothing.
+            let is_silent = export.window.is_target_silent(now, timing);
+            let lag_bytes_max =
+                if is_silent { scale_buffer(ctx.config, LAG_BYTES_MAX) } else { LAG_BYTES_MAX };
+            if export.window.lag_bytes() >= lag_bytes_max as u64 && export.state.is_streaming() {
+                let id = export.id;
+                return log::warn!(
+                    "Restarting slot migration {id:040x}, because its target is too far behind"
+                );
+            }
         }
+        self.expect_migrations().export = Some(export);
     }
 
     /// Proposes canceling the migration. Repeats the proposal periodically until the topology shows that the
@@ -98,8 +102,7 @@ impl ClusterState {
 
     /// Starts exporting the next migration from this shard. A target imports one migration at a time, so a
     /// migration must wait while an earlier migration to the same target is active.
-    fn start_slot_export(&mut self, now: MonoMs) {
-        assert!(self.is_primary() && self.slot_migrations.export.is_none(), "a primary runs one export");
+    fn start_slot_export(&mut self, now: MonoMs) -> Option<Box<SlotExport>> {
         let topology = Arc::clone(self.topology());
         let is_first = |migration: &&SlotMigration| {
             Some(migration.source.shard_id) == self.shard_id()
@@ -108,17 +111,16 @@ impl ClusterState {
                     .find(|other| other.target.shard_id == migration.target.shard_id)
                     .is_some_and(|first| first.id == migration.id)
         };
-        if let Some(migration) = topology.active_migrations().find(is_first) {
-            let mut export = Box::new(SlotExport::new(migration, self.random_id(), now));
-            export.check_target(&topology);
-            self.slot_migrations.export = Some(export);
-        }
+        let migration = topology.active_migrations().find(is_first)?;
+        let mut export = Box::new(SlotExport::new(migration, self.random_id(), now));
+        export.check_target(&topology);
+        Some(export)
     }
 
     /// Passes newly propagated commands to the export. The export forwards a command to the target if all
     /// keys of the command were already sent and none is marked for resending.
     pub(crate) fn track_writes_for_export(&mut self, ctx: &ClusterCtx<'_>, commands: &[u8]) {
-        let Some(export) = &mut self.slot_migrations.export else { return };
+        let Some(export) = self.export_mut() else { return };
         let mut input = QueryBuffer::new();
         let mut found: Vec<KeyRef> = Vec::new();
         input.feed(commands);
@@ -161,9 +163,9 @@ impl ClusterState {
         }
         while let Some(step) = export.state.advance(export.has_keys_left(), &export.window, now, timing) {
             match step {
-                CutoverStep::Start => self.routing.pause_slots(ctx.keyspace, &export.ranges),
+                CutoverStep::Start => self.expect_migrations().pause_slots(ctx.keyspace, &export.ranges),
                 CutoverStep::SendFinalChunk => self.send_final_chunk(export, to),
-                CutoverStep::Abort => self.abort_cutover(export),
+                CutoverStep::Abort => self.propose_for(Purpose::CutoverAbort, abort_cutover(export)),
             }
         }
     }
@@ -178,39 +180,29 @@ impl ClusterState {
         self.send(ClusterRequest::Send { to: to.clone(), message: chunk });
     }
 
-    /// Proposes invalidating the current cutover attempt. Requests stay postponed until the result is known,
-    /// because the target's cutover proposal may still be applied first.
-    fn abort_cutover(&mut self, export: &mut SlotExport) {
-        assert!(!export.state.is_streaming(), "a cutover is in progress");
-        let change = TopologyChange::NewCutoverAttempt {
-            migration_id: export.id,
-            attempt: export.state.attempt() + 1,
-        };
-        self.propose_for(Purpose::CutoverAbort, change);
-        export.state.begin_abort();
-    }
-
     /// Resumes serving the slots after the abort of a cutover attempt. If the proposal's outcome is unknown,
     /// proposes the abort again. Returns true if the slots are served again.
     #[must_use]
     pub(crate) fn on_abort_result(&mut self, ctx: &mut ClusterCtx<'_>, is_unknown: bool) -> bool {
-        let aborted = self.slot_migrations.export.take_if(|export| export.state.is_aborting());
-        let Some(mut export) = aborted else { return false };
+        let Some(running) = self.migrations_mut() else { return false };
+        let Some(export) = running.export.as_mut().filter(|export| export.state.is_aborting()) else {
+            return false;
+        };
         if is_unknown {
-            self.abort_cutover(&mut export);
-            self.slot_migrations.export = Some(export);
+            let change = abort_cutover(export);
+            self.propose_for(Purpose::CutoverAbort, change);
             return false;
         }
         export.state.finish_abort(ctx.time.now.mono());
-        if !export.state.needs_restart() {
-            self.slot_migrations.export = Some(export);
+        if export.state.needs_restart() {
+            running.export = None;
         }
-        self.routing.unpause_slots(ctx.keyspace);
+        running.pause_slots(ctx.keyspace, &[]);
         true
     }
 
     pub(crate) fn handle_pong(&mut self, round_trip_ms: u64) {
-        if let Some(export) = &mut self.slot_migrations.export {
+        if let Some(export) = self.export_mut() {
             export.window.record_round_trip(round_trip_ms);
         }
     }
@@ -223,11 +215,8 @@ impl ClusterState {
         stream_id: u64,
         status: ImportStatus,
     ) {
-        let Some(export) = self
-            .slot_migrations
-            .export
-            .as_mut()
-            .filter(|export| (export.id, export.stream_id) == (id, stream_id))
+        let Some(export) =
+            self.export_mut().filter(|export| (export.id, export.stream_id) == (id, stream_id))
         else {
             return;
         };
@@ -240,7 +229,7 @@ impl ClusterState {
             ImportStatus::Restart => {
                 export.state.request_restart();
                 if export.state.is_streaming() {
-                    self.slot_migrations.export = None;
+                    self.expect_migrations().export = None;
                 }
             }
             ImportStatus::Rejected => {
@@ -252,6 +241,14 @@ impl ClusterState {
             ImportStatus::Received(offset) => export.window.ack(offset, now),
         }
     }
+}
+
+/// Returns the change that invalidates the current cutover attempt. Requests stay postponed until its result
+/// is known, because the target's cutover proposal may still be applied first.
+fn abort_cutover(export: &mut SlotExport) -> TopologyChange {
+    assert!(!export.state.is_streaming(), "a cutover is in progress");
+    export.state.begin_abort();
+    TopologyChange::NewCutoverAttempt { migration_id: export.id, attempt: export.state.attempt() + 1 }
 }
 
 /// Adds keys to the stream, as far as the window and the budget of one iteration allow.

@@ -81,13 +81,14 @@ impl ClusterState {
             // The source will retransmit the chunk.
             return None;
         }
-        self.slot_migrations.reserve_import_headroom(0);
+        let running = self.migrations_mut()?;
+        running.reserve_import_headroom(0);
         let is_same_stream =
             |import: &SlotImport| (import.id, import.stream_id) == (chunk.migration_id, chunk.stream_id);
-        if self.slot_migrations.import.as_deref().is_some_and(is_same_stream) {
+        if running.import.as_deref().is_some_and(is_same_stream) {
             return Some(AdmittedChunk { chunk, slots_to_clear: None });
         }
-        if self.routing.is_import_cutover_pending() {
+        if running.is_import_cutover_pending {
             // The cutover may already have succeeded. Do not restart the import until its result is
             // known.
             return None;
@@ -108,7 +109,7 @@ impl ClusterState {
 
     /// Takes the import to apply a chunk. It ends unless it is passed to [`ClusterState::continue_import`].
     pub(crate) fn take_import(&mut self) -> Option<Box<SlotImport>> {
-        self.slot_migrations.import.take()
+        self.migrations_mut()?.import.take()
     }
 
     /// Puts the import back after a chunk, and acknowledges the stream up to the received offset.
@@ -120,7 +121,7 @@ impl ClusterState {
         chunk: &MigrationChunk,
     ) {
         self.send_import_ack(from, chunk, ImportStatus::Received(import.received_offset));
-        self.slot_migrations.import = Some(import);
+        self.expect_migrations().import = Some(import);
         self.maybe_propose_cutover(ctx);
     }
 
@@ -128,8 +129,11 @@ impl ClusterState {
     /// nothing while an import is active, or while the keys of a failed import still await deletion.
     pub(super) fn release_import_headroom(&mut self) {
         let is_import = |migration: &SlotMigration| Some(migration.target.shard_id) == self.shard_id();
-        if !self.topology().active_migrations().any(is_import) && !self.has_slots_to_trim() {
-            self.slot_migrations.import_headroom_bytes = 0;
+        if !self.topology().active_migrations().any(is_import)
+            && !self.has_slots_to_trim()
+            && let Some(running) = self.migrations_mut()
+        {
+            running.import_headroom_bytes = 0;
         }
     }
 
@@ -146,7 +150,7 @@ impl ClusterState {
         new_slots: &[u16],
     ) {
         if chunk.offset == 0 {
-            self.slot_migrations.early_chunks.clear();
+            self.expect_migrations().early_chunks.clear();
             if let Some(slot) = new_slots.iter().find(|slot| keyspace.db(0).slot_len(**slot) > 0) {
                 let reason = format!(
                     "cannot import slot {slot}: this node has keys in it that may exist nowhere else. Move \
@@ -156,11 +160,11 @@ impl ClusterState {
                 return self.reject_import(from, &chunk, reason);
             }
             self.propose(TopologyChange::BeginImport(chunk.migration_id));
-        } else if self.slot_migrations.early_chunks.is_empty() {
+        } else if self.expect_migrations().early_chunks.is_empty() {
             // The first chunk is missing. Drop this chunk; the source will retransmit the chunks in order.
             return;
         }
-        self.slot_migrations.early_chunks.push((from.clone(), chunk));
+        self.expect_migrations().early_chunks.push((from.clone(), chunk));
     }
 
     pub(crate) fn start_slot_import(&mut self, now: MonoMs, chunk: &MigrationChunk) {
@@ -175,7 +179,7 @@ impl ClusterState {
             pending_cutover: None,
             proposed_cutover: None,
         };
-        self.slot_migrations.import = Some(Box::new(import));
+        self.expect_migrations().import = Some(Box::new(import));
     }
 
     /// Makes the source cancel the migration, and records why.
@@ -198,33 +202,34 @@ impl ClusterState {
 
     /// Proposes the cutover once this shard has committed all imported keys.
     pub(crate) fn maybe_propose_cutover(&mut self, ctx: &ClusterCtx<'_>) {
+        let Some(primary) = self.shard.primary_term_mut() else { return };
         // A suspended script may have flushed the imported keys, which restarts the import only at its end.
-        if ctx.is_script_suspended && !self.routing.is_import_cutover_pending() {
+        if ctx.is_script_suspended && !primary.migrations.is_import_cutover_pending {
             return;
         }
-        let Some(sink) = self.shard.sink() else { return };
-        let Some(mut import) = self.slot_migrations.import.take() else { return };
-        let committed = ctx.repl_stream.fsynced_offset(sink);
-        if let Some((_, cutover)) = import.pending_cutover.take_if(|(offset, _)| *offset <= committed) {
+        let committed = ctx.repl_stream.fsynced_offset(primary.sink());
+        if let Some(import) = &mut primary.migrations.import
+            && let Some((_, cutover)) = import.pending_cutover.take_if(|(offset, _)| *offset <= committed)
+        {
             let change =
                 TopologyChange::Cutover { migration_id: import.id, cutover, time: ctx.time.now.unix() };
-            self.propose_for(Purpose::Cutover, change);
             import.proposed_cutover = Some(cutover);
-            self.routing.set_import_cutover_pending(true);
+            primary.migrations.is_import_cutover_pending = true;
+            self.propose_for(Purpose::Cutover, change);
         }
-        self.slot_migrations.import = Some(import);
     }
 
     /// Handles the result of the cutover proposal. If the outcome is unknown, the cutover is proposed again.
     /// Returns true if the requests that wait for it must be routed again.
     #[must_use]
     pub(crate) fn on_cutover_result(&mut self, ctx: &ClusterCtx<'_>, is_unknown: bool) -> bool {
-        let Some(import) = &mut self.slot_migrations.import else { return false };
+        let Some(running) = self.migrations_mut() else { return false };
+        let Some(import) = &mut running.import else { return false };
         let Some(cutover) = import.proposed_cutover.take() else {
             return false;
         };
         import.pending_cutover = is_unknown.then(|| (ReplOffset::default(), cutover));
-        self.routing.set_import_cutover_pending(is_unknown);
+        running.is_import_cutover_pending = is_unknown;
         self.maybe_propose_cutover(ctx);
         !is_unknown
     }

@@ -32,7 +32,6 @@ use aikv_cluster::topology::slot_migration::{MigrationChunk, SlotMigration};
 use aikv_db::keyspace::Keyspace;
 use aikv_db::keyspace::change_log::KeyspaceChange;
 use import::SlotImport;
-use state::SlotMigrationState;
 use std::sync::Arc;
 
 impl ClusterState {
@@ -43,23 +42,15 @@ impl ClusterState {
         ctx: &mut ClusterCtx<'_>,
     ) -> Vec<(NodeId, MigrationChunk)> {
         let topology = Arc::clone(self.topology());
-        let is_moving = |id: MigrationId| topology.active_migrations().any(|migration| migration.id == id);
-        if self.slot_migrations.export.as_ref().is_some_and(|export| !is_moving(export.id)) {
-            self.slot_migrations.export = None;
-            self.routing.unpause_slots(ctx.keyspace);
-        }
-        if let Some(export) = &mut self.slot_migrations.export {
-            export.check_target(&topology);
-        }
-        if self.slot_migrations.import.as_ref().is_some_and(|import| !is_moving(import.migration_id())) {
-            self.slot_migrations.import = None;
-            self.routing.set_import_cutover_pending(false);
+        if let Some(running) = self.migrations_mut() {
+            running.follow_topology(&topology, ctx.keyspace);
         }
         let migration_of = |import: &SlotImport| {
             topology.active_migrations().find(|migration| migration.id == import.migration_id())
         };
         let is_new = |slot: u16| !self.can_trim_slot(slot);
-        if let Some(migration) = self.slot_migrations.import.as_deref().and_then(migration_of)
+        if let Some(migration) =
+            self.migrations().and_then(|running| running.import.as_deref()).and_then(migration_of)
             && migration.iter_slots().any(is_new)
         {
             // Propose `BeginImport` again, because the topology has lost it. This happens when this cluster
@@ -71,7 +62,7 @@ impl ClusterState {
         ctx.keyspace.set_invisible_slots(&self.invisible_slots());
         self.release_import_headroom();
         self.slot_migrations.errors.retain(|id, _| topology.migrations.iter().any(|it| it.id == *id));
-        std::mem::take(&mut self.slot_migrations.early_chunks)
+        self.migrations_mut().map(|running| std::mem::take(&mut running.early_chunks)).unwrap_or_default()
     }
 
     /// Proposes recording the end time of each migration that has just failed. Only the primaries of the
@@ -92,16 +83,10 @@ impl ClusterState {
 
     /// Restarts the migrations after the keyspace was flushed.
     pub(crate) fn on_flush_restart_migrations(&mut self, keyspace: &mut Keyspace) {
-        debug_assert!(!self.routing.is_in_cutover(), "a flush waits for the end of a cutover");
-        self.reset_slot_migrations(keyspace);
-    }
-
-    /// Discards all local migration state, because this node is no longer primary or its data was flushed.
-    pub(crate) fn reset_slot_migrations(&mut self, keyspace: &mut Keyspace) {
-        let SlotMigrationState { postponed_for, errors, .. } = std::mem::take(&mut self.slot_migrations);
-        self.slot_migrations = SlotMigrationState { postponed_for, errors, ..SlotMigrationState::default() };
-        self.routing.unpause_slots(keyspace);
-        self.routing.set_import_cutover_pending(false);
+        debug_assert!(!self.is_in_cutover(), "a flush waits for the end of a cutover");
+        if let Some(running) = self.migrations_mut() {
+            std::mem::take(running).end(keyspace);
+        }
     }
 
     /// Deletes all keys in `slots` without propagating. For WATCH, this counts as a flush of the database.

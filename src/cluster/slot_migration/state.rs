@@ -7,11 +7,13 @@ use super::key_command::LargeKey;
 use super::key_cursor::KeyCursor;
 use super::libraries::SentLibraries;
 use super::send_window::{SendWindow, WINDOW_BYTES};
+use crate::cluster::state::ClusterState;
 use crate::scripting::functions::Functions;
 use aikv_cluster::ids::{MigrationId, NodeId, SlotRange};
 use aikv_cluster::message::ClusterMessage;
-use aikv_cluster::topology::Topology;
 use aikv_cluster::topology::slot_migration::{Cutover, MigrationChunk, SlotMigration, ranges_contain};
+use aikv_cluster::topology::{Topology, slots_in};
+use aikv_db::keyspace::Keyspace;
 use aikv_sys::clock::MonoMs;
 use aikv_sys::util::hash_slot::key_slot;
 use bytes::Bytes;
@@ -19,17 +21,26 @@ use std::collections::BTreeMap;
 
 /// The atomic slot migrations in progress on this primary: at most one export and one import.
 #[derive(Default)]
-pub(crate) struct SlotMigrationState {
+pub(crate) struct RunningMigrations {
     pub(super) export: Option<Box<SlotExport>>,
+    /// Slots in the cutover phase of the export. Requests for them are postponed.
+    paused_slots: Vec<SlotRange>,
     pub(super) import: Option<Box<SlotImport>>,
+    /// The cutover of the import is proposed, and its result is unknown.
+    pub(super) is_import_cutover_pending: bool,
     /// The first chunks of an import, each with its sender, buffered until the topology records
     /// `BeginImport`.
     pub(super) early_chunks: Vec<(NodeId, MigrationChunk)>,
     pub(super) import_headroom_bytes: usize,
+}
+
+/// What outlasts the [`RunningMigrations`].
+#[derive(Default)]
+pub(crate) struct SlotMigrationState {
     /// Why this node has given up migrations, for as long as the topology lists them.
     pub(super) errors: BTreeMap<MigrationId, String>,
     /// The delay for which writers were first postponed, until they are resumed.
-    pub(super) postponed_for: Option<WriteDelay>,
+    postponed_for: Option<WriteDelay>,
 }
 
 /// The writers that an export delays.
@@ -149,6 +160,92 @@ impl SlotMigrationState {
         self.errors.get(&id).map(String::as_str)
     }
 
+    /// Returns true if [`ClusterState::take_resumable_writers`] will return true once the current delay ends.
+    pub(crate) fn has_postponed_writers(&self) -> bool {
+        self.postponed_for.is_some()
+    }
+}
+
+impl ClusterState {
+    /// Returns `None` unless this node has a term as primary.
+    #[inline]
+    pub(crate) fn migrations(&self) -> Option<&RunningMigrations> {
+        Some(&self.shard.primary_term()?.migrations)
+    }
+
+    pub(crate) fn migrations_mut(&mut self) -> Option<&mut RunningMigrations> {
+        Some(&mut self.shard.primary_term_mut()?.migrations)
+    }
+
+    /// Like [`ClusterState::migrations_mut`], for the steps of an export or import that is running.
+    ///
+    /// # Panics
+    /// Panics on a replica.
+    pub(crate) fn expect_migrations(&mut self) -> &mut RunningMigrations {
+        self.migrations_mut().expect("a migration runs within a term")
+    }
+
+    /// Returns true if requests for `slot` must wait for the result of a cutover.
+    #[inline]
+    pub(crate) fn is_slot_paused(&self, slot: u16) -> bool {
+        self.migrations().is_some_and(|running| ranges_contain(&running.paused_slots, slot))
+    }
+
+    /// Returns true during the cutover of an export or an import. Writes that affect all keys, such as
+    /// `FLUSHALL`, must wait.
+    #[inline]
+    pub(crate) fn is_in_cutover(&self) -> bool {
+        self.migrations().is_some_and(|it| it.is_import_cutover_pending || !it.paused_slots.is_empty())
+    }
+
+    /// Returns true if a write to `key` must be postponed. A write to the key that is being serialized would
+    /// block the event loop.
+    pub(crate) fn postpone_write(&mut self, key: &[u8]) -> bool {
+        let Some(running) = self.migrations() else { return false };
+        let must_wait = running.export.as_ref().is_some_and(|export| {
+            (export.is_throttling && ranges_contain(&export.ranges, key_slot(key)))
+                || export.large_key.as_ref().is_some_and(|large| large.name() == key)
+        });
+        if must_wait {
+            self.slot_migrations.postponed_for = self.slot_migrations.postponed_for.or(running.write_delay());
+        }
+        must_wait
+    }
+
+    /// Returns true if the postponed writers must be routed again, because their delay has ended.
+    pub(crate) fn take_resumable_writers(&mut self) -> bool {
+        let current = self.migrations().and_then(RunningMigrations::write_delay);
+        self.slot_migrations.postponed_for.take_if(|delay| Some(*delay) != current).is_some()
+    }
+}
+
+impl RunningMigrations {
+    /// Gives up the export and the import. They restart on the next primary, or after a flush on this one.
+    pub(crate) fn end(mut self, keyspace: &mut Keyspace) {
+        self.pause_slots(keyspace, &[]);
+    }
+
+    /// Postpones requests for exactly these slots during the cutover of the export, and suspends their expiry
+    /// and eviction.
+    pub(crate) fn pause_slots(&mut self, keyspace: &mut Keyspace, ranges: &[SlotRange]) {
+        ranges.clone_into(&mut self.paused_slots);
+        keyspace.set_paused_slots(slots_in(ranges));
+    }
+
+    /// Drops the export and the import if the topology shows that they have ended.
+    pub(super) fn follow_topology(&mut self, topology: &Topology, keyspace: &mut Keyspace) {
+        let is_moving = |id: MigrationId| topology.active_migrations().any(|migration| migration.id == id);
+        if self.export.take_if(|export| !is_moving(export.id)).is_some() {
+            self.pause_slots(keyspace, &[]);
+        }
+        if let Some(export) = &mut self.export {
+            export.check_target(topology);
+        }
+        if self.import.take_if(|import| !is_moving(import.migration_id())).is_some() {
+            self.is_import_cutover_pending = false;
+        }
+    }
+
     /// Returns the number of bytes by which an import may exceed `maxmemory`. This node learns the size of
     /// the imported keys only after it has stored them, so an import can exceed the limit before it is
     /// rejected. Eviction tolerates this excess. Otherwise the node would evict its own keys to make room for
@@ -187,30 +284,6 @@ impl SlotMigrationState {
     #[inline]
     pub(crate) fn is_delaying_writes(&self) -> bool {
         self.write_delay().is_some()
-    }
-
-    /// Returns true if a write to `key` must be postponed. A write to the key that is being serialized would
-    /// block the event loop.
-    pub(crate) fn postpone_write(&mut self, key: &[u8]) -> bool {
-        let must_wait = self.export.as_ref().is_some_and(|export| {
-            (export.is_throttling && ranges_contain(&export.ranges, key_slot(key)))
-                || export.large_key.as_ref().is_some_and(|large| large.name() == key)
-        });
-        if must_wait {
-            self.postponed_for = self.postponed_for.or(self.write_delay());
-        }
-        must_wait
-    }
-
-    /// Returns true if [`Self::take_resumable_writers`] will return true once the current delay ends.
-    pub(crate) fn has_postponed_writers(&self) -> bool {
-        self.postponed_for.is_some()
-    }
-
-    /// Returns true if the postponed writers must be routed again, because their delay has ended.
-    pub(crate) fn take_resumable_writers(&mut self) -> bool {
-        let current = self.write_delay();
-        self.postponed_for.take_if(|delay| Some(*delay) != current).is_some()
     }
 
     #[cfg(test)]

@@ -35,10 +35,7 @@ pub(super) struct MessageState {
     open_batch: Buffer,
     open_count: u64,
     is_sharded: bool,
-    /// Whether batches wait for the commit of earlier writes, so that a follower's reader sees those writes.
-    is_holding: bool,
-    held: VecDeque<HeldBatch>,
-    /// The bytes in `held`, and in the batches sent since the last [`ClusterEvent::MessagesForwarded`].
+    /// The bytes that are held, or were sent since the last [`ClusterEvent::MessagesForwarded`].
     ///
     /// [`ClusterEvent::MessagesForwarded`]: aikv_cluster::multi_raft::ClusterEvent::MessagesForwarded
     unconfirmed_bytes: usize,
@@ -48,6 +45,20 @@ pub(super) struct MessageState {
     /// Whether the links have counts to repeat.
     has_published: bool,
     received: ReceivedCounts,
+}
+
+/// The batches of a primary that wait for a commit.
+#[derive(Default)]
+pub(crate) struct HeldMessages {
+    /// Whether batches wait for the commit of earlier writes, so that a follower's reader sees those writes.
+    pub(in crate::cluster) is_holding: bool,
+    batches: VecDeque<HeldBatch>,
+}
+
+impl HeldMessages {
+    pub(crate) fn clear(&mut self) {
+        self.batches.clear();
+    }
 }
 
 struct HeldBatch {
@@ -134,12 +145,12 @@ impl ClusterState {
     }
 
     fn submit_batch(&mut self, batch: MessageBatch) {
-        let state = &mut self.messages;
-        state.unconfirmed_bytes += counted_bytes(&batch);
-        if state.held.is_empty() && (!state.is_holding || batch.count == 0) {
-            self.send_batch(batch);
-        } else {
-            state.held.push_back(HeldBatch { batch, after: None });
+        self.messages.unconfirmed_bytes += counted_bytes(&batch);
+        match self.shard.primary_term_mut().map(|primary| &mut primary.held_messages) {
+            Some(held) if !held.batches.is_empty() || (held.is_holding && batch.count > 0) => {
+                held.batches.push_back(HeldBatch { batch, after: None });
+            }
+            _ => self.send_batch(batch),
         }
     }
 
@@ -156,29 +167,30 @@ impl ClusterState {
         }
     }
 
-    pub(in crate::cluster) fn set_holding_messages(&mut self, is_holding: bool) {
-        self.messages.is_holding = is_holding;
-    }
-
     /// Sends the held batches whose preceding writes have been committed.
     pub(crate) fn release_messages(&mut self, ctx: &mut ClusterCtx<'_>) {
         self.flush_messages();
-        let Some(sink) = self.shard.sink().filter(|_| !self.messages.held.is_empty()) else { return };
+        let Some(primary) = self.shard.primary_term_mut() else { return };
+        let (sink, batches) = (primary.sink(), &mut primary.held_messages.batches);
+        if batches.is_empty() {
+            return;
+        }
         if !ctx.is_script_suspended {
-            for held in self.messages.held.iter_mut().rev().take_while(|held| held.after.is_none()) {
+            for held in batches.iter_mut().rev().take_while(|held| held.after.is_none()) {
                 held.after = Some(ctx.repl_stream.end_offset());
             }
         }
         let committed = ctx.repl_stream.fsynced_offset(sink);
         let is_due = |held: &mut HeldBatch| held.after.is_some_and(|offset| offset <= committed);
-        while let Some(held) = self.messages.held.pop_front_if(is_due) {
+        for held in Vec::from_iter(std::iter::from_fn(|| batches.pop_front_if(is_due))) {
             self.send_batch(held.batch);
         }
     }
 
     /// Drops the messages whose writes may never commit. The followers notice the gap at the next term.
-    pub(crate) fn drop_held_messages(&mut self) {
-        self.messages.held.clear();
+    /// Their bytes delay the publishers until the next confirmation.
+    pub(crate) fn drop_held_messages(&mut self, held: HeldMessages) {
+        drop(held);
         self.confirm_messages_if_full();
     }
 
@@ -190,9 +202,9 @@ impl ClusterState {
     }
 
     pub(crate) fn on_messages_forwarded(&mut self) {
-        let state = &mut self.messages;
-        state.unconfirmed_bytes = state.held.iter().map(|held| counted_bytes(&held.batch)).sum();
-        state.is_confirmation_requested = false;
+        let held = self.shard.primary_term().into_iter().flat_map(|primary| &primary.held_messages.batches);
+        self.messages.unconfirmed_bytes = held.map(|held| counted_bytes(&held.batch)).sum();
+        self.messages.is_confirmation_requested = false;
     }
 
     // ---- numbering ----

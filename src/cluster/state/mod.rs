@@ -4,6 +4,7 @@
 mod history;
 mod leader_change;
 pub(crate) mod messages;
+pub(crate) mod primary_term;
 pub(crate) mod proposals;
 mod replica_migration;
 mod routing_cache;
@@ -55,7 +56,6 @@ pub struct ClusterState {
     pub snapshots: SnapshotState,
     pub(crate) replay_cost: ReplayCost,
     pub replica_migration: ReplicaMigrationState,
-    /// Atomic slot migrations to and from this shard.
     pub(crate) slot_migrations: SlotMigrationState,
     /// Status published by the Raft thread.
     pub raft_status: Arc<SharedRaftStatus>,
@@ -65,12 +65,9 @@ pub struct ClusterState {
     pub(crate) history: NodeHistory,
     /// The value of the last `ClusterEvent::OutOfSpace`.
     pub(crate) is_out_of_space: bool,
-    /// The last result of `Cluster::has_had_halted_followers`.
-    pub(super) has_had_halted_followers: bool,
     /// Until this time, the node counts as observed; see [`SharedRaftStatus::is_unobserved`].
     pub(super) observed_until: MonoMs,
     pub(crate) stats: super::health::RaftStats,
-    pub(super) wal_fsyncs: super::wal_fsync::WalFsyncs,
     pub(super) versions: NodeVersions,
     my_id: NodeId,
     /// The last host that a topology had for this node, or empty. Outlasts the node's removal.
@@ -129,10 +126,8 @@ impl ClusterState {
             fsync_always: Arc::default(),
             history: NodeHistory::default(),
             is_out_of_space: false,
-            has_had_halted_followers: false,
             observed_until: MonoMs::default(),
             stats: Default::default(),
-            wal_fsyncs: Default::default(),
             versions: NodeVersions {
                 release: topology.cluster_version(),
                 format: topology.cluster_version(),
@@ -410,7 +405,6 @@ impl ClusterState {
             self.propose_promotion(term);
             return None;
         }
-        self.shard.end_promotion();
         Some(term)
     }
 
@@ -449,7 +443,11 @@ impl ClusterState {
     /// Asks the replicas to report their progress if a client has just blocked in WAIT or WAITAOF. Call this
     /// after the client's writes have been submitted.
     pub(super) fn request_replica_reports(&mut self) {
-        if self.shard.take_new_replica_wait() {
+        if self
+            .shard
+            .primary_term_mut()
+            .is_some_and(|primary| std::mem::take(&mut primary.has_new_replica_wait))
+        {
             self.send(ClusterRequest::AwaitReplicas);
         }
     }

@@ -1,13 +1,11 @@
 //! The state that request routing reads for every command.
 
-use aikv_cluster::ids::{ShardId, SlotRange};
-use aikv_cluster::topology::slot_migration::ranges_contain;
-use aikv_cluster::topology::{Topology, slots_in};
-use aikv_db::keyspace::Keyspace;
+use aikv_cluster::ids::ShardId;
+use aikv_cluster::topology::Topology;
 use aikv_sys::util::hash_slot::SLOTS;
 use std::num::NonZeroU32;
 
-/// Per-slot facts derived from the topology and from slot migrations, and the slot of the current request.
+/// Per-slot facts derived from the topology, and the slot of the current request.
 pub struct RoutingCache {
     /// Argument index of the next request's first key, if the slot of that key is known.
     first_key_index: Option<NonZeroU32>,
@@ -19,9 +17,6 @@ pub struct RoutingCache {
     /// serves such slots without further checks.
     stable_slots: Box<[bool]>,
     has_full_coverage: bool,
-    /// Slots in the cutover phase of an export. Requests for them are postponed.
-    paused_slots: Vec<SlotRange>,
-    is_import_cutover_pending: bool,
 }
 
 impl RoutingCache {
@@ -32,8 +27,6 @@ impl RoutingCache {
             script_slot: None,
             stable_slots: vec![false; usize::from(SLOTS)].into_boxed_slice(),
             has_full_coverage: false,
-            paused_slots: Vec::new(),
-            is_import_cutover_pending: false,
         }
     }
 
@@ -82,40 +75,5 @@ impl RoutingCache {
     #[inline]
     pub(crate) fn has_full_coverage(&self) -> bool {
         self.has_full_coverage
-    }
-
-    // ---- cutovers ----
-
-    /// Postpones requests for the given slots during the cutover of an export, and suspends their expiry and
-    /// eviction.
-    pub(crate) fn pause_slots(&mut self, keyspace: &mut Keyspace, ranges: &[SlotRange]) {
-        ranges.clone_into(&mut self.paused_slots);
-        keyspace.set_paused_slots(slots_in(ranges));
-    }
-
-    pub(crate) fn unpause_slots(&mut self, keyspace: &mut Keyspace) {
-        self.pause_slots(keyspace, &[]);
-    }
-
-    /// Returns true if requests for `slot` must wait for the result of a cutover.
-    #[inline]
-    pub(crate) fn is_slot_paused(&self, slot: u16) -> bool {
-        ranges_contain(&self.paused_slots, slot)
-    }
-
-    pub(crate) fn set_import_cutover_pending(&mut self, is_pending: bool) {
-        self.is_import_cutover_pending = is_pending;
-    }
-
-    /// Returns true while the cutover of an import is proposed and its result is unknown.
-    pub(crate) fn is_import_cutover_pending(&self) -> bool {
-        self.is_import_cutover_pending
-    }
-
-    /// Returns true during the cutover of an export or an import. Writes that affect all keys, such as
-    /// `FLUSHALL`, must wait.
-    #[inline]
-    pub(crate) fn is_in_cutover(&self) -> bool {
-        self.is_import_cutover_pending || !self.paused_slots.is_empty()
     }
 }

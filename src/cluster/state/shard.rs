@@ -1,19 +1,22 @@
 //! This node's role in its shard, and its progress in the shard's Raft log.
 
+use super::primary_term::{EndedTerm, PrimaryTerm};
 use aikv_cluster::ids::{LogIndex, MemberId, Term};
 use aikv_cluster::raft_group::{ApplyTask, SnapshotSource};
-use aikv_db::propagation::{ReplOffset, SinkId};
+use aikv_config::WriteAcks;
+use aikv_db::propagation::{ReplOffset, ReplStream, SinkId};
 use aikv_sys::clock::MonoMs;
 use std::collections::VecDeque;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Default)]
 enum ShardRole {
     /// Applies committed entries from the shard's Raft log.
+    #[default]
     Replica,
-    /// Serves clients as the primary.
-    Primary { term: Term },
-    /// Primary with clients paused while leadership is transferred.
-    Transferring { term: Term, is_pause_reported: bool },
+    /// Leads the Raft group in this term, and waits until the topology records that.
+    Promoting(Term),
+    /// Serves clients, unless it is transferring its leadership.
+    Primary(Box<PrimaryTerm>),
 }
 
 /// The main thread's view of this node's membership in the data group, which is the shard's Raft group.
@@ -24,12 +27,7 @@ pub struct ShardState {
     /// The primary stepped down before its last writes were committed, and it is still unknown whether they
     /// will commit.
     has_unresolved_writes: bool,
-    pending_promotion: Option<Term>,
     leaderless_since: Option<MonoMs>,
-    sink: Option<SinkId>,
-    term_start_offset: ReplOffset,
-    /// Where the replication stream must end for as long as a leadership transfer lasts.
-    sealed_offset: Option<ReplOffset>,
     /// Apply tasks from the Raft thread. Tasks queue up while data is loading or a busy script is suspended.
     apply_queue: VecDeque<ApplyTask>,
     /// The last snapshot could not be loaded, so no task may run before the next one arrives.
@@ -42,8 +40,6 @@ pub struct ShardState {
     halted_index: Option<LogIndex>,
     /// The keyspace contains a part of a transaction or script that is being undone.
     has_partial_unit: bool,
-    /// A client has blocked in WAIT or WAITAOF during this iteration.
-    has_new_replica_wait: bool,
 }
 
 impl ShardState {
@@ -54,18 +50,13 @@ impl ShardState {
             role: ShardRole::Replica,
             has_uncommitted_writes: false,
             has_unresolved_writes: false,
-            pending_promotion: None,
             leaderless_since: None,
-            sink: None,
-            term_start_offset: ReplOffset(0),
-            sealed_offset: None,
             apply_queue: VecDeque::new(),
             is_snapshot_missing: false,
             applied_index: None,
             replay_end: None,
             halted_index: None,
             has_partial_unit: false,
-            has_new_replica_wait: false,
         }
     }
 
@@ -89,52 +80,55 @@ impl ShardState {
     /// Returns true if this node serves as primary. Returns false during a leadership transfer.
     #[inline]
     pub(crate) fn is_primary(&self) -> bool {
-        matches!(self.role, ShardRole::Primary { .. })
+        self.primary_term().is_some_and(|primary| !primary.is_transferring())
     }
 
-    /// Returns the term in which this node is primary, including during a leadership transfer. Returns
-    /// `None` on a replica.
+    /// Returns the state of this node's term as primary, which lasts through a leadership transfer.
     #[inline]
-    pub fn term(&self) -> Option<Term> {
-        match self.role {
-            ShardRole::Primary { term } | ShardRole::Transferring { term, .. } => Some(term),
-            ShardRole::Replica => None,
+    pub(crate) fn primary_term(&self) -> Option<&PrimaryTerm> {
+        match &self.role {
+            ShardRole::Primary(primary) => Some(primary),
+            ShardRole::Replica | ShardRole::Promoting(_) => None,
         }
     }
 
-    pub(super) fn begin_promotion(&mut self, term: Term) {
-        assert_eq!(self.role, ShardRole::Replica, "a primary steps down before its next term");
-        self.pending_promotion = Some(term);
+    #[inline]
+    pub(crate) fn primary_term_mut(&mut self) -> Option<&mut PrimaryTerm> {
+        match &mut self.role {
+            ShardRole::Primary(primary) => Some(primary),
+            ShardRole::Replica | ShardRole::Promoting(_) => None,
+        }
     }
 
-    pub(super) fn promotion_term(&self) -> Option<Term> {
-        self.pending_promotion
+    /// Returns the number of [`ShardState::primary_term`].
+    #[inline]
+    pub fn term(&self) -> Option<Term> {
+        self.primary_term().map(PrimaryTerm::term)
     }
 
-    pub(super) fn end_promotion(&mut self) {
-        assert!(self.is_promotion_pending(), "a promotion has begun");
-        self.pending_promotion = None;
+    /// Returns the sink of [`ShardState::primary_term`].
+    pub(crate) fn sink(&self) -> Option<SinkId> {
+        self.primary_term().map(PrimaryTerm::sink)
     }
 
-    pub(crate) fn is_promotion_pending(&self) -> bool {
-        self.pending_promotion.is_some()
+    /// Returns the term in which this node becomes primary once the topology records that.
+    pub(crate) fn promotion_term(&self) -> Option<Term> {
+        if let ShardRole::Promoting(term) = self.role { Some(term) } else { None }
     }
 
-    /// Prepares a new term as primary. Writes from `offset` on reach the Raft log through `sink`.
-    pub(crate) fn begin_term(&mut self, sink: SinkId, offset: ReplOffset) {
-        assert!(self.sink.is_none(), "the previous term has ended");
+    // ---- changes of role ----
+
+    pub(crate) fn begin_promotion(&mut self, term: Term) {
+        assert!(self.term().is_none(), "a primary steps down before its next term");
+        self.role = ShardRole::Promoting(term);
+    }
+
+    /// Starts serving as primary. Writes from `offset` on reach the Raft log through `sink`.
+    pub(crate) fn begin_term(&mut self, term: Term, sink: SinkId, offset: ReplOffset) {
+        assert_eq!(self.promotion_term(), Some(term), "the topology has recorded this primary");
         assert!(!self.is_halted(), "a primary has applied every committed entry");
-        self.sink = Some(sink);
-        self.term_start_offset = offset;
+        self.role = ShardRole::Primary(Box::new(PrimaryTerm::new(term, sink, offset)));
         self.applied_index = None;
-    }
-
-    /// Starts serving as primary, after [`ShardState::begin_term`] or after a failed leadership transfer.
-    pub(crate) fn become_primary(&mut self, term: Term) {
-        assert!(self.term().is_none_or(|own| own == term), "{:?} cannot serve in term {term}", self.role);
-        assert!(!self.is_promotion_pending(), "the topology has recorded this primary");
-        self.role = ShardRole::Primary { term };
-        self.sealed_offset = None;
         self.leaderless_since = None;
         self.has_uncommitted_writes = false;
         self.has_unresolved_writes = false;
@@ -142,69 +136,35 @@ impl ShardState {
 
     /// Stops serving while leadership is transferred.
     pub(crate) fn begin_transfer(&mut self, term: Term) {
-        assert_eq!(self.role, ShardRole::Primary { term }, "only a serving primary pauses");
-        self.role = ShardRole::Transferring { term, is_pause_reported: false };
+        let primary = self.primary_term_mut().filter(|primary| primary.term() == term);
+        primary.expect("only the primary of a term hands it over").begin_transfer();
     }
 
-    /// Records that the last record of a leadership transfer ends at `offset`. Raft could drop a later entry,
-    /// after which this node would reload its dataset.
-    pub(crate) fn seal_log(&mut self, offset: ReplOffset) {
-        self.sealed_offset = Some(offset);
-    }
-
-    pub(crate) fn can_log_reach(&self, offset: ReplOffset) -> bool {
-        self.sealed_offset.is_none_or(|sealed| offset <= sealed)
-    }
-
-    /// During a leadership transfer, the first call returns the term, so that the caller reports the client
-    /// pause only once. All other calls return `None`.
-    pub(crate) fn take_unreported_pause(&mut self) -> Option<Term> {
-        let ShardRole::Transferring { term, is_pause_reported } = &mut self.role else { return None };
-        (!std::mem::replace(is_pause_reported, true)).then_some(*term)
-    }
-
-    /// Returns true during a leadership transfer, once the clients' pause has been reported.
-    pub(crate) fn is_pause_reported(&self) -> bool {
-        matches!(self.role, ShardRole::Transferring { is_pause_reported: true, .. })
-    }
-
-    /// Becomes a replica. On a former primary, returns the sink, which the caller must close.
-    pub(crate) fn step_down(&mut self) -> Option<SinkId> {
-        assert!(self.sink.is_none() || self.term().is_some(), "only a primary feeds the Raft log");
-        self.has_uncommitted_writes |= self.term().is_some();
-        self.pending_promotion = None;
+    /// Serves again after a failed leadership transfer.
+    pub(crate) fn cancel_transfer(&mut self) {
+        self.primary_term_mut().expect("a transfer fails within its term").cancel_transfer();
         self.leaderless_since = None;
-        self.role = ShardRole::Replica;
-        self.sink.take()
     }
 
-    /// Returns the replication stream sink that feeds the shard's Raft log. Only a primary has one.
-    #[inline]
-    pub fn sink(&self) -> Option<SinkId> {
-        self.sink
+    /// Becomes a replica. Returns `None` unless this node was primary.
+    #[must_use]
+    pub(crate) fn end_term(&mut self, repl_stream: &ReplStream, acks: WriteAcks) -> Option<EndedTerm> {
+        self.leaderless_since = None;
+        let ShardRole::Primary(primary) = std::mem::take(&mut self.role) else { return None };
+        let is_committed = !primary.has_uncommitted_writes(repl_stream);
+        self.has_unresolved_writes = acks == WriteAcks::Quorum && !is_committed;
+        // A primary that has handed over may serve replica reads before it has applied an entry.
+        self.has_uncommitted_writes = !(is_committed && primary.is_pause_reported());
+        Some(primary.end(self.has_unresolved_writes))
     }
 
-    /// Returns the replication offset at which this node became primary.
-    pub(crate) fn term_start_offset(&self) -> ReplOffset {
-        self.term_start_offset
-    }
+    // ---- the state of the data ----
 
     /// Returns true if the keyspace equals a prefix of the committed log, as replica reads require. A former
     /// primary may hold writes that its shard never committed, and a halted node a part of an entry.
     #[inline]
     pub(crate) fn has_committed_state(&self) -> bool {
         !self.has_uncommitted_writes && !self.is_halted()
-    }
-
-    /// Lets a primary that has handed over serve replica reads before it has applied an entry.
-    pub(crate) fn mark_writes_committed(&mut self) {
-        assert_eq!(self.role, ShardRole::Replica, "this node has stepped down");
-        self.has_uncommitted_writes = false;
-    }
-
-    pub(crate) fn mark_unresolved_writes(&mut self) {
-        assert_eq!(self.role, ShardRole::Replica, "this node has stepped down");
-        self.has_unresolved_writes = true;
     }
 
     /// Returns true if this node stepped down before its last writes were committed, and those writes may
@@ -218,15 +178,6 @@ impl ShardState {
     /// [`ShardState::has_committed_state`], this is not affected by a planned leader change.
     pub(crate) fn may_have_wrong_data(&self) -> bool {
         self.has_unresolved_writes || self.is_halted()
-    }
-
-    /// Records that a client has blocked until replicas have applied its writes.
-    pub(crate) fn record_replica_wait(&mut self) {
-        self.has_new_replica_wait = true;
-    }
-
-    pub(super) fn take_new_replica_wait(&mut self) -> bool {
-        std::mem::take(&mut self.has_new_replica_wait)
     }
 
     // ---- elections ----
@@ -276,7 +227,7 @@ impl ShardState {
     /// have by now been committed, or undone by loading a snapshot.
     pub(crate) fn record_applied(&mut self, index: LogIndex) {
         assert!(!self.is_halted(), "no entry is applied onto partly changed data");
-        assert_eq!(self.role, ShardRole::Replica, "a primary applies no entries");
+        assert!(self.term().is_none(), "a primary applies no entries");
         self.applied_index = Some(index);
         self.has_uncommitted_writes = false;
         self.has_unresolved_writes = false;

@@ -7,6 +7,7 @@ use crate::cluster::private_record::PrivateRecord;
 use crate::cluster::session_move::CloseReason;
 use crate::cluster::state::ClusterState;
 use crate::cluster::state::messages::Continuity;
+use crate::cluster::state::primary_term::EndedTerm;
 use crate::lifecycle::{LoadSource, Pause, PauseReason};
 use crate::server::Server;
 use crate::server::persistence::state::{LoadInput, LoadJob, LoadRequester};
@@ -17,7 +18,6 @@ use aikv_cluster::ids::{LogIndex, Term};
 use aikv_cluster::multi_raft::ClusterRequest;
 use aikv_cluster::raft_group::{ApplyResult, ApplyTask, FsyncedOffsets, GroupSnapshot, Payload};
 use aikv_cluster::wal;
-use aikv_config::WriteAcks;
 use aikv_db::propagation::ReplStream;
 use aikv_db::propagation::{ReplOffset, SinkAck, SinkKind};
 use aikv_db::resp::QueryBuffer;
@@ -72,11 +72,12 @@ impl Server {
             self.lifecycle.set_replica(false);
             self.with_primary(|primary| primary.begin_term());
             let sink = self.add_sink(SinkKind::RaftGroup);
-            self.cluster.expect_node().shard.begin_term(sink, self.repl_stream.end_offset());
+            self.cluster.expect_node().shard.begin_term(term, sink, self.repl_stream.end_offset());
             self.with_node(ClusterState::update_quorum_durability);
             self.with_primary(|primary| primary.log_repl_id());
+        } else {
+            self.cluster.expect_node().shard.cancel_transfer();
         }
-        self.cluster.expect_node().shard.become_primary(term);
         if is_new
             && self.config.is_ha_mode()
             && self.cluster.expect_node().begin_message_stream(term) == Continuity::Gap
@@ -119,23 +120,23 @@ impl Server {
     /// Pauses for a leadership transfer. The subscribers of the previous transfer must have arrived first,
     /// because they could not be announced to the next leader.
     pub(super) fn pause_for_transfer(&mut self, term: Term) {
-        if let Some(pause) = &mut self.cluster.service_mut().moves.pause {
+        if let Some(pause) = self.cluster.session_pause_mut() {
             pause.next_transfer = Some(term);
             return;
         }
         self.cluster.expect_node().shard.begin_transfer(term);
         // The Raft thread limits the transfer, and ends it with `StepDown` or `BecomePrimary`.
         self.begin_pause(PauseReason::Failover, Pause { all: true, until: MonoMs::MAX });
-        if self.config.is_ha_mode() {
+        let departures = self.config.is_ha_mode().then(|| {
             self.cluster.expect_node().send_message_position();
-            self.announce_handover();
-        }
+            self.announce_handover()
+        });
         if self.config.import_mode {
             PrivateRecord::ImportMode.encode(|args| self.repl_stream.append_control_command(args));
             // This node may win the next term itself, and does not apply its own entries.
             self.cluster.service_mut().moves.is_import_announced = true;
         }
-        self.cluster.expect_node().shard.seal_log(self.repl_stream.end_offset());
+        self.cluster.expect_primary_term().seal_log(self.repl_stream.end_offset(), departures);
         self.submit_executed_writes();
         self.with_node(|node, ctx| node.maybe_report_pause(ctx));
     }
@@ -145,32 +146,10 @@ impl Server {
     /// executing in that term.
     pub(in crate::server) fn step_down(&mut self, term: Option<Term>) {
         self.submit_executed_writes();
-        let node = self.cluster.expect_node();
-        node.reset_slot_migrations(&mut self.keyspace);
-        node.stats.on_step_down();
-        node.drop_held_messages();
-        let is_planned = node.shard.is_pause_reported();
-        if let Some(sink) = node.shard.step_down() {
-            let waits_for_quorum = self.config.cluster_write_acks == WriteAcks::Quorum;
-            let is_committed = self.repl_stream.fsynced_offset(sink) >= self.repl_stream.end_offset();
-            if waits_for_quorum && !is_committed {
-                node.shard.mark_unresolved_writes();
-            } else if is_planned && is_committed {
-                node.shard.mark_writes_committed();
-            }
-            self.close_clients_of_term();
-            settings::end_temporary_modes(self);
-            self.repl_stream.ack(sink, SinkAck::Closed);
-            self.with_node(ClusterState::update_quorum_durability);
+        match self.cluster.expect_node().shard.end_term(&self.repl_stream, self.config.cluster_write_acks) {
+            Some(ended) => self.clean_up_term(ended),
+            None => self.with_sessions(|sessions| sessions.close_service_clients(CloseReason::LeaderChange)),
         }
-        self.with_sessions(|sessions| {
-            sessions.close_service_clients(if is_planned {
-                CloseReason::State
-            } else {
-                CloseReason::LeaderChange
-            })
-        });
-        self.end_session_pause();
         self.lifecycle.set_replica(true);
         self.refresh_derived_state();
         self.unblock_clients_on_role_change();
@@ -179,6 +158,23 @@ impl Server {
         }
         // Clients paused for a leadership transfer are now redirected to the new primary.
         self.end_pause(PauseReason::Failover);
+    }
+
+    /// Removes the traces of a term from the other subsystems.
+    fn clean_up_term(&mut self, ended: EndedTerm) {
+        let EndedTerm { sink, held_messages, migrations, session_pause, is_planned, has_unresolved_writes } =
+            ended;
+        migrations.end(&mut self.keyspace);
+        self.cluster.expect_node().drop_held_messages(held_messages);
+        self.close_clients_of_term(has_unresolved_writes);
+        settings::end_temporary_modes(self);
+        self.repl_stream.ack(sink, SinkAck::Closed);
+        self.with_node(ClusterState::update_quorum_durability);
+        let reason = if is_planned { CloseReason::State } else { CloseReason::LeaderChange };
+        self.with_sessions(|sessions| sessions.close_service_clients(reason));
+        if let Some(pause) = session_pause {
+            self.end_session_pause(&pause);
+        }
     }
 
     /// Submits newly executed writes to the Raft thread as log entries, and starts a requested Raft snapshot.
@@ -198,16 +194,19 @@ impl Server {
 
     /// Releases the replies that were waiting for the replication stream to commit up to `offset`.
     fn on_writes_committed(&mut self, offset: ReplOffset) {
-        let latency_ns = self.cluster.expect_node().stats.on_committed(offset, self.time.now.mono_ns);
+        let node = self.cluster.expect_node();
+        let Some(primary) = node.shard.primary_term_mut() else { return };
+        let latency_ns =
+            primary.commit_times.on_committed(offset, self.time.now.mono_ns, &mut node.stats.commits);
+        self.repl_stream.ack(primary.sink(), SinkAck::Fsynced(offset));
         self.record_latency("raft-commit", latency_ns / 1_000_000);
-        if let Some(sink) = self.cluster.expect_node().shard.sink() {
-            self.repl_stream.ack(sink, SinkAck::Fsynced(offset));
-            self.clients.release_held_replies(self.repl_stream.durable_offset());
-            self.process_aof_waits();
-            self.with_node(ClusterState::release_messages);
-            self.with_node(|node, ctx| node.maybe_propose_cutover(ctx));
-            self.with_node(|node, ctx| node.maybe_report_pause(ctx));
-        }
+        self.clients.release_held_replies(self.repl_stream.durable_offset());
+        self.process_aof_waits();
+        self.with_node(|node, ctx| {
+            node.release_messages(ctx);
+            node.maybe_propose_cutover(ctx);
+            node.maybe_report_pause(ctx);
+        });
     }
 
     // ---- replica ----
@@ -375,9 +374,24 @@ impl Server {
     // ---- WAITAOF ----
 
     pub(super) fn on_wal_fsynced(&mut self, offsets: FsyncedOffsets) {
-        self.cluster.expect_node().record_wal_fsync(offsets);
+        self.cluster.record_wal_fsync(offsets);
         self.process_aof_waits();
         self.process_replica_waits();
+    }
+}
+
+/// Changes of role without their effects on the other subsystems.
+#[cfg(test)]
+impl Server {
+    pub(in crate::server) fn force_primary(&mut self) {
+        let sink = self.add_sink(SinkKind::RaftGroup);
+        let shard = &mut self.cluster.expect_node().shard;
+        shard.begin_promotion(Term(1));
+        shard.begin_term(Term(1), sink, self.repl_stream.end_offset());
+    }
+
+    pub(in crate::server) fn force_replica(&mut self) {
+        let _ = self.cluster.expect_node().shard.end_term(&self.repl_stream, self.config.cluster_write_acks);
     }
 }
 

@@ -82,10 +82,9 @@ impl Server {
 
     /// Disconnects the clients that depend on a primary's term, before the primary stops holding output. Held
     /// replies, unfinished commands and replication streams may contain writes that never commit.
-    pub(super) fn close_clients_of_term(&mut self) {
-        let is_committed = !self.cluster.expect_node().shard.has_unresolved_writes();
+    pub(super) fn close_clients_of_term(&mut self, has_unresolved_writes: bool) {
         let is_unfinished = |client: &&Client| {
-            if client.conn.is_reader() && is_committed {
+            if client.conn.is_reader() && !has_unresolved_writes {
                 return false;
             }
             matches!(client.blocked.as_deref(), Some(BlockReason::Task(_) | BlockReason::LazyFree))

@@ -5,6 +5,7 @@ use crate::cluster::Cluster;
 use crate::cluster::private_record::PrivateRecord;
 use crate::cluster::service::reader::reader_clients;
 use crate::cluster::session_move::{Announcement, CloseReason, HandoverId, MovedScripts, SessionPause};
+use crate::cluster::state::primary_term::PrimaryTerm;
 use crate::lifecycle::{Lifecycle, Pause, PauseReason};
 use crate::server::Server;
 use crate::server::effects::Effects;
@@ -137,7 +138,7 @@ impl Server {
     }
 
     /// Prepares a leadership transfer. Must run before the pause is reported, while the log may still grow.
-    pub(super) fn announce_handover(&mut self) {
+    pub(super) fn announce_handover(&mut self) -> Announcement {
         // These commands have taken effect, and only their replies are delayed.
         let has_succeeded = |reason: &BlockReason| match reason {
             BlockReason::LazyFree => true,
@@ -148,19 +149,15 @@ impl Server {
             self.unblock_with_reply(id, has_succeeded, |_, client, _| client.reply.ok());
         }
         let id = HandoverId(self.keyspace.rng.next_u64());
-        self.with_sessions(|sessions| sessions.announce(id));
+        self.with_sessions(|sessions| sessions.announce(id))
     }
 
     /// Lets commands run again, after invalidating what the tracking clients have read from the old leader.
-    pub(super) fn end_session_pause(&mut self) {
-        let Some(pause) = self.cluster.service_mut().moves.pause.take() else { return };
+    pub(super) fn end_session_pause(&mut self, pause: &SessionPause) {
         for id in self.with_sessions(|sessions| sessions.close_broken_redirects(&pause.redirects)) {
             self.notifier().invalidate_moved_cache(id);
         }
         self.end_pause(PauseReason::MovingSessions);
-        if let Some(term) = pause.next_transfer.filter(|_| self.cluster.expect_node().is_primary()) {
-            self.pause_for_transfer(term);
-        }
     }
 
     /// Closes the REDIRECT target of a client that ends, if the cause may have spared that target: the
@@ -178,13 +175,18 @@ impl Server {
 
     /// Ends the pause once all relays have reported, or at its deadline, because a follower may have failed.
     pub(crate) fn check_session_pause(&mut self) {
-        let moves = &self.cluster.service().moves;
-        let Some((pause, node)) = moves.pause.as_ref().zip(self.cluster.node()) else { return };
-        if moves.is_pause_complete(node.shard.term())
-            || pause.is_overdue(self.time.now.mono(), node.raft_status.timing())
-            || self.lifecycle.is_shutdown_half_over(self.time.now.mono())
-        {
-            self.end_session_pause();
+        let Some((node, primary)) = self.cluster.node().zip(self.cluster.primary_term()) else { return };
+        let (term, now) = (primary.term(), self.time.now.mono());
+        let is_over = primary.session_pause.as_ref().is_some_and(|pause| {
+            pause.is_complete(&self.cluster.service().moves, term)
+                || pause.is_overdue(now, node.raft_status.timing())
+                || self.lifecycle.is_shutdown_half_over(now)
+        });
+        let primary = self.cluster.primary_term_mut().filter(|_| is_over);
+        let Some(pause) = primary.and_then(|primary| primary.session_pause.take()) else { return };
+        self.end_session_pause(&pause);
+        if let Some(term) = pause.next_transfer.filter(|_| self.cluster.expect_node().is_primary()) {
+            self.pause_for_transfer(term);
         }
     }
 }
@@ -193,7 +195,7 @@ impl Sessions<'_> {
     // ---- the old leader ----
 
     /// Appends the records that the next leader needs before the sessions arrive.
-    fn announce(&mut self, id: HandoverId) {
+    fn announce(&mut self, id: HandoverId) -> Announcement {
         let receivers = self.push_receivers();
         self.move_scripts(id);
         let my_id = self.cluster.expect_node().my_id().clone();
@@ -206,7 +208,7 @@ impl Sessions<'_> {
             PrivateRecord::Handover(announcement.clone())
                 .encode(|args| self.repl_stream.append_control_command(args));
         }
-        self.cluster.service_mut().moves.outgoing = Some(announcement);
+        announcement
     }
 
     /// Returns the clients within [`moved_bytes_max`]. A few large sessions must not take the room of many
@@ -241,8 +243,8 @@ impl Sessions<'_> {
 
     /// Removes the sessions that can move, if they are due. The others stay until this node steps down.
     pub(crate) fn take_departures(&mut self) -> Vec<OutgoingSession> {
-        let is_due = self.cluster.are_departures_due();
-        let Some(announcement) = self.cluster.service_mut().moves.outgoing.take_if(|_| is_due) else {
+        let Some(announcement) = self.cluster.primary_term_mut().and_then(PrimaryTerm::take_due_departures)
+        else {
             return Vec::new();
         };
         // The names must leave most of the room to the sessions.
@@ -307,11 +309,10 @@ impl Sessions<'_> {
     /// but this node's relay still has all sessions.
     pub(super) fn cancel_handover(&mut self) {
         let my_id = self.cluster.expect_node().my_id().clone();
-        let moves = &mut self.cluster.service_mut().moves;
-        if let Some(announcement) = &mut moves.announced {
+        if let Some(announcement) = &mut self.cluster.service_mut().moves.announced {
             announcement.relays = [my_id].into();
         }
-        if let Some(pause) = &mut moves.pause {
+        if let Some(pause) = self.cluster.session_pause_mut() {
             pause.next_transfer = None;
         }
     }
@@ -331,9 +332,8 @@ impl Sessions<'_> {
 
     /// Pauses all commands if the previous leader has announced sessions that must not miss a push.
     pub(super) fn begin_session_pause(&mut self) {
-        let moves = &mut self.cluster.service_mut().moves;
-        let Some(announcement) = moves.announced.take() else { return };
-        moves.pause = Some(SessionPause {
+        let Some(announcement) = self.cluster.service_mut().moves.announced.take() else { return };
+        self.cluster.expect_primary_term().session_pause = Some(SessionPause {
             announcement,
             started_at: self.now,
             progress_at: self.now,
@@ -375,7 +375,7 @@ impl Sessions<'_> {
 
     /// Extends the pause for a session that has arrived. Returns false if the session has missed its pause.
     fn record_arrival(&mut self, awaited_in: Option<HandoverId>) -> bool {
-        let Some(pause) = &mut self.cluster.service_mut().moves.pause else { return awaited_in.is_none() };
+        let Some(pause) = self.cluster.session_pause_mut() else { return awaited_in.is_none() };
         pause.progress_at = self.now;
         awaited_in.is_none_or(|id| id == pause.announcement.id)
     }
@@ -410,7 +410,7 @@ impl Sessions<'_> {
         if client.flags.is_import_source && !self.config.import_mode {
             return Err(CloseReason::State);
         }
-        if let Some(pause) = &mut self.cluster.service_mut().moves.pause {
+        if let Some(pause) = self.cluster.session_pause_mut() {
             let redirect = |id| Redirect { target: client.id, tracker: ClientId::new(id) };
             pause.redirects.extend(session.trackers.into_iter().map(redirect));
         }

@@ -317,11 +317,11 @@ impl Server {
                     AckWaitKind::WaitAof => AckRequest::Fsync,
                 });
             }
-            if wait.kind == AckWaitKind::WaitAof {
-                self.if_node(|node, _| node.request_wal_fsync());
-            }
-            if let Some(cluster) = self.cluster.node_mut().filter(|_| wait.replicas > 0) {
-                cluster.shard.record_replica_wait();
+            if let Some(primary) = self.cluster.primary_term_mut() {
+                primary.has_new_replica_wait |= wait.replicas > 0;
+                if wait.kind == AckWaitKind::WaitAof {
+                    primary.wal_fsyncs.request_barrier();
+                }
             }
             self.blocked.block(client, BlockReason::Acks(wait, args.to_owned()));
         }

@@ -55,7 +55,7 @@ impl Server {
                     })
             }
             WaitCause::Routing => {
-                node.is_some_and(|node| !node.serves_clients(&self.config) || node.routing.is_in_cutover())
+                node.is_some_and(|node| !node.serves_clients(&self.config) || node.is_in_cutover())
             }
             WaitCause::ReadIndex => {
                 self.cluster.service().reader.rounds.is_running() || self.read_rounds_due() == Due::Now

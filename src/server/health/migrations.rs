@@ -24,7 +24,9 @@ pub(super) struct MigrationWatch {
 impl MigrationWatch {
     pub(super) fn check(&mut self, node: &ClusterState, now: MonoMs) -> impl Iterator<Item = Warning> {
         let open_slot = self.check_open_slots(node.topology(), now);
-        open_slot.into_iter().chain(self.check_export(node.slot_migrations.export_position(), now))
+        open_slot
+            .into_iter()
+            .chain(self.check_export(node.migrations().and_then(|running| running.export_position()), now))
     }
 
     fn check_open_slots(&mut self, topology: &Topology, now: MonoMs) -> Option<Warning> {

@@ -126,10 +126,10 @@ impl Server {
     pub(super) fn flush_propagated(&mut self) {
         if self.cluster.is_enabled() {
             self.submit_executed_writes();
-            let has_keys = self.cluster.expect_node().slot_migrations.has_work();
+            let has_keys = self.cluster.migrations().is_some_and(|running| running.has_work());
             let deadline_ns = if has_keys { self.proportional_deadline_ns() } else { 0 };
             self.if_node(|node, ctx| node.advance_slot_export(ctx, deadline_ns));
-            if self.cluster.expect_node().slot_migrations.take_resumable_writers() {
+            if self.cluster.expect_node().take_resumable_writers() {
                 self.waits().resume_postponed_clients();
             }
         }

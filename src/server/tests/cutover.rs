@@ -20,11 +20,15 @@ fn primary() -> (TestServer, ClientIndex) {
 }
 
 fn pause(server: &mut Server) {
-    server.cluster.expect_node().routing.pause_slots(&mut server.keyspace, &[SlotRange::new(0, SLOTS - 1)]);
+    server
+        .cluster
+        .expect_node()
+        .expect_migrations()
+        .pause_slots(&mut server.keyspace, &[SlotRange::new(0, SLOTS - 1)]);
 }
 
 fn unpause(server: &mut Server) {
-    server.cluster.expect_node().routing.unpause_slots(&mut server.keyspace);
+    server.cluster.expect_node().expect_migrations().pause_slots(&mut server.keyspace, &[]);
 }
 
 fn run_iteration_after(server: &mut TestServer, ms: u64) {

@@ -238,7 +238,7 @@ fn start_time_does_not_drift_with_the_clock() {
 #[test]
 fn former_leader_without_a_successor_reports_its_link_as_down() {
     let server = &mut node();
-    server.cluster.expect_node().shard.step_down();
+    server.force_replica();
     server.cluster.expect_node().raft_status.is_stale.store(true, Ordering::Relaxed);
     server.lifecycle.set_replica(true);
     server.refresh_derived_state();

@@ -65,7 +65,7 @@ fn node_with(clock: Clock) -> TestServer {
     topology.slot_owners.fill(cluster.shard_id());
     cluster.set_topology(Arc::new(topology));
     cluster.on_topology_caught_up();
-    cluster.shard.become_primary(Term(1));
+    server.force_primary();
     server
 }
 
@@ -130,7 +130,7 @@ fn flushall_is_postponed_during_cutover_even_in_transaction() {
     server
         .cluster
         .expect_node()
-        .routing
+        .expect_migrations()
         .pause_slots(&mut server.keyspace, &[SlotRange::new(paused_slot, paused_slot)]);
     assert!(matches!(
         route_line(&mut server, &client(), "FLUSHALL"),
@@ -142,7 +142,7 @@ fn flushall_is_postponed_during_cutover_even_in_transaction() {
         Err(Rejection::Wait(WaitCause::Routing))
     ));
     assert!(exec(&mut server, &["SET key value", "GET key"]).is_ok());
-    server.cluster.expect_node().routing.unpause_slots(&mut server.keyspace);
+    server.cluster.expect_node().expect_migrations().pause_slots(&mut server.keyspace, &[]);
     assert!(exec(&mut server, &["SET key value", "FLUSHALL"]).is_ok());
 }
 
@@ -261,8 +261,8 @@ fn replica_without_primary_does_not_report_sync_in_progress() {
         topology.apply(topology.version + 1, &change).unwrap();
     }
     cluster.set_topology(Arc::new(topology));
-    cluster.shard.step_down();
     let raft_status = Arc::clone(&cluster.raft_status);
+    server.force_replica();
     raft_status.is_voter.store(true, Ordering::Relaxed);
     for (is_stale, caught_up, role, status, syncs) in [
         (false, true, "connected", "up", 0),

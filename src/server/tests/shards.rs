@@ -12,7 +12,6 @@ use aikv_cluster::ids::{MemberId, NodeId, SlotRange};
 use aikv_cluster::message::ClusterMessage;
 use aikv_cluster::multi_raft::ClusterRequest;
 use aikv_cluster::topology::{ClientAddress, JoiningNode, Topology, TopologyChange};
-use aikv_db::propagation::SinkKind;
 use aikv_sys::alloc;
 use aikv_sys::util::hash_slot::SLOTS;
 use std::collections::BTreeMap;
@@ -138,8 +137,7 @@ fn order_of_passwords_and_renamed_commands_is_not_compared() {
 #[test]
 fn submitting_parallel_writes_copies_one_entry_at_a_time() {
     let mut server = node();
-    let (sink, offset) = (server.add_sink(SinkKind::RaftGroup), server.repl_stream.end_offset());
-    server.cluster.expect_node().shard.begin_term(sink, offset);
+    let sink = server.cluster.expect_primary_term().sink();
     for _ in 0..24 {
         server.repl_stream.append_control_command(&[b"PING", &vec![0; 1_000_000]]);
     }

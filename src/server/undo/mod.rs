@@ -203,9 +203,10 @@ impl Server {
             let record = PrivateRecord::Undone { digest: digest.0, at: self.time.now.unix() };
             record.encode(|args| self.repl_stream.append_control_command(args));
         }
-        let node = self.cluster.expect_node();
-        node.shard.mark_partial_unit();
-        node.drop_held_messages();
+        self.cluster.expect_node().shard.mark_partial_unit();
+        if let Some(primary) = self.cluster.primary_term_mut() {
+            primary.held_messages.clear();
+        }
         self.step_down(None);
         self.cluster.expect_node().send_apply_result(ApplyResult::Diverged(term));
         self.undo.phase = Phase::Idle;

@@ -132,7 +132,7 @@ impl Server {
             }
         }
         let chunk_bytes = alloc::used_memory().saturating_sub(used_before);
-        self.cluster.expect_node().slot_migrations.reserve_import_headroom(chunk_bytes);
+        self.cluster.expect_node().expect_migrations().reserve_import_headroom(chunk_bytes);
         if import.client.close.is_some() || errors != self.stats.counters.unexpected_error_replies {
             // Keys may be missing here, and a cutover would make the source delete its copies of them.
             return Err("an imported command has failed; see the server log".to_owned());

@@ -8,7 +8,7 @@ use crate::scripting::functions::RestorePolicy;
 use crate::server::Server;
 use crate::testing::TestServer;
 use aikv_clients::client::{ClientRole, Clients};
-use aikv_cluster::ids::{MigrationId, ShardId, SlotRange, Term};
+use aikv_cluster::ids::{MigrationId, ShardId, SlotRange};
 use aikv_cluster::message::ClusterMessage;
 use aikv_cluster::multi_raft::ClusterRequest;
 use aikv_cluster::node_file::NodeIdentity;
@@ -21,7 +21,7 @@ use aikv_cluster::topology::slot_migration::{
 use aikv_config::{Config, WriteAcks};
 use aikv_db::keyspace::HashedKey;
 use aikv_db::keyspace::change_log::Subscribers;
-use aikv_db::propagation::{ReplOffset, SinkAck, SinkKind};
+use aikv_db::propagation::SinkAck;
 use aikv_db::resp::{QueryBuffer, push_request};
 use aikv_sys::alloc::limit;
 use aikv_sys::clock::{MonoMs, UnixMs};
@@ -45,11 +45,12 @@ fn node(config: Config) -> Server {
         rules,
         seed: 7,
     });
+    server.force_primary();
     server
 }
 
 fn export_of(server: &mut Server) -> &mut Option<Box<SlotExport>> {
-    server.cluster.expect_node().slot_migrations.export_mut()
+    server.cluster.expect_node().expect_migrations().export_mut()
 }
 
 fn requests(lines: &[&str]) -> Vec<u8> {
@@ -83,9 +84,11 @@ fn prepare_import(server: &mut Server) -> SlotMigration {
     let topology = cluster.topology_mut();
     topology.slot_owners.fill(Some(migration.source.shard_id));
     topology.migrations.push(migration.clone());
-    cluster.shard.become_primary(Term(1));
     cluster.take_outbox();
     server.lifecycle.set_replica(false);
+    server.refresh_derived_state();
+    // This write never commits, so no cutover is proposed.
+    server.repl_stream.append_control_command(&[b"PING"]);
     migration
 }
 
@@ -133,7 +136,7 @@ fn import_waits_for_begin_import_in_topology() {
         ),
         "{outbox:?}"
     );
-    assert!(server.cluster.expect_node().slot_migrations.import_mut().is_none());
+    assert!(server.cluster.expect_node().expect_migrations().import_mut().is_none());
     apply_begin_import(&mut server);
     assert!(has_acked(&mut server, ImportStatus::Received(bytes.len() as u64)));
     assert!(server.keyspace.peek(0, HashedKey::new(b"b")).is_some());
@@ -192,7 +195,7 @@ fn begin_import_is_proposed_again_after_cluster_merge() {
 #[test]
 fn cutover_is_proposed_only_after_keys_are_committed() {
     let mut server = node(Config { cluster_write_acks: WriteAcks::Local, ..Config::default() });
-    let sink = server.add_sink(SinkKind::RaftGroup);
+    let sink = server.cluster.expect_primary_term().sink();
     server.cluster.expect_node().start_slot_import(
         server.time.now.mono(),
         &MigrationChunk {
@@ -205,11 +208,10 @@ fn cutover_is_proposed_only_after_keys_are_committed() {
     );
     server.repl_stream.append_control_command(&[b"SET", b"key", b"value"]);
     let end = server.repl_stream.end_offset();
-    server.cluster.expect_node().shard.begin_term(sink, ReplOffset(0));
     server
         .cluster
         .expect_node()
-        .slot_migrations
+        .expect_migrations()
         .import_mut()
         .unwrap()
         .schedule_cutover(end, Cutover::default());
@@ -276,7 +278,7 @@ fn rejected_key_cancels_migration() {
             ),
             "{payload}"
         );
-        assert_eq!(server.cluster.expect_node().slot_migrations.import_mut().is_none(), is_rejected);
+        assert_eq!(server.cluster.expect_node().expect_migrations().import_mut().is_none(), is_rejected);
     }
     // The source does not resend the stream and cancels the migration.
     let export = SlotExport::new(&migration, 2, MonoMs::default());
@@ -360,6 +362,8 @@ fn destination_of_a_rule_is_resent_if_its_unsent_source_is_written_and_deleted()
         ];
         execute(&mut server, &requests(&setup));
         let migration = prepare_import(&mut server);
+        // The target has no primary, so no cutover starts.
+        server.cluster.expect_node().topology_mut().migrations[0].target.shard_id = migration.source.shard_id;
         *export_of(&mut server) = Some(Box::new(SlotExport::new(&migration, 1, MonoMs::default())));
         server.with_node(|node, ctx| node.advance_slot_export(ctx, 0));
         // This keyspace cannot list the keys of a slot, so the test positions the cursor itself.
@@ -402,7 +406,6 @@ impl Pair {
         let migration = all_slots_migration(cluster.shard_id().unwrap().get(), Pair::TARGET_SHARD);
         let slots = vec![SlotRange::new(0, 0)];
         cluster.topology_mut().migrations.push(SlotMigration { slots, ..migration });
-        cluster.shard.become_primary(Term(1));
         prepare_import(&mut target);
         apply_begin_import(&mut target);
         Pair { source, target }
@@ -430,7 +433,6 @@ impl Pair {
 #[test]
 fn target_without_slots_follows_the_libraries_of_the_source_and_replicates_them() {
     let mut pair = Pair::new();
-    pair.target.add_sink(SinkKind::RaftGroup);
     load_library(&mut pair.target, "a", "outdated");
     load_library(&mut pair.target, "own", "own");
     for name in ["a", "b", "c"] {

@@ -133,7 +133,7 @@ fn write_integers(reply: &mut Reply, fields: &[(&str, i64)]) {
 
 pub(super) fn get_migrations(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let all = shard_migrations(ctx)?;
-    let remaining = cluster_state(ctx)?.slot_migrations.export_progress();
+    let remaining = cluster_state(ctx)?.migrations().and_then(|running| running.export_progress());
     let reply = &mut ctx.client.reply;
     reply.array(all.len());
     for (migration, is_export) in &all {

@@ -40,7 +40,7 @@ pub(crate) fn reload(ctx: &mut ServerCtx<'_>) -> CmdResult {
         return Err(LOADING);
     }
     // Routing postpones other flushes during a cutover, but DEBUG is not flagged as a write.
-    if ctx.server.cluster.node().is_some_and(|node| node.routing.is_in_cutover()) {
+    if ctx.server.cluster.node().is_some_and(|node| node.is_in_cutover()) {
         return Err(IN_CUTOVER);
     }
     ctx.propagate = Propagate::Never;
