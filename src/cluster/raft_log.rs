@@ -3,6 +3,7 @@
 use super::Cluster;
 use super::ClusterCtx;
 use super::state::ClusterState;
+use super::state::data_state::DataUse;
 use aikv_clients::client::{Client, HeldReply};
 use aikv_cluster::ids::LogIndex;
 use aikv_cluster::multi_raft::ClusterRequest;
@@ -178,7 +179,8 @@ impl ClusterState {
     /// Returns false on a replica whose data may be outdated or uncommitted. A primary holds its output
     /// instead.
     pub(crate) fn can_serve_sync(&self) -> bool {
-        self.is_primary() || (self.has_applied_log() && !self.is_stale() && self.shard.has_committed_state())
+        self.is_primary()
+            || (self.has_applied_log() && !self.is_stale() && self.shard.data().allows(DataUse::ReplicaRead))
     }
 
     /// Publishes the size of the latest snapshot, from which the Raft thread derives the snapshot interval.

@@ -7,6 +7,7 @@ use super::route_error::{Redirect, RouteError};
 use super::service::reader::{ReadRounds, check_reader_command};
 use super::service::{log_node_port_write, require_node_port};
 use super::state::ClusterState;
+use super::state::data_state::DataUse;
 use crate::lifecycle::Lifecycle;
 use crate::rejection::{Rejection, queued_commands, reveals_data};
 use crate::scripting::Scripts;
@@ -279,8 +280,10 @@ impl Router<'_> {
             ));
         }
         self.route_keyless_write(request)?;
-        let is_unresolved = self.node.shard.has_unresolved_writes();
-        if is_unresolved && slot.is_none() && reveals_data(request.command) {
+        if !self.node.shard.data().allows(DataUse::LocalRead)
+            && slot.is_none()
+            && reveals_data(request.command)
+        {
             return Err(reject(RouteError::ClusterDown));
         }
         slot.map_or(Ok(()), |slot| self.route_slot(request, slot, request.access()))
@@ -507,7 +510,7 @@ impl Router<'_> {
     fn route_on_replica(&self, client: &Client, slot: u16, access: SlotAccess) -> Result<(), RouteError<'_>> {
         let is_replica_read = matches!(access, SlotAccess::Read)
             && client.flags.readonly
-            && self.node.shard.has_committed_state();
+            && self.node.shard.data().allows(DataUse::ReplicaRead);
         let is_stale = self.node.is_stale();
         if is_replica_read && is_stale && !self.config.cluster_allow_reads_when_down {
             return Err(RouteError::ClusterDown);

@@ -5,6 +5,7 @@
 //! "The reader port" in `docs/design/high-availability.md`.
 
 use crate::cluster::state::ClusterState;
+use crate::cluster::state::data_state::DataUse;
 use crate::lifecycle::Lifecycle;
 use aikv_clients::client::{Client, Clients};
 use aikv_cluster::byte_string::ByteString;
@@ -180,7 +181,7 @@ impl ReadRounds {
 impl ClusterState {
     /// Returns true if the data of this follower is that of a committed index from the round's index on.
     pub(crate) fn can_read_at(&self, result: ReadIndex, lifecycle: &Lifecycle) -> bool {
-        self.shard.has_committed_state()
+        self.shard.data().allows(DataUse::ReplicaRead)
             && self.shard.applied_index() >= Some(result.index)
             && !lifecycle.is_loading()
     }

@@ -1,6 +1,7 @@
 //! The main thread's view of the cluster: the topology, this node's role in its shard, pending apply tasks
 //! and proposals, and the queue of requests for the Raft thread.
 
+pub(crate) mod data_state;
 mod history;
 mod leader_change;
 pub(crate) mod messages;

@@ -1,5 +1,6 @@
 //! This node's role in its shard, and its progress in the shard's Raft log.
 
+use super::data_state::{DataState, DataUse};
 use super::primary_term::{EndedTerm, PrimaryTerm};
 use aikv_cluster::ids::{LogIndex, MemberId, Term};
 use aikv_cluster::raft_group::{ApplyTask, SnapshotSource};
@@ -23,10 +24,7 @@ enum ShardRole {
 pub struct ShardState {
     member_id: MemberId,
     role: ShardRole,
-    has_uncommitted_writes: bool,
-    /// The primary stepped down before its last writes were committed, and it is still unknown whether they
-    /// will commit.
-    has_unresolved_writes: bool,
+    data: DataState,
     leaderless_since: Option<MonoMs>,
     /// Apply tasks from the Raft thread. Tasks queue up while data is loading or a busy script is suspended.
     apply_queue: VecDeque<ApplyTask>,
@@ -36,10 +34,6 @@ pub struct ShardState {
     applied_index: Option<LogIndex>,
     /// The commit index at the last load of a snapshot, which can be older than the data that it replaced.
     replay_end: Option<LogIndex>,
-    /// The entry that could not be applied. The keyspace may contain a part of it.
-    halted_index: Option<LogIndex>,
-    /// The keyspace contains a part of a transaction or script that is being undone.
-    has_partial_unit: bool,
 }
 
 impl ShardState {
@@ -48,15 +42,12 @@ impl ShardState {
         ShardState {
             member_id,
             role: ShardRole::Replica,
-            has_uncommitted_writes: false,
-            has_unresolved_writes: false,
+            data: DataState::Committed,
             leaderless_since: None,
             apply_queue: VecDeque::new(),
             is_snapshot_missing: false,
             applied_index: None,
             replay_end: None,
-            halted_index: None,
-            has_partial_unit: false,
         }
     }
 
@@ -130,8 +121,7 @@ impl ShardState {
         self.role = ShardRole::Primary(Box::new(PrimaryTerm::new(term, sink, offset)));
         self.applied_index = None;
         self.leaderless_since = None;
-        self.has_uncommitted_writes = false;
-        self.has_unresolved_writes = false;
+        self.data = DataState::Committed;
     }
 
     /// Stops serving while leadership is transferred.
@@ -152,32 +142,42 @@ impl ShardState {
         self.leaderless_since = None;
         let ShardRole::Primary(primary) = std::mem::take(&mut self.role) else { return None };
         let is_committed = !primary.has_uncommitted_writes(repl_stream);
-        self.has_unresolved_writes = acks == WriteAcks::Quorum && !is_committed;
-        // A primary that has handed over may serve replica reads before it has applied an entry.
-        self.has_uncommitted_writes = !(is_committed && primary.is_pause_reported());
-        Some(primary.end(self.has_unresolved_writes))
+        let has_unresolved_writes = acks == WriteAcks::Quorum && !is_committed;
+        self.data = match self.data {
+            DataState::PartialUnit => DataState::PartialUnit,
+            _ if has_unresolved_writes => DataState::Unresolved,
+            // A primary that has handed over may serve replica reads before it has applied an entry.
+            _ if is_committed && primary.is_pause_reported() => DataState::Committed,
+            _ => DataState::AwaitingLog,
+        };
+        Some(primary.end(has_unresolved_writes))
     }
 
     // ---- the state of the data ----
 
-    /// Returns true if the keyspace equals a prefix of the committed log, as replica reads require. A former
-    /// primary may hold writes that its shard never committed, and a halted node a part of an entry.
     #[inline]
-    pub(crate) fn has_committed_state(&self) -> bool {
-        !self.has_uncommitted_writes && !self.is_halted()
+    pub(crate) fn data(&self) -> DataState {
+        self.data
     }
 
-    /// Returns true if this node stepped down before its last writes were committed, and those writes may
-    /// still be undone. Commands such as KEYS and FUNCTION LIST are then rejected, because they name no key
-    /// and so cannot be redirected.
-    pub(crate) fn has_unresolved_writes(&self) -> bool {
-        self.has_unresolved_writes
+    /// Returns true if the keyspace is unusable until a snapshot has replaced it.
+    #[inline]
+    pub(crate) fn is_halted(&self) -> bool {
+        !self.data.allows(DataUse::Upkeep)
     }
 
-    /// Returns true if the keyspace may hold writes that never commit, or a part of an entry. Unlike
-    /// [`ShardState::has_committed_state`], this is not affected by a planned leader change.
-    pub(crate) fn may_have_wrong_data(&self) -> bool {
-        self.has_unresolved_writes || self.is_halted()
+    /// Returns the committed entry that this node could not apply.
+    pub fn halted_index(&self) -> Option<LogIndex> {
+        if let DataState::Halted(index) = self.data { Some(index) } else { None }
+    }
+
+    pub(crate) fn halt(&mut self, index: LogIndex) {
+        self.data = DataState::Halted(index);
+    }
+
+    /// Halts this node, because its keyspace has writes that will never reach the log.
+    pub(crate) fn mark_partial_unit(&mut self) {
+        self.data = DataState::PartialUnit;
     }
 
     // ---- elections ----
@@ -229,14 +229,12 @@ impl ShardState {
         assert!(!self.is_halted(), "no entry is applied onto partly changed data");
         assert!(self.term().is_none(), "a primary applies no entries");
         self.applied_index = Some(index);
-        self.has_uncommitted_writes = false;
-        self.has_unresolved_writes = false;
+        self.data = DataState::Committed;
     }
 
     /// Records that the snapshot at `index` replaces the keyspace, which is the only end of a halt.
     pub(crate) fn record_snapshot_load(&mut self, index: LogIndex, commit_index: LogIndex) {
-        self.halted_index = None;
-        self.has_partial_unit = false;
+        self.data = DataState::Committed;
         self.replay_end = Some(commit_index);
         self.record_applied(index);
     }
@@ -244,30 +242,6 @@ impl ShardState {
     /// Returns true while the node may be passing through states that it has had before.
     pub(crate) fn is_replaying(&self) -> bool {
         self.applied_index.zip(self.replay_end).is_some_and(|(applied, end)| applied < end)
-    }
-
-    pub(crate) fn halt(&mut self, index: LogIndex) {
-        self.halted_index = Some(index);
-    }
-
-    /// Returns the committed entry that this node could not apply.
-    pub fn halted_index(&self) -> Option<LogIndex> {
-        self.halted_index
-    }
-
-    /// Halts this node, because its keyspace has writes that will never reach the log.
-    pub(crate) fn mark_partial_unit(&mut self) {
-        self.has_partial_unit = true;
-    }
-
-    pub(crate) fn has_partial_unit(&self) -> bool {
-        self.has_partial_unit
-    }
-
-    /// Returns true if the keyspace is unusable until a snapshot has replaced it.
-    #[inline]
-    pub(crate) fn is_halted(&self) -> bool {
-        self.halted_index.is_some() || self.has_partial_unit
     }
 
     /// Returns the index of the last applied entry, or `None` if this node has executed writes since then.

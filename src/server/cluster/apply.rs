@@ -6,6 +6,7 @@ use crate::cluster::options::OptionValues;
 use crate::cluster::private_record::PrivateRecord;
 use crate::cluster::session_move::CloseReason;
 use crate::cluster::state::ClusterState;
+use crate::cluster::state::data_state::DataState;
 use crate::cluster::state::messages::Continuity;
 use crate::cluster::state::primary_term::EndedTerm;
 use crate::lifecycle::{LoadSource, Pause, PauseReason};
@@ -282,7 +283,7 @@ impl Server {
         // The writes in the snapshot cause no keyspace events.
         self.close_reader_subscribers();
         self.empty_for_full_resync();
-        if self.cluster.expect_node().shard.has_partial_unit() {
+        if self.cluster.expect_node().shard.data() == DataState::PartialUnit {
             self.wait_for_freed_dataset();
         }
         self.cluster.service_mut().moves.forget_announcements();

@@ -8,6 +8,7 @@ use super::reader_port::{CANNOT_READ, check_read_index};
 use super::unknown_users::check_users_are_known;
 use crate::cluster::fan_out::check_cluster_scope;
 use crate::cluster::service::reader::check_reader_command;
+use crate::cluster::state::data_state::DataUse;
 use crate::lifecycle::{Accessor, STARTUP_WAIT_INPUT_BYTES};
 use crate::rejection::{Rejection, queued_commands};
 use crate::server::Server;
@@ -225,7 +226,8 @@ impl Server {
     ) -> Result<(), Rejection> {
         // A reader stays blocked when its node steps down, and must not see writes that may be undone.
         if client.conn.is_reader()
-            && (self.is_loading() || self.cluster.node().is_none_or(|node| node.shard.may_have_wrong_data()))
+            && (self.is_loading()
+                || self.cluster.node().is_none_or(|node| !node.shard.data().allows(DataUse::LocalRead)))
         {
             return Err(Rejection::Error(CANNOT_READ));
         }
