@@ -17,6 +17,7 @@
 //! - `replica_migration`: `replica_migration_cron` moves this node to a shard that needs a replica.
 //! - `service`: the service port of `cluster-mode ha`.
 //! - `session_move`: the state of that port during a planned leader change.
+//! - `handover`: what a primary passes to its successor.
 //! - `shard_replicas`: reports the shard's members for INFO, ROLE and WAIT.
 //! - `health`: `cluster_state`, readiness and the Raft statistics.
 //! - `data_files`: checks at startup for data files from the other mode (standalone or cluster).
@@ -33,6 +34,7 @@ pub(crate) mod data_files;
 pub(crate) mod drift;
 pub(crate) mod fan_out;
 pub(crate) mod formation;
+pub(crate) mod handover;
 mod health;
 pub(crate) mod meet;
 pub(crate) mod options;
@@ -69,6 +71,7 @@ use aikv_db::stats::Stats;
 use aikv_sys::clock::CachedClock;
 use fan_out::FanOutState;
 use formation::Formation;
+use handover::Handover;
 use meet::Meets;
 use options::ClusterOptions;
 use service::ServiceState;
@@ -76,6 +79,7 @@ use session_move::SessionPause;
 use slot_migration::state::RunningMigrations;
 use state::ClusterState;
 use state::primary_term::PrimaryTerm;
+use state::shard::RoleKey;
 
 /// The cluster subsystem: the node, and the state that exists before the node or outlives `CLUSTER RESET`.
 #[derive(Default)]
@@ -86,6 +90,7 @@ pub struct Cluster {
     /// were a standalone server.
     service: ServiceState,
     options: ClusterOptions,
+    handover: Handover,
     /// The `CLUSTER MEET` handshakes in progress.
     meets: Meets,
     /// The state of creating or joining a cluster through `cluster-seeds`.
@@ -114,6 +119,11 @@ pub(crate) struct ClusterCtx<'a> {
 }
 
 impl Cluster {
+    /// Returns the state of a standalone server, and the one key to the roles of the nodes that it becomes.
+    pub(crate) fn with_role_key() -> (Cluster, RoleKey) {
+        (Cluster::default(), RoleKey::new())
+    }
+
     /// Returns true if this server is a cluster node.
     #[inline]
     pub(crate) fn is_enabled(&self) -> bool {
@@ -152,6 +162,10 @@ impl Cluster {
 
     pub(crate) fn options_mut(&mut self) -> &mut ClusterOptions {
         &mut self.options
+    }
+
+    pub(crate) fn handover_mut(&mut self) -> &mut Handover {
+        &mut self.handover
     }
 
     pub(crate) fn service(&self) -> &ServiceState {

@@ -3,12 +3,13 @@
 //! A Redis replica treats an unknown command as a divergence, and libraries that follow the stream, such as
 //! redis-replicator, stop at any `REPLCONF` other than `GETACK`. A record is therefore
 //! `REPLCONF GETACK aikv-<kind> ...`. Redis ignores the further arguments, provided that they come in pairs.
+//! `server::cluster::private_records` applies the records.
 
 use super::options::OptionValues;
 use super::session_move::{Announcement, HandoverId, MovedScripts};
 use aikv_clients::acl::CommandCounts;
 use aikv_cluster::ids::NodeId;
-use aikv_db::propagation::ReplOffset;
+use aikv_db::propagation::{ReplOffset, ReplStream};
 use aikv_db::resp::Args;
 use aikv_persistence::manager::last_backup::LastBackup;
 use aikv_sys::clock::UnixMs;
@@ -76,6 +77,11 @@ impl<'a> PrivateRecord<'a> {
     /// Passes the record's arguments to `write`. A callback avoids a copy of the scripts, which can be large.
     pub(crate) fn encode<T>(&self, write: impl FnOnce(&[&[u8]]) -> T) -> T {
         self.encode_as(GETACK, write)
+    }
+
+    /// Appends the record to the stream, outside any execution unit.
+    pub(crate) fn append_to(&self, repl_stream: &mut ReplStream) {
+        self.encode(|args| repl_stream.append_control_command(args));
     }
 
     /// Encodes the record as a `REPLCONF ACK`, which is its form outside the replication stream: from a

@@ -63,10 +63,6 @@ pub(crate) struct SessionMoves {
     /// The last term for which each relay has reported that it has no awaited session left to move. A
     /// report can arrive before this node serves.
     pub reports: BTreeMap<NodeId, Term>,
-    /// The announcement with which the log ends, if there is one.
-    pub announced: Option<Announcement>,
-    /// Whether the log ends with a handover in import mode. Unlike the rest, this also applies to shards.
-    pub is_import_announced: bool,
     /// The number of sessions that this node has continued.
     pub resumed: u64,
     /// The last handovers whose scripts this node has, oldest first.
@@ -74,12 +70,6 @@ pub(crate) struct SessionMoves {
 }
 
 impl SessionMoves {
-    /// Must be called when the log no longer ends with a handover.
-    pub(crate) fn forget_announcements(&mut self) {
-        self.announced = None;
-        self.is_import_announced = false;
-    }
-
     pub(crate) fn record_scripts_of(&mut self, id: HandoverId) {
         if self.scripts_of.len() == REMEMBERED_HANDOVERS {
             self.scripts_of.pop_front();

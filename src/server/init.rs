@@ -1,6 +1,7 @@
 //! Construction and initialization of a [`Server`].
 
 use super::Server;
+use super::cluster::role::RoleOwner;
 use super::commands::registry;
 use super::cron::CronState;
 use super::exec::state::ExecutionUnit;
@@ -43,6 +44,7 @@ impl Server {
         let stats = Stats::new(table.commands().len());
         let scripting = ScriptState::new(config.lua_memory_limit as usize, seed);
         let budget = Budget::new(request_limits(&config));
+        let (cluster, role_key) = Cluster::with_role_key();
         let mut server = Server {
             has_renamed_commands: config.renamed_commands.iter().any(|(_, new)| !new.is_empty()),
             config,
@@ -71,7 +73,8 @@ impl Server {
             time: CachedClock::new(clock),
             persistence: Persistence::default(),
             replication: Replication::default(),
-            cluster: Cluster::default(),
+            cluster,
+            role: RoleOwner::new(role_key),
             load: None,
             env: Environment::default(),
             active_checks: AdmissionFlags::empty(),

@@ -142,6 +142,7 @@ pub struct Server {
     pub replication: Replication,
     /// Cluster mode.
     pub cluster: Cluster,
+    role: cluster::role::RoleOwner,
     /// The dataset load in progress. Temporarily taken out while one of its steps runs.
     pub load: Option<LoadJob>,
     /// Process information and the interface to the network layer.

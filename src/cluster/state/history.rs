@@ -36,8 +36,7 @@ impl ClusterState {
             self.history.marked_changes = changes;
             self.history.mark_due = now.mono().plus_ms(MARK_INTERVAL_MS);
             // The cached time can be older than the writes of this iteration.
-            PrivateRecord::Time(UnixMs::from_ms(ctx.time.clock.wall_ms()))
-                .encode(|args| ctx.repl_stream.append_control_command(args));
+            PrivateRecord::Time(UnixMs::from_ms(ctx.time.clock.wall_ms())).append_to(ctx.repl_stream);
         }
     }
 }

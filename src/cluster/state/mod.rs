@@ -9,7 +9,7 @@ pub(crate) mod primary_term;
 pub(crate) mod proposals;
 mod replica_migration;
 mod routing_cache;
-mod shard;
+pub(crate) mod shard;
 mod slot_trim;
 mod snapshot;
 pub(crate) mod transactions;
@@ -19,7 +19,7 @@ use crate::cluster::fan_out::definitions::DefinitionState;
 use crate::cluster::fan_out::settings::SettingsState;
 use crate::cluster::reset::LeaveState;
 use crate::cluster::slot_migration::state::SlotMigrationState;
-use aikv_cluster::ids::{MemberId, NodeId, ShardId, Term};
+use aikv_cluster::ids::{MemberId, NodeId, ShardId};
 use aikv_cluster::multi_raft::{ClusterRequest, SharedRaftStatus};
 use aikv_cluster::node_file::NodeIdentity;
 use aikv_cluster::topology::{ClientAddress, NodeAddress, Topology, TopologyChange};
@@ -375,38 +375,6 @@ impl ClusterState {
     #[inline]
     pub(crate) fn is_primary(&self) -> bool {
         self.shard.is_primary()
-    }
-
-    /// Proposes recording this node as the shard's primary for `term`. Returns false, without proposing, if
-    /// this node is already primary in that term.
-    ///
-    /// A new leader must wait for this proposal before it serves clients, for two reasons. First, the
-    /// leader's copy of the topology may lack changes that the shard's committed entries depend on. Applying
-    /// the proposal brings that copy up to date. Second, once the proposal is applied, a previous primary can
-    /// no longer give slots away.
-    pub(crate) fn propose_promotion(&mut self, term: Term) -> bool {
-        let is_new = self.shard.term() != Some(term);
-        if is_new {
-            let change = match self.shard_id {
-                Some(shard_id) => {
-                    TopologyChange::SetPrimary { shard_id, member_id: self.shard.member_id(), term }
-                }
-                None => TopologyChange::Noop,
-            };
-            self.propose_for(Purpose::Promotion, change);
-            self.shard.begin_promotion(term);
-        }
-        is_new
-    }
-
-    /// Returns the term in which this node may now serve as primary. Proposes a failed promotion again.
-    pub(crate) fn on_promotion_result(&mut self, is_applied: bool) -> Option<Term> {
-        let term = self.shard.promotion_term()?;
-        if !is_applied {
-            self.propose_promotion(term);
-            return None;
-        }
-        Some(term)
     }
 
     /// Returns true if this replica's data is at most slightly older than the primary's.

@@ -20,6 +20,15 @@ enum ShardRole {
     Primary(Box<PrimaryTerm>),
 }
 
+/// The right to change a node's role. A server has one key, in a private field of `server::cluster::role`.
+pub(crate) struct RoleKey(());
+
+impl RoleKey {
+    pub(in crate::cluster) fn new() -> RoleKey {
+        RoleKey(())
+    }
+}
+
 /// The main thread's view of this node's membership in the data group, which is the shard's Raft group.
 pub struct ShardState {
     member_id: MemberId,
@@ -54,16 +63,6 @@ impl ShardState {
     /// Returns this node's Raft ID in its data group. The keyspace holds the data of the member with this ID.
     pub fn member_id(&self) -> MemberId {
         self.member_id
-    }
-
-    /// Switches to a new member ID after this node has moved to another shard. Drops the queued apply tasks,
-    /// because they belong to the old shard.
-    pub(crate) fn switch_member(&mut self, member_id: MemberId) {
-        assert_ne!(self.member_id, member_id, "the queued tasks belong to another member");
-        self.member_id = member_id;
-        self.applied_index = None;
-        self.replay_end = None;
-        self.apply_queue.clear();
     }
 
     // ---- role ----
@@ -109,13 +108,23 @@ impl ShardState {
 
     // ---- changes of role ----
 
-    pub(crate) fn begin_promotion(&mut self, term: Term) {
+    /// Switches to a new member ID after this node has moved to another shard. Drops the queued apply tasks,
+    /// because they belong to the old shard.
+    pub(crate) fn switch_member(&mut self, _: &RoleKey, member_id: MemberId) {
+        assert_ne!(self.member_id, member_id, "the queued tasks belong to another member");
+        self.member_id = member_id;
+        self.applied_index = None;
+        self.replay_end = None;
+        self.apply_queue.clear();
+    }
+
+    pub(crate) fn begin_promotion(&mut self, _: &RoleKey, term: Term) {
         assert!(self.term().is_none(), "a primary steps down before its next term");
         self.role = ShardRole::Promoting(term);
     }
 
     /// Starts serving as primary. Writes from `offset` on reach the Raft log through `sink`.
-    pub(crate) fn begin_term(&mut self, term: Term, sink: SinkId, offset: ReplOffset) {
+    pub(crate) fn begin_term(&mut self, _: &RoleKey, term: Term, sink: SinkId, offset: ReplOffset) {
         assert_eq!(self.promotion_term(), Some(term), "the topology has recorded this primary");
         assert!(!self.is_halted(), "a primary has applied every committed entry");
         self.role = ShardRole::Primary(Box::new(PrimaryTerm::new(term, sink, offset)));
@@ -125,20 +134,25 @@ impl ShardState {
     }
 
     /// Stops serving while leadership is transferred.
-    pub(crate) fn begin_transfer(&mut self, term: Term) {
+    pub(crate) fn begin_transfer(&mut self, _: &RoleKey, term: Term) {
         let primary = self.primary_term_mut().filter(|primary| primary.term() == term);
         primary.expect("only the primary of a term hands it over").begin_transfer();
     }
 
     /// Serves again after a failed leadership transfer.
-    pub(crate) fn cancel_transfer(&mut self) {
+    pub(crate) fn cancel_transfer(&mut self, _: &RoleKey) {
         self.primary_term_mut().expect("a transfer fails within its term").cancel_transfer();
         self.leaderless_since = None;
     }
 
     /// Becomes a replica. Returns `None` unless this node was primary.
     #[must_use]
-    pub(crate) fn end_term(&mut self, repl_stream: &ReplStream, acks: WriteAcks) -> Option<EndedTerm> {
+    pub(crate) fn end_term(
+        &mut self,
+        _: &RoleKey,
+        repl_stream: &ReplStream,
+        acks: WriteAcks,
+    ) -> Option<EndedTerm> {
         self.leaderless_since = None;
         let ShardRole::Primary(primary) = std::mem::take(&mut self.role) else { return None };
         let is_committed = !primary.has_uncommitted_writes(repl_stream);

@@ -1,26 +1,23 @@
 //! Connects the keyspace to the shard's Raft log. A primary submits the writes that it has executed, and a
-//! replica applies committed entries. Role changes and Raft snapshots are handled here too.
+//! replica applies committed entries. Raft snapshots are handled here too.
 
 use super::settings;
+use crate::cluster::handover::Handover;
 use crate::cluster::options::OptionValues;
-use crate::cluster::private_record::PrivateRecord;
-use crate::cluster::session_move::CloseReason;
 use crate::cluster::state::ClusterState;
 use crate::cluster::state::data_state::DataState;
-use crate::cluster::state::messages::Continuity;
-use crate::cluster::state::primary_term::EndedTerm;
-use crate::lifecycle::{LoadSource, Pause, PauseReason};
+use crate::lifecycle::LoadSource;
 use crate::server::Server;
 use crate::server::persistence::state::{LoadInput, LoadJob, LoadRequester};
 use crate::server::replication::primary::new_repl_id;
 use aikv_clients::acl::ReplicatedUsers;
 use aikv_clients::client::{Client, ClientRole, Clients};
-use aikv_cluster::ids::{LogIndex, Term};
+use aikv_cluster::ids::LogIndex;
 use aikv_cluster::multi_raft::ClusterRequest;
 use aikv_cluster::raft_group::{ApplyResult, ApplyTask, FsyncedOffsets, GroupSnapshot, Payload};
 use aikv_cluster::wal;
 use aikv_db::propagation::ReplStream;
-use aikv_db::propagation::{ReplOffset, SinkAck, SinkKind};
+use aikv_db::propagation::{ReplOffset, SinkAck};
 use aikv_db::resp::QueryBuffer;
 use aikv_persistence::manager::rdb::load::RdbLoad;
 use aikv_sys::clock::MonoMs;
@@ -49,13 +46,9 @@ impl Server {
                 ApplyTask::Apply { payloads, last_index } => self.apply_entries(&payloads, last_index),
                 ApplyTask::Committed(offset) => self.on_writes_committed(ReplOffset(offset)),
                 ApplyTask::ServeReads(result) => self.end_read_round(result),
-                ApplyTask::BecomePrimary(term) => {
-                    if !self.cluster.expect_node().propose_promotion(term) {
-                        self.become_shard_primary(term);
-                    }
-                }
+                ApplyTask::BecomePrimary(term) => self.on_elected(term),
                 ApplyTask::Pause(term) => self.pause_for_transfer(term),
-                ApplyTask::StepDown(term) => self.step_down(Some(term)),
+                ApplyTask::StepDown(term) => self.on_deposed(term),
                 ApplyTask::LoadSnapshot(snapshot) => self.load_raft_snapshot(&snapshot),
                 ApplyTask::SaveSnapshot(request_id) => {
                     self.cluster.expect_node().snapshots.request(request_id)
@@ -66,117 +59,6 @@ impl Server {
     }
 
     // ---- primary ----
-
-    pub(super) fn become_shard_primary(&mut self, term: Term) {
-        let is_new = self.cluster.expect_node().shard.term() != Some(term);
-        if is_new {
-            self.lifecycle.set_replica(false);
-            self.with_primary(|primary| primary.begin_term());
-            let sink = self.add_sink(SinkKind::RaftGroup);
-            self.cluster.expect_node().shard.begin_term(term, sink, self.repl_stream.end_offset());
-            self.with_node(ClusterState::update_quorum_durability);
-            self.with_primary(|primary| primary.log_repl_id());
-        } else {
-            self.cluster.expect_node().shard.cancel_transfer();
-        }
-        if is_new
-            && self.config.is_ha_mode()
-            && self.cluster.expect_node().begin_message_stream(term) == Continuity::Gap
-        {
-            self.close_reader_subscribers();
-        }
-        self.cluster.expect_node().send_message_position();
-        if is_new {
-            self.cluster.expect_node().find_slots_to_trim(&self.keyspace);
-            self.with_users(|users| users.update_stored_users());
-        } else {
-            // Replies that were held during the failed transfer wait for the next commit.
-            self.with_node(|node, ctx| node.append_lease_probe(ctx.repl_stream));
-            self.with_sessions(|sessions| sessions.cancel_handover());
-        }
-        self.continue_import();
-        self.with_sessions(|sessions| sessions.begin_session_pause());
-        self.check_session_pause();
-        self.refresh_derived_state();
-        self.end_pause(PauseReason::Failover);
-        self.waits().resume_postponed_clients();
-        self.cluster.expect_node().send_apply_result(ApplyResult::BecamePrimary(term));
-    }
-
-    /// Takes over `import-mode` from a handover, before a key can expire or be evicted. Without that mode, an
-    /// import that has stayed connected since an earlier term must not write.
-    fn continue_import(&mut self) {
-        if std::mem::take(&mut self.cluster.service_mut().moves.is_import_announced) {
-            let option = (&b"import-mode"[..], &b"yes"[..]);
-            settings::put_into_effect(self, &OptionValues::from_pairs([option].into_iter()));
-        }
-        if !self.config.import_mode {
-            let imports = self.clients.iter().filter(|client| client.flags.is_import_source);
-            for index in Vec::from_iter(imports.map(|client| client.index)) {
-                self.with_sessions(|sessions| sessions.close_after_released_replies(index));
-            }
-        }
-    }
-
-    /// Pauses for a leadership transfer. The subscribers of the previous transfer must have arrived first,
-    /// because they could not be announced to the next leader.
-    pub(super) fn pause_for_transfer(&mut self, term: Term) {
-        if let Some(pause) = self.cluster.session_pause_mut() {
-            pause.next_transfer = Some(term);
-            return;
-        }
-        self.cluster.expect_node().shard.begin_transfer(term);
-        // The Raft thread limits the transfer, and ends it with `StepDown` or `BecomePrimary`.
-        self.begin_pause(PauseReason::Failover, Pause { all: true, until: MonoMs::MAX });
-        let departures = self.config.is_ha_mode().then(|| {
-            self.cluster.expect_node().send_message_position();
-            self.announce_handover()
-        });
-        if self.config.import_mode {
-            PrivateRecord::ImportMode.encode(|args| self.repl_stream.append_control_command(args));
-            // This node may win the next term itself, and does not apply its own entries.
-            self.cluster.service_mut().moves.is_import_announced = true;
-        }
-        self.cluster.expect_primary_term().seal_log(self.repl_stream.end_offset(), departures);
-        self.submit_executed_writes();
-        self.with_node(|node, ctx| node.maybe_report_pause(ctx));
-    }
-
-    /// Makes this node a replica. Clients with held replies are disconnected, because it is unknown whether
-    /// their writes will commit. If `term` is given, the Raft thread is notified that this node has stopped
-    /// executing in that term.
-    pub(in crate::server) fn step_down(&mut self, term: Option<Term>) {
-        self.submit_executed_writes();
-        match self.cluster.expect_node().shard.end_term(&self.repl_stream, self.config.cluster_write_acks) {
-            Some(ended) => self.clean_up_term(ended),
-            None => self.with_sessions(|sessions| sessions.close_service_clients(CloseReason::LeaderChange)),
-        }
-        self.lifecycle.set_replica(true);
-        self.refresh_derived_state();
-        self.unblock_clients_on_role_change();
-        if let Some(term) = term {
-            self.cluster.expect_node().send_apply_result(ApplyResult::SteppedDown(term));
-        }
-        // Clients paused for a leadership transfer are now redirected to the new primary.
-        self.end_pause(PauseReason::Failover);
-    }
-
-    /// Removes the traces of a term from the other subsystems.
-    fn clean_up_term(&mut self, ended: EndedTerm) {
-        let EndedTerm { sink, held_messages, migrations, session_pause, is_planned, has_unresolved_writes } =
-            ended;
-        migrations.end(&mut self.keyspace);
-        self.cluster.expect_node().drop_held_messages(held_messages);
-        self.close_clients_of_term(has_unresolved_writes);
-        settings::end_temporary_modes(self);
-        self.repl_stream.ack(sink, SinkAck::Closed);
-        self.with_node(ClusterState::update_quorum_durability);
-        let reason = if is_planned { CloseReason::State } else { CloseReason::LeaderChange };
-        self.with_sessions(|sessions| sessions.close_service_clients(reason));
-        if let Some(pause) = session_pause {
-            self.end_session_pause(&pause);
-        }
-    }
 
     /// Submits newly executed writes to the Raft thread as log entries, and starts a requested Raft snapshot.
     /// Called once per event loop iteration, and only in cluster mode.
@@ -219,7 +101,7 @@ impl Server {
             (new_log_client(&self.repl_stream, self.time.now.mono()), QueryBuffer::new());
         for entry in entries {
             self.cluster.expect_node().shard.record_applied(entry.index - 1);
-            self.cluster.service_mut().moves.forget_announcements();
+            *self.cluster.handover_mut() = Handover::default();
             // In parts, a transaction is not buffered twice, and a big argument becomes the value itself.
             let mut parts = entry.data.chunks(PARSED_PART_BYTES);
             while client.close.is_none() {
@@ -286,7 +168,7 @@ impl Server {
         if self.cluster.expect_node().shard.data() == DataState::PartialUnit {
             self.wait_for_freed_dataset();
         }
-        self.cluster.service_mut().moves.forget_announcements();
+        *self.cluster.handover_mut() = Handover::default();
         self.search.begin_catch_up();
         let node = self.cluster.expect_node();
         let commit_index = LogIndex(node.raft_status.commit_index.load(Ordering::Relaxed));
@@ -378,21 +260,6 @@ impl Server {
         self.cluster.record_wal_fsync(offsets);
         self.process_aof_waits();
         self.process_replica_waits();
-    }
-}
-
-/// Changes of role without their effects on the other subsystems.
-#[cfg(test)]
-impl Server {
-    pub(in crate::server) fn force_primary(&mut self) {
-        let sink = self.add_sink(SinkKind::RaftGroup);
-        let shard = &mut self.cluster.expect_node().shard;
-        shard.begin_promotion(Term(1));
-        shard.begin_term(Term(1), sink, self.repl_stream.end_offset());
-    }
-
-    pub(in crate::server) fn force_replica(&mut self) {
-        let _ = self.cluster.expect_node().shard.end_term(&self.repl_stream, self.config.cluster_write_acks);
     }
 }
 

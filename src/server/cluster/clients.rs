@@ -80,23 +80,6 @@ impl Server {
         }
     }
 
-    /// Disconnects the clients that depend on a primary's term, before the primary stops holding output. Held
-    /// replies, unfinished commands and replication streams may contain writes that never commit.
-    pub(super) fn close_clients_of_term(&mut self, has_unresolved_writes: bool) {
-        let is_unfinished = |client: &&Client| {
-            if client.conn.is_reader() && !has_unresolved_writes {
-                return false;
-            }
-            matches!(client.blocked.as_deref(), Some(BlockReason::Task(_) | BlockReason::LazyFree))
-        };
-        let mut indexes = self.clients.held_indexes();
-        indexes.extend(self.clients.iter().filter(is_unfinished).map(|client| client.index));
-        for index in indexes {
-            self.with_sessions(|sessions| sessions.close_after_released_replies(index));
-        }
-        self.with_primary(|primary| primary.close_replicas());
-    }
-
     /// Disconnects the clients that this node can no longer serve or reach. Called once per second.
     pub(crate) fn service_cron(&mut self) {
         let Some(node) = self.cluster.node_mut().filter(|_| self.config.is_ha_mode()) else { return };

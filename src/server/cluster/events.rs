@@ -22,9 +22,6 @@ use aikv_sys::clock::MonoMs;
 use aikv_sys::log;
 use std::sync::Arc;
 
-/// The error for a busy script that is aborted because this node becomes or stops being the primary.
-const PRIMARY_CHANGED: &str = "Script aborted: the primary of this shard has changed";
-
 impl Server {
     /// Handles one event from the Raft thread.
     pub fn handle_cluster_event(&mut self, event: ClusterEvent) {
@@ -159,11 +156,7 @@ impl Server {
             Purpose::Transaction(reply) => self.complete_transaction(&reply, result),
             Purpose::Definition(change) => self.on_definition_result(*change, result),
             Purpose::Settings(attempt) => self.on_settings_result(attempt, result),
-            Purpose::Promotion => {
-                if let Some(term) = node.on_promotion_result(result.is_ok()) {
-                    self.become_shard_primary(term);
-                }
-            }
+            Purpose::Promotion => self.on_promotion_result(result.is_ok()),
             Purpose::TrimBarrier if result.is_ok() => self.trim_migrated_slots(),
             // The next topology change proposes another barrier.
             Purpose::TrimBarrier => {}
@@ -182,27 +175,7 @@ impl Server {
     }
 
     fn on_apply_task(&mut self, member_id: MemberId, task: ApplyTask) {
-        let node = self.cluster.expect_node();
-        let changes_primary = match task {
-            ApplyTask::BecomePrimary(_) => !node.is_primary(),
-            ApplyTask::StepDown(_) | ApplyTask::LoadSnapshot(_) => true,
-            _ => false,
-        };
-        let changes_shard = node.shard.member_id() != member_id;
-        let stuck_ms = self.time.now.mono().ms_since(self.cron.progress_at);
-        let loses_leadership = matches!(task, ApplyTask::StepDown(_)) && node.shard.term().is_some();
-        let is_stuck = (1..=stuck_ms).contains(&self.config.cluster_stuck_timeout);
-        if loses_leadership && (is_stuck || self.lifecycle.is_shutting_down()) {
-            self.scripting.undo_suspended();
-        }
-        if changes_shard || changes_primary {
-            self.scripting.kill_suspended(PRIMARY_CHANGED);
-        }
-        if changes_shard {
-            node.shard.switch_member(member_id);
-            self.cluster.service_mut().reader.rounds.reset();
-            self.step_down(None);
-        }
+        self.prepare_role_for(member_id, &task);
         self.cluster.expect_node().shard.push_apply_task(task);
         self.run_apply_tasks();
     }

@@ -5,7 +5,9 @@
 //! - `bootstrap`: [`Server::start_as_node`] and [`Server::start_cluster_node`] start the node.
 //! - `node_dir`: claims and recovers the node's directory.
 //! - `events`: [`Server::handle_cluster_event`] receives everything that the Raft thread reports.
-//! - `apply`: `run_apply_tasks` applies committed entries, snapshots and role changes.
+//! - `apply`: `run_apply_tasks` applies committed entries and snapshots.
+//! - `role`: every change of this node's role, and so what a failover does.
+//! - `private_records`: applies AiKv's own records in the replication stream.
 //! - `clients`: routes, redirects and disconnects clients.
 //! - `meet`: `start_meet`, `invite_request` and `meet_cron` run the `CLUSTER MEET` handshake.
 //! - `mode_switch`: `try_enable_cluster_mode` turns a standalone server into a node, and
@@ -14,7 +16,7 @@
 //! - `fan_out`: `call_cluster_wide` starts a command that involves all shards, such as a search.
 //! - `replicated_acl`: ACL changes on the service port.
 //! - `sessions`: moves the clients of the service port to the next leader.
-//! - `settings`: the options, scripts and temporary modes across a failover.
+//! - `settings`: the options and scripts across a failover.
 //! - `shared_settings`: the users and options of a sharded cluster.
 //! - `transaction`: `exec_topology_transaction` runs an EXEC that may change the topology.
 
@@ -26,7 +28,9 @@ mod fan_out;
 mod meet;
 mod mode_switch;
 mod node_dir;
+pub(super) mod private_records;
 pub(crate) mod replicated_acl;
+pub(super) mod role;
 pub(crate) mod sessions;
 pub(crate) mod settings;
 mod shared_settings;

@@ -64,7 +64,7 @@ struct MovedSession {
 }
 
 /// What the sessions of one handover have in common.
-struct Handover {
+struct Departures {
     id: HandoverId,
     receivers: HashSet<ClientId>,
     redirects: Vec<Redirect>,
@@ -173,21 +173,14 @@ impl Server {
         }
     }
 
-    /// Ends the pause once all relays have reported, or at its deadline, because a follower may have failed.
-    pub(crate) fn check_session_pause(&mut self) {
-        let Some((node, primary)) = self.cluster.node().zip(self.cluster.primary_term()) else { return };
-        let (term, now) = (primary.term(), self.time.now.mono());
-        let is_over = primary.session_pause.as_ref().is_some_and(|pause| {
-            pause.is_complete(&self.cluster.service().moves, term)
-                || pause.is_overdue(now, node.raft_status.timing())
-                || self.lifecycle.is_shutdown_half_over(now)
-        });
-        let primary = self.cluster.primary_term_mut().filter(|_| is_over);
-        let Some(pause) = primary.and_then(|primary| primary.session_pause.take()) else { return };
-        self.end_session_pause(&pause);
-        if let Some(term) = pause.next_transfer.filter(|_| self.cluster.expect_node().is_primary()) {
-            self.pause_for_transfer(term);
-        }
+    /// Takes the pause once all relays have reported, or at its deadline, because a follower may have failed.
+    pub(super) fn take_due_session_pause(&mut self) -> Option<SessionPause> {
+        let (node, primary, now) = (self.cluster.node()?, self.cluster.primary_term()?, self.time.now.mono());
+        let pause = primary.session_pause.as_ref()?;
+        let is_due = pause.is_complete(&self.cluster.service().moves, primary.term())
+            || pause.is_overdue(now, node.raft_status.timing())
+            || self.lifecycle.is_shutdown_half_over(now);
+        self.cluster.expect_primary_term().session_pause.take_if(|_| is_due)
     }
 }
 
@@ -205,8 +198,7 @@ impl Sessions<'_> {
         let awaited = service_clients(self.clients).filter(|client| receivers.contains(&client.id));
         let announcement = Announcement { id, relays: awaited.map(relay_of).collect() };
         if !announcement.relays.is_empty() {
-            PrivateRecord::Handover(announcement.clone())
-                .encode(|args| self.repl_stream.append_control_command(args));
+            PrivateRecord::Handover(announcement.clone()).append_to(self.repl_stream);
         }
         announcement
     }
@@ -236,7 +228,7 @@ impl Sessions<'_> {
             || service_clients(self.clients).any(|client| client.flags.has_sent_eval);
         if is_needed && scripts.bodies.iter().map(|body| body.len()).sum::<usize>() <= MOVED_SCRIPT_BYTES_MAX
         {
-            PrivateRecord::Scripts(scripts).encode(|args| self.repl_stream.append_control_command(args));
+            PrivateRecord::Scripts(scripts).append_to(self.repl_stream);
             self.cluster.service_mut().moves.record_scripts_of(id);
         }
     }
@@ -249,7 +241,7 @@ impl Sessions<'_> {
         };
         // The names must leave most of the room to the sessions.
         let name_bytes = CACHED_KEYS_BYTES_MAX.min(moved_bytes_max(self.config) / (4 * RECORD_COPIES));
-        let mut handover = Handover {
+        let mut handover = Departures {
             id: announcement.id,
             receivers: self.push_receivers(),
             redirects: self.tracking.redirects(),
@@ -261,14 +253,13 @@ impl Sessions<'_> {
             self.effects.close_client(self.clients, departure.index, CloseMode::Now);
         }
         // If the transfer fails, the sessions come back to this node.
-        let moves = &mut self.cluster.service_mut().moves;
-        moves.reports.clear();
-        moves.announced = (!announcement.relays.is_empty()).then_some(announcement);
+        self.cluster.service_mut().moves.reports.clear();
+        self.cluster.handover_mut().sessions = (!announcement.relays.is_empty()).then_some(announcement);
         departures
     }
 
     /// Returns `None` if the session cannot move.
-    fn departure_of(&self, client: &Client, handover: &mut Handover) -> Option<OutgoingSession> {
+    fn departure_of(&self, client: &Client, handover: &mut Departures) -> Option<OutgoingSession> {
         let scripts_of = client.flags.has_sent_eval.then_some(handover.id);
         // The record lacks the options of REPLCONF, without which a replica would not learn the next ID.
         let is_replica = self.replicas.get(client.id).is_some();
@@ -309,7 +300,7 @@ impl Sessions<'_> {
     /// but this node's relay still has all sessions.
     pub(super) fn cancel_handover(&mut self) {
         let my_id = self.cluster.expect_node().my_id().clone();
-        if let Some(announcement) = &mut self.cluster.service_mut().moves.announced {
+        if let Some(announcement) = &mut self.cluster.handover_mut().sessions {
             announcement.relays = [my_id].into();
         }
         if let Some(pause) = self.cluster.session_pause_mut() {
@@ -330,9 +321,8 @@ impl Sessions<'_> {
         self.cluster.service_mut().moves.record_scripts_of(scripts.id);
     }
 
-    /// Pauses all commands if the previous leader has announced sessions that must not miss a push.
-    pub(super) fn begin_session_pause(&mut self) {
-        let Some(announcement) = self.cluster.service_mut().moves.announced.take() else { return };
+    /// Pauses all commands until the announced sessions have arrived, which must not miss a push.
+    pub(super) fn begin_session_pause(&mut self, announcement: Announcement) {
         self.cluster.expect_primary_term().session_pause = Some(SessionPause {
             announcement,
             started_at: self.now,

@@ -1,13 +1,10 @@
-//! A server's settings at a failover: cluster-wide options and loaded scripts carry over, and
-//! temporary modes end.
+//! A server's settings at a failover: cluster-wide options and loaded scripts carry over.
 
 use crate::cluster::data_files::{BACKLOG_FIELD, OPTIONS_FIELD, SCRIPT_FIELD, USER_FIELD, read_aux_fields};
 use crate::cluster::options::OptionValues;
 use crate::cluster::private_record::PrivateRecord;
 use crate::cluster::service::require_node_port;
-use crate::lifecycle::PauseReason;
 use crate::server::commands::config::set_options;
-use crate::server::commands::diagnostics::hotkeys::cpu_time;
 use crate::server::{Server, ServerCtx};
 use aikv_config::{ConfigCaller, OptionSpec, Scope, lookup};
 use aikv_db::command::error::{CmdError, check_cluster_version};
@@ -144,18 +141,4 @@ pub(super) fn restore_from_snapshot(server: &mut Server, file: &File, path: &Pat
     }
     adopt_options(server, options);
     server.with_primary(|primary| primary.apply_backlog_change(is_backlog_kept));
-}
-
-/// Ends the temporary modes of a primary that steps down. The request that would end such a mode goes to the
-/// next primary, so the mode would still be on when this node is elected again.
-pub(super) fn end_temporary_modes(server: &mut Server) {
-    server.stats.hot_keys.stop_session(server.time.now.mono(), cpu_time());
-    // In a sharded cluster, DEBUG always addresses a particular node.
-    if server.config.is_ha_mode() {
-        server.config.debug = Default::default();
-        server.keyspace.list_plain_threshold = 0;
-    }
-    server.end_pause(PauseReason::Client);
-    let values = server.cluster.options().values_after_leadership();
-    put_into_effect(server, &values);
 }

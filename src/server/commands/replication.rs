@@ -1,17 +1,15 @@
 //! The replication commands: `REPLICAOF`, `FAILOVER`, `ROLE`, `SYNC`, `PSYNC`, `REPLCONF` and `WAIT`. The
 //! handlers validate arguments and delegate to `server::replication`.
 
-use super::persistence::last_backup;
 use crate::cluster::private_record::PrivateRecord;
 use crate::cluster::route_error::USE_FAILOVER;
 use crate::cluster::shard_replicas::ShardReplica;
 use crate::cluster::shard_replicas::unknown_primary;
 use crate::lifecycle::PauseReason;
-use crate::server::cluster::settings::adopt_options;
+use crate::server::cluster::private_records::apply_private_record;
 use crate::server::exec::blocking::deadline_after;
 use crate::server::replication::failover;
 use crate::server::replication::primary::psync::PENDING_OUTPUT;
-use crate::server::undo::refusals::UnitDigest;
 use crate::server::{ServerCtx, ServerHandler};
 use aikv_clients::client::{AckWait, AckWaitKind, BlockReason, ClientRole};
 use aikv_config::{OptionSpec, PrimaryAddress, lookup};
@@ -421,34 +419,6 @@ fn list_options(ctx: &mut ServerCtx<'_>) -> CmdResult {
         ctx.client.reply.bulk(value);
     }
     Ok(Outcome::Done)
-}
-
-fn apply_private_record(ctx: &mut ServerCtx<'_>, record: PrivateRecord<'_>) {
-    let is_follower = ctx.server.cluster.is_enabled() && ctx.server.lifecycle.is_replica();
-    match record {
-        PrivateRecord::AclUser { name, rules } => {
-            ctx.server.with_users(|users| users.apply_replicated_user(name, rules));
-            ctx.client.reply.ok();
-        }
-        PrivateRecord::AclCounts(counts) => ctx.server.with_users(|users| users.apply_command_counts(counts)),
-        PrivateRecord::Options(values) => adopt_options(ctx.server, values),
-        PrivateRecord::Handover(announcement) => {
-            ctx.server.cluster.service_mut().moves.announced = Some(announcement);
-        }
-        PrivateRecord::ImportMode => ctx.server.cluster.service_mut().moves.is_import_announced = true,
-        PrivateRecord::Scripts(scripts) => {
-            ctx.server.with_sessions(|sessions| sessions.cache_moved_scripts(&scripts))
-        }
-        PrivateRecord::Undone { digest, at } => ctx.server.refuse_unit(UnitDigest(digest), at),
-        PrivateRecord::Backup(time) => last_backup::handle_notice(ctx, time),
-        PrivateRecord::ReplId { replid, offset } if is_follower => {
-            ctx.server.with_primary(|primary| primary.switch_repl_id(replid.to_owned(), offset));
-        }
-        PrivateRecord::Backlog { is_kept } if is_follower => {
-            ctx.server.with_primary(|primary| primary.apply_backlog_change(is_kept));
-        }
-        PrivateRecord::Time(_) | PrivateRecord::ReplId { .. } | PrivateRecord::Backlog { .. } => {}
-    }
 }
 
 /// Handles `REPLCONF ACK <offset> [FACK <offset>]`, which has no reply.

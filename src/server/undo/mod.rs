@@ -16,7 +16,6 @@ use crate::cluster::private_record::PrivateRecord;
 use aikv_clients::client::multi::MultiQueue;
 use aikv_clients::client::{Client, CloseMode, ReplyMode};
 use aikv_cluster::ids::Term;
-use aikv_cluster::raft_group::ApplyResult;
 use aikv_config::ClusterVersion;
 use aikv_db::budget::Exceeded;
 use aikv_db::command::CmdError;
@@ -201,14 +200,9 @@ impl Server {
     fn restore_from_raft_log(&mut self, digest: UnitDigest, term: Term) {
         if self.cluster.version() >= ClusterVersion::V6 && self.cluster.expect_node().is_primary() {
             let record = PrivateRecord::Undone { digest: digest.0, at: self.time.now.unix() };
-            record.encode(|args| self.repl_stream.append_control_command(args));
+            record.append_to(&mut self.repl_stream);
         }
-        self.cluster.expect_node().shard.mark_partial_unit();
-        if let Some(primary) = self.cluster.primary_term_mut() {
-            primary.held_messages.clear();
-        }
-        self.step_down(None);
-        self.cluster.expect_node().send_apply_result(ApplyResult::Diverged(term));
+        self.abandon_term(term);
         self.undo.phase = Phase::Idle;
     }
 

@@ -2,5 +2,5 @@
 
 pub(crate) mod aof;
 pub(crate) mod backup;
-pub(super) mod last_backup;
+pub(crate) mod last_backup;
 pub(crate) mod save;

@@ -21,7 +21,7 @@ impl Primary<'_> {
     pub(crate) fn log_repl_id(&mut self) {
         let replid = self.repl_stream.repl_ids().replid.clone();
         let record = PrivateRecord::ReplId { replid: &replid, offset: self.repl_stream.end_offset() };
-        record.encode(|args| self.repl_stream.append_control_command(args));
+        record.append_to(self.repl_stream);
     }
 
     /// Continues the stream under the ID of a new term, which starts at `offset`. The previous ID stays valid
@@ -52,7 +52,7 @@ impl Primary<'_> {
         };
         if is_kept != was_kept {
             self.replication.is_backlog_on_followers = is_kept;
-            PrivateRecord::Backlog { is_kept }.encode(|args| self.repl_stream.append_control_command(args));
+            PrivateRecord::Backlog { is_kept }.append_to(self.repl_stream);
         }
     }
 

@@ -1,0 +1,35 @@
+//! The effect of each [`PrivateRecord`] on the server that receives it.
+
+use super::settings::adopt_options;
+use crate::cluster::private_record::PrivateRecord;
+use crate::server::ServerCtx;
+use crate::server::commands::persistence::last_backup;
+use crate::server::undo::refusals::UnitDigest;
+
+pub(in crate::server) fn apply_private_record(ctx: &mut ServerCtx<'_>, record: PrivateRecord<'_>) {
+    let is_follower = ctx.server.cluster.is_enabled() && ctx.server.lifecycle.is_replica();
+    match record {
+        PrivateRecord::AclUser { name, rules } => {
+            ctx.server.with_users(|users| users.apply_replicated_user(name, rules));
+            ctx.client.reply.ok();
+        }
+        PrivateRecord::AclCounts(counts) => ctx.server.with_users(|users| users.apply_command_counts(counts)),
+        PrivateRecord::Options(values) => adopt_options(ctx.server, values),
+        PrivateRecord::Handover(announcement) => {
+            ctx.server.cluster.handover_mut().sessions = Some(announcement)
+        }
+        PrivateRecord::ImportMode => ctx.server.cluster.handover_mut().is_importing = true,
+        PrivateRecord::Scripts(scripts) => {
+            ctx.server.with_sessions(|sessions| sessions.cache_moved_scripts(&scripts))
+        }
+        PrivateRecord::Undone { digest, at } => ctx.server.refuse_unit(UnitDigest(digest), at),
+        PrivateRecord::Backup(time) => last_backup::handle_notice(ctx, time),
+        PrivateRecord::ReplId { replid, offset } if is_follower => {
+            ctx.server.with_primary(|primary| primary.switch_repl_id(replid.to_owned(), offset));
+        }
+        PrivateRecord::Backlog { is_kept } if is_follower => {
+            ctx.server.with_primary(|primary| primary.apply_backlog_change(is_kept));
+        }
+        PrivateRecord::Time(_) | PrivateRecord::ReplId { .. } | PrivateRecord::Backlog { .. } => {}
+    }
+}
