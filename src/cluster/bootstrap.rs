@@ -1,10 +1,10 @@
 //! Recovers a node's identity and Raft members from disk, and creates its state.
 
 use super::address::{cluster_port, identifying_port, my_address, restore_cluster_port};
-use super::service::{check_topology_mode, configured_topology_mode};
 use super::state::ClusterState;
 use super::version::{check_release, release_version};
 use super::{Cluster, ClusterCtx};
+use crate::cluster::ha::{check_topology_mode, configured_topology_mode};
 use crate::environment::{ProcessInfo, RaftStartParams};
 use aikv_cluster::formation::seeds_file;
 use aikv_cluster::ids::{ClusterVersion, MemberId, NodeId, ShardId};
@@ -170,8 +170,8 @@ impl Cluster {
         bootstrap: NodeBootstrap,
     ) -> RaftStartParams {
         let NodeBootstrap { identity, recovered, dir, format, raft_config, rules, seed } = bootstrap;
-        self.service.reader.rounds.reset();
-        self.service.reader.rounds.set_rules(rules);
+        self.read_rounds.reset();
+        self.read_rounds.set_rules(rules);
         let my_id = &identity.node_id;
         let mut rng = Rng::from_seed(seed);
         let last_topology =

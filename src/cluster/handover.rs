@@ -1,6 +1,6 @@
 //! What a primary passes to its successor in a planned leader change, in either cluster mode.
 
-use super::session_move::Announcement;
+use crate::cluster::ha::session_move::Announcement;
 
 /// The records with which the shard's log ends. Any later entry or snapshot voids them. The primary that
 /// appends them keeps them too, because it may serve again, and does not apply its own entries.

@@ -15,15 +15,14 @@
 //! - `slot_migration`: `advance_slot_export` drives atomic slot migration once per event loop iteration.
 //! - `fan_out`: commands that involve all shards, such as a search.
 //! - `replica_migration`: `replica_migration_cron` moves this node to a shard that needs a replica.
-//! - `service`: the service port of `cluster-mode ha`.
-//! - `session_move`: the state of that port during a planned leader change.
+//! - `ha`: the service port and the reader port of `cluster-mode ha`.
+//! - `settings`: the options and users that are set for the whole cluster.
+//! - `read_rounds`: how a follower confirms that its data is current.
 //! - `handover`: what a primary passes to its successor.
 //! - `shard_replicas`: reports the shard's members for INFO, ROLE and WAIT.
 //! - `health`: `cluster_state`, readiness and the Raft statistics.
 //! - `data_files`: checks at startup for data files from the other mode (standalone or cluster).
-//! - `options`: the options that were set for the whole cluster.
 //! - `private_record`: AiKv's own `REPLCONF` records in the replication stream.
-//! - `drift`: reports the settings in which the nodes of a shard, or the shards, differ.
 //! - `version`: the features that a cluster may use during a rolling upgrade.
 //! - `wal_fsync`: WAITAOF.
 //! - `stray_keys`: reports keys in slots that this node does not serve.
@@ -31,22 +30,21 @@
 pub(crate) mod address;
 pub(crate) mod bootstrap;
 pub(crate) mod data_files;
-pub(crate) mod drift;
 pub(crate) mod fan_out;
 pub(crate) mod formation;
+pub(crate) mod ha;
 pub(crate) mod handover;
 mod health;
 pub(crate) mod meet;
-pub(crate) mod options;
 pub(crate) mod private_record;
 mod raft_log;
+pub(crate) mod read_rounds;
 mod replay_cost;
 mod replica_migration;
 pub(crate) mod reset;
 pub(crate) mod route_error;
 pub(crate) mod routing;
-pub(crate) mod service;
-pub(crate) mod session_move;
+pub(crate) mod settings;
 pub(crate) mod shard_replicas;
 pub(crate) mod slot_migration;
 pub(crate) mod state;
@@ -71,11 +69,12 @@ use aikv_db::stats::Stats;
 use aikv_sys::clock::CachedClock;
 use fan_out::FanOutState;
 use formation::Formation;
+use ha::ServiceState;
+use ha::session_move::SessionPause;
 use handover::Handover;
 use meet::Meets;
-use options::ClusterOptions;
-use service::ServiceState;
-use session_move::SessionPause;
+use read_rounds::ReadRounds;
+use settings::options::ClusterOptions;
 use slot_migration::state::RunningMigrations;
 use state::ClusterState;
 use state::primary_term::PrimaryTerm;
@@ -91,6 +90,7 @@ pub struct Cluster {
     service: ServiceState,
     options: ClusterOptions,
     handover: Handover,
+    read_rounds: ReadRounds,
     /// The `CLUSTER MEET` handshakes in progress.
     meets: Meets,
     /// The state of creating or joining a cluster through `cluster-seeds`.
@@ -128,6 +128,12 @@ impl Cluster {
     #[inline]
     pub(crate) fn is_enabled(&self) -> bool {
         self.node.is_some()
+    }
+
+    /// Returns true if this server is a cluster node that divides its keys into hash slots.
+    #[inline]
+    pub(crate) fn is_sharded(&self, config: &Config) -> bool {
+        self.is_enabled() && !config.is_ha_mode()
     }
 
     /// Returns the node's state, or `None` on a standalone server.

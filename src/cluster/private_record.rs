@@ -5,8 +5,8 @@
 //! `REPLCONF GETACK aikv-<kind> ...`. Redis ignores the further arguments, provided that they come in pairs.
 //! `server::cluster::private_records` applies the records.
 
-use super::options::OptionValues;
-use super::session_move::{Announcement, HandoverId, MovedScripts};
+use crate::cluster::ha::session_move::{Announcement, HandoverId, MovedScripts};
+use crate::cluster::settings::options::OptionValues;
 use aikv_clients::acl::CommandCounts;
 use aikv_cluster::ids::NodeId;
 use aikv_db::propagation::{ReplOffset, ReplStream};

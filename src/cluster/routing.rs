@@ -4,10 +4,11 @@
 
 use super::address::ShownAddress;
 use super::route_error::{Redirect, RouteError};
-use super::service::reader::{ReadRounds, check_reader_command};
-use super::service::{log_node_port_write, require_node_port};
 use super::state::ClusterState;
 use super::state::data_state::DataUse;
+use crate::cluster::ha::reader_port::check_reader_command;
+use crate::cluster::ha::{log_node_port_write, require_node_port};
+use crate::cluster::read_rounds::ReadRounds;
 use crate::lifecycle::Lifecycle;
 use crate::rejection::{Rejection, queued_commands, reveals_data};
 use crate::scripting::Scripts;

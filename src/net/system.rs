@@ -12,7 +12,7 @@ use super::resolver::{Resolved, Resolver};
 use super::stream::Stream;
 use super::{FIRST_LISTENER_TOKEN, Host, RESERVED_TOKENS, Reactor, TLS_IS_OFF, WAKER, blocking_conn};
 use crate::cluster::address::has_fixed_cluster_port;
-use crate::cluster::service::reader::Closure;
+use crate::cluster::ha::reader_port::Closure;
 use crate::environment::{NetOp, RaftStartParams};
 use crate::relay::ServiceConn;
 use crate::server::Server;

@@ -9,11 +9,11 @@ use super::{
     BATCH_MAX, BUFFER_BYTES, DetachedSession, Leader, LeaderChange, Link, LinkId, MainThreadState, Network,
     Readiness, Response, Route, ServiceConn,
 };
-use crate::cluster::service::RelayStatus;
-use crate::cluster::session_move::{CloseReason, MOVE_SILENCE_MS, MOVE_WAIT_MS};
+use crate::cluster::ha::relay_status::RelayStatus;
+use crate::cluster::ha::session_move::{CloseReason, MOVE_SILENCE_MS, MOVE_WAIT_MS};
 use crate::server::Server;
-use crate::server::cluster::sessions::PendingBytes;
 use crate::server::connections::MAXCLIENTS_REACHED;
+use crate::server::ha::sessions::PendingBytes;
 use aikv_clients::client::ConnInfo;
 use aikv_cluster::ids::{RelayDrops, Term};
 use aikv_cluster::timing::Timing;

@@ -21,7 +21,7 @@ pub(crate) mod sentinel;
 mod session;
 mod trailer;
 
-use crate::server::cluster::sessions::PendingBytes;
+use crate::server::ha::sessions::PendingBytes;
 pub use admit::{Admission, Arrival, MainThreadState, admit, closed_session, take_departures};
 use aikv_cluster::ids::{NodeId, Term};
 use aikv_cluster::multi_raft::MultiRaft;

@@ -6,7 +6,7 @@
 use super::origin::ClientOrigin;
 use super::trailer::{Trailer, reply_len};
 use super::{BUFFER_BYTES, Forwarded, Link, Peer, Readiness, Transfer};
-use crate::server::cluster::sessions::PendingBytes;
+use crate::server::ha::sessions::PendingBytes;
 use bytes::{Buf, Bytes, BytesMut};
 use std::collections::VecDeque;
 use std::io::ErrorKind;

@@ -5,7 +5,7 @@ use super::pipe::{Closing, ParkedLink, Pipe, Socket};
 use super::{
     DetachedSession, Follower, Link, LinkId, Network, Peer, Readiness, Response, Route, ServiceConn,
 };
-use crate::server::cluster::sessions::PendingBytes;
+use crate::server::ha::sessions::PendingBytes;
 use aikv_sys::clock::MonoMs;
 use std::io::{self, ErrorKind};
 

@@ -14,7 +14,7 @@ use aikv_sys::util::digest::hex;
 /// The content of a trailer.
 pub(super) struct Trailer {
     pub session: String,
-    /// See [`OutgoingSession::is_awaited`](crate::server::cluster::sessions::OutgoingSession::is_awaited).
+    /// See [`OutgoingSession::is_awaited`](crate::server::ha::sessions::OutgoingSession::is_awaited).
     pub is_awaited: bool,
     pub input: Vec<u8>,
 }

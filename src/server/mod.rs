@@ -12,6 +12,7 @@ mod derived_state;
 mod effects;
 pub(crate) mod ending;
 pub(crate) mod exec;
+pub(crate) mod ha;
 mod health;
 mod init;
 mod memory;
@@ -25,7 +26,9 @@ mod resources;
 mod scheduler;
 pub(crate) mod scripting;
 pub(crate) mod search;
+mod settings;
 mod shutdown;
+mod start;
 #[cfg(test)]
 mod tests;
 mod tls;

@@ -2,7 +2,7 @@
 //! requests the process exit.
 
 use super::Server;
-use super::cluster::sessions::DRAIN_MS;
+use super::ha::sessions::DRAIN_MS;
 use crate::environment::NetOp;
 use crate::lifecycle::{Pause, PauseReason, PendingShutdown, ShutdownWait};
 use aikv_clients::client::{BlockReason, Client};

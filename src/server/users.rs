@@ -1,4 +1,4 @@
-//! Changes the ACL users, and applies each change to the clients of that user. `cluster::replicated_acl` adds
+//! Changes the ACL users, and applies each change to the clients of that user. `settings::users` adds
 //! the changes that a cluster replicates. The checks of commands and passwords are in `exec::auth`.
 
 use super::Server;

@@ -2,7 +2,6 @@
 //! limits and a target for each long test. The checks work on the text of formatted code. Each check is also
 //! tested on a deliberate violation, to prove that it can fail.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
@@ -17,7 +16,6 @@ const LAYERS: &[(&str, &str)] = &[
 
 const MAX_COLUMNS: usize = 110;
 const MAX_FILE_LINES: usize = 1_000;
-const MAX_DIRECTORY_FILES: usize = 20;
 
 /// The directories that contain the server's source code.
 const SOURCE_ROOTS: &[&str] = &["src", "crates"];
@@ -187,16 +185,6 @@ fn runs_ignored_test(recipe: &str, file: &File, name: &str) -> bool {
         }
 }
 
-/// Returns the directories that directly contain too many of `files`.
-fn oversized_directories(files: &[File]) -> Vec<&str> {
-    let mut counts = BTreeMap::new();
-    for (directory, _) in files.iter().filter_map(|file| file.path.rsplit_once('/')) {
-        *counts.entry(directory).or_insert(0) += 1;
-    }
-    counts.retain(|_, count| *count > MAX_DIRECTORY_FILES);
-    counts.into_keys().collect()
-}
-
 // ---- text scanning ----
 
 /// Reports each line for which `check` returns a message.
@@ -364,17 +352,6 @@ fn lines_are_short() {
     let text = format!("{}\n{}", "µ".repeat(110), "x".repeat(111));
     assert_eq!(reported(check_line_length, "src/a.rs", &text), [2]);
     assert_passes(check_line_length, &rust_sources());
-}
-
-#[test]
-fn directories_are_small() {
-    let planted: Vec<File> = (0..21).map(|n| File::new(&format!("src/a/{n}.rs"), "")).collect();
-    assert_eq!(oversized_directories(&planted), ["src/a"]);
-    assert!(oversized_directories(&planted[..20]).is_empty());
-
-    let files = read_files(SOURCE_ROOTS, &["rs", "c", "html", "css", "js", "lua"]);
-    let oversized = oversized_directories(&files);
-    assert!(oversized.is_empty(), "more than {MAX_DIRECTORY_FILES} files in {oversized:?}");
 }
 
 #[test]

@@ -28,7 +28,7 @@ pub(crate) struct ClusterCall {
 }
 
 /// The step that follows when all nodes have responded.
-pub(super) enum Continuation {
+pub(in crate::cluster) enum Continuation {
     Merge(&'static Distributed),
     /// Propose the change to the index definitions. The shards have finished the work that must precede it.
     Define,
@@ -124,7 +124,7 @@ impl Cluster {
         None
     }
 
-    pub(super) fn start_gather(
+    pub(in crate::cluster) fn start_gather(
         &mut self,
         ctx: &ClusterCtx<'_>,
         call: ClusterCall,

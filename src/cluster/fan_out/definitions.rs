@@ -34,7 +34,7 @@ use aikv_sys::log;
 use std::sync::Arc;
 
 /// Number of times that a change may conflict with a concurrent change before its client gets `TRYAGAIN`.
-pub(super) const MAX_CONFLICTS: u32 = 100;
+pub(in crate::cluster) const MAX_CONFLICTS: u32 = 100;
 
 const INVALID_ENTRY: &str = "The topology has an index definition that this release cannot read";
 const TEMPORARY: CmdError = CmdError::new("ERR TEMPORARY indexes are not supported in a sharded cluster");

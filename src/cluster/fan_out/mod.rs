@@ -4,14 +4,12 @@
 //! - `shard`: computes this primary's part.
 //! - `definitions`: changes the index definitions in the topology, and updates this node's search catalog to
 //!   match.
-//! - `settings`: changes the users and options in the topology.
 //!
 //! All messages, including those to this node, pass through a queue that is processed before the event loop
 //! sleeps. As a result, no message is handled in the middle of another client's command.
 
 pub(crate) mod coordinator;
 pub(crate) mod definitions;
-pub(crate) mod settings;
 pub(crate) mod shard;
 
 use super::{Cluster, ClusterCtx};
@@ -21,6 +19,7 @@ use aikv_cluster::ids::{GatherId, NodeId};
 use aikv_cluster::message::ClusterMessage;
 use aikv_cluster::multi_raft::ClusterRequest;
 use aikv_config::Config;
+use aikv_db::client_id::ClientId;
 use aikv_db::command::CmdError;
 use aikv_db::command::cluster_scope::ClusterScope;
 use aikv_db::command::spec::Flags;
@@ -50,6 +49,11 @@ pub(crate) struct FanOutState {
 }
 
 impl FanOutState {
+    /// Returns true if the client waits until the other nodes have its change of the settings.
+    pub(super) fn confirms_settings_of(&self, client_id: ClientId) -> bool {
+        self.coordinations.values().any(|coordination| coordination.confirms_settings_of(client_id))
+    }
+
     #[inline]
     pub(crate) fn is_idle(&self) -> bool {
         self.inbox.is_empty() && self.coordinations.is_empty() && self.shard_work.is_empty()

@@ -2,7 +2,7 @@
 //! cluster.
 
 use crate::cluster::address::{my_address, zone};
-use crate::cluster::service::configured_topology_mode;
+use crate::cluster::ha::configured_topology_mode;
 use crate::cluster::version::release_version;
 use crate::cluster::{Cluster, ClusterCtx};
 use crate::rejection::Rejection;

@@ -3,7 +3,6 @@
 
 pub(crate) mod data_state;
 mod history;
-mod leader_change;
 pub(crate) mod messages;
 pub(crate) mod primary_term;
 pub(crate) mod proposals;
@@ -16,8 +15,8 @@ pub(crate) mod transactions;
 
 use super::replay_cost::ReplayCost;
 use crate::cluster::fan_out::definitions::DefinitionState;
-use crate::cluster::fan_out::settings::SettingsState;
 use crate::cluster::reset::LeaveState;
+use crate::cluster::settings::changes::SettingsState;
 use crate::cluster::slot_migration::state::SlotMigrationState;
 use aikv_cluster::ids::{MemberId, NodeId, ShardId};
 use aikv_cluster::multi_raft::{ClusterRequest, SharedRaftStatus};
@@ -44,7 +43,7 @@ pub struct ClusterState {
     /// True if the server started as a node because it found a node directory, without `cluster-enabled`.
     is_resumed_implicitly: bool,
     /// The Raft thread is running a `FAILOVER` of the service port.
-    is_changing_leader: bool,
+    pub(super) is_changing_leader: bool,
     /// A client of the node port has written a key in HA mode, and the warning has been logged.
     pub(super) has_logged_node_port_write: bool,
     pub shard: ShardState,
@@ -53,7 +52,7 @@ pub struct ClusterState {
     pub(super) definitions: DefinitionState,
     pub(super) settings: SettingsState,
     pub(super) leave: LeaveState,
-    pub(super) drift: super::drift::SettingDrift,
+    pub(super) drift: super::settings::drift::SettingDrift,
     pub snapshots: SnapshotState,
     pub(crate) replay_cost: ReplayCost,
     pub replica_migration: ReplicaMigrationState,

@@ -1,8 +1,8 @@
 //! The state that exists only while this node is the primary of its shard.
 
 use super::messages::HeldMessages;
+use crate::cluster::ha::session_move::{Announcement, SessionPause};
 use crate::cluster::health::CommitTimes;
-use crate::cluster::session_move::{Announcement, SessionPause};
 use crate::cluster::slot_migration::state::RunningMigrations;
 use crate::cluster::wal_fsync::WalFsyncs;
 use aikv_cluster::ids::Term;

@@ -2,7 +2,7 @@
 
 use super::transactions::DeferredReply;
 use crate::cluster::fan_out::definitions::ProposedChange;
-use crate::cluster::fan_out::settings::Attempt;
+use crate::cluster::settings::changes::Attempt;
 use aikv_cluster::ids::ProposalId;
 use aikv_db::client_id::ClientId;
 use std::collections::BTreeMap;

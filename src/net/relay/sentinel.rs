@@ -1,6 +1,6 @@
 //! The sockets of the Sentinel port, on the relay thread, which outlasts a stuck main thread.
 
-use crate::cluster::service::RelayStatus;
+use crate::cluster::ha::relay_status::RelayStatus;
 use crate::net::accept::{ACCEPTS_MAX, Acceptor};
 use crate::net::listener::{self, Listeners};
 use crate::net::stream::Stream;

@@ -3,7 +3,8 @@
 
 use super::sentinel::{FIRST_SENTINEL_TOKEN, SentinelPort};
 use super::{MainThreadMsg, MainThreadSender, RelayMsg};
-use crate::cluster::service::{RELAY_KEEPALIVE_S, RelayStatus};
+use crate::cluster::ha::RELAY_KEEPALIVE_S;
+use crate::cluster::ha::relay_status::RelayStatus;
 use crate::net::accept::{ACCEPTS_MAX, Acceptor};
 use crate::net::cluster::{RelayDial, RelayTarget};
 use crate::net::listener::Listeners;

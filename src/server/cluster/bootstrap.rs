@@ -1,15 +1,15 @@
 //! Starts a cluster node: from its directory, as a new single-node cluster, or through `cluster-seeds`.
 
 use super::node_dir::ClusterModeSource;
-use super::settings::adopt_options;
 use crate::cluster::bootstrap::{NodeBootstrap, load_node_dir};
 use crate::cluster::data_files::{check_files_of_service_ports, check_files_of_standalone_server};
 use crate::cluster::formation::initial_data::copy_initial_data;
-use crate::cluster::options::OptionValues;
+use crate::cluster::settings::options::OptionValues;
 use crate::environment::NetOp;
 use crate::lifecycle::PauseReason;
 use crate::server::Server;
 use crate::server::persistence::startup::log_standalone_data_of_other_ports;
+use crate::server::settings::options::adopt_options;
 use aikv_cluster::formation::{SeedReply, plan_file};
 use std::io;
 use std::path::PathBuf;

@@ -2,14 +2,12 @@
 
 use crate::cluster::route_error::RouteError;
 use crate::cluster::routing::Router;
-use crate::cluster::session_move::CloseReason;
 use crate::server::Server;
 use aikv_clients::client::push::INVALIDATE_CHANNEL;
 use aikv_clients::client::{BlockReason, Client, CloseMode, PortKind};
 use aikv_clients::pubsub::{SubscriptionKind, Subscriptions};
 use aikv_db::client_id::ClientId;
 use aikv_db::command::CmdError;
-use aikv_persistence::manager::Persistence;
 use aikv_sys::log;
 
 impl Server {
@@ -77,28 +75,6 @@ impl Server {
         for index in Vec::from_iter(self.clients.iter().filter(must_close).map(|client| client.index)) {
             log::limited!(Info, "closed subscribers", "Closing a subscriber that may have missed a message");
             self.with_sessions(|sessions| sessions.close_with_redirect_target(index, CloseMode::AfterReply));
-        }
-    }
-
-    /// Disconnects the clients that this node can no longer serve or reach. Called once per second.
-    pub(crate) fn service_cron(&mut self) {
-        let Some(node) = self.cluster.node_mut().filter(|_| self.config.is_ha_mode()) else { return };
-        node.send_message_position();
-        let health = node.raft_status.health();
-        let has_current_data = node.has_applied_acl_changes(&self.lifecycle);
-        if node.shard.term().is_none() || !node.is_in_data_shard() {
-            self.with_sessions(|sessions| sessions.close_service_clients(CloseReason::LeaderChange));
-        }
-        if has_current_data {
-            self.with_persistence(Persistence::retire_outdated_rdb);
-        }
-        // Disconnect the clients that were relayed by a follower that is no longer running, or that has
-        // dropped them. TCP is slow to notice the loss. In that time, a client blocked in a command such as
-        // BLPOP would pop elements that no application receives.
-        let now = self.time.now.mono();
-        let unreachable = self.cluster.service_mut().unreachable_clients(&self.clients, now, &health);
-        for index in unreachable {
-            self.close_client(index, CloseMode::Now);
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Handles events from the Raft thread, and replies to the clients that wait for a proposal.
 
 use crate::cluster::Cluster;
-use crate::cluster::service::check_topology_mode;
+use crate::cluster::ha::check_topology_mode;
 use crate::cluster::state::ClusterState;
 use crate::cluster::state::messages::Continuity;
 use crate::cluster::state::proposals::Purpose;

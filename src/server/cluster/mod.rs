@@ -5,7 +5,10 @@
 //! - `bootstrap`: [`Server::start_as_node`] and [`Server::start_cluster_node`] start the node.
 //! - `node_dir`: claims and recovers the node's directory.
 //! - `events`: [`Server::handle_cluster_event`] receives everything that the Raft thread reports.
-//! - `apply`: `run_apply_tasks` applies committed entries and snapshots.
+//! - `apply`: `run_apply_tasks` runs the tasks of the Raft thread, and applies committed entries.
+//! - `commit`: submits a primary's writes, and releases their replies.
+//! - `snapshot`: saves and loads Raft snapshots.
+//! - `read_rounds`: confirms that a follower's data is current.
 //! - `role`: every change of this node's role, and so what a failover does.
 //! - `private_records`: applies AiKv's own records in the replication stream.
 //! - `clients`: routes, redirects and disconnects clients.
@@ -14,27 +17,22 @@
 //!   `reset_cluster_state` resets a node.
 //! - `slot_migration`: applies imported keys, and deletes exported ones.
 //! - `fan_out`: `call_cluster_wide` starts a command that involves all shards, such as a search.
-//! - `replicated_acl`: ACL changes on the service port.
-//! - `sessions`: moves the clients of the service port to the next leader.
-//! - `settings`: the options and scripts across a failover.
-//! - `shared_settings`: the users and options of a sharded cluster.
 //! - `transaction`: `exec_topology_transaction` runs an EXEC that may change the topology.
 
 mod apply;
 mod bootstrap;
 mod clients;
+mod commit;
 mod events;
 mod fan_out;
 mod meet;
 mod mode_switch;
 mod node_dir;
 pub(super) mod private_records;
-pub(crate) mod replicated_acl;
+mod read_rounds;
 pub(super) mod role;
-pub(crate) mod sessions;
-pub(crate) mod settings;
-mod shared_settings;
 mod slot_migration;
+mod snapshot;
 mod transaction;
 
 use crate::cluster::state::ClusterState;
@@ -80,7 +78,10 @@ impl Server {
 
     /// Runs an operation on the node, which must exist; see [`Cluster::expect_node`].
     #[inline]
-    fn with_node<R>(&mut self, work: impl FnOnce(&mut ClusterState, &mut ClusterCtx<'_>) -> R) -> R {
+    pub(super) fn with_node<R>(
+        &mut self,
+        work: impl FnOnce(&mut ClusterState, &mut ClusterCtx<'_>) -> R,
+    ) -> R {
         self.with_cluster(|cluster, ctx| work(cluster.expect_node(), ctx))
     }
 }

@@ -1,9 +1,9 @@
 //! The effect of each [`PrivateRecord`] on the server that receives it.
 
-use super::settings::adopt_options;
 use crate::cluster::private_record::PrivateRecord;
 use crate::server::ServerCtx;
 use crate::server::commands::persistence::last_backup;
+use crate::server::settings::options::adopt_options;
 use crate::server::undo::refusals::UnitDigest;
 
 pub(in crate::server) fn apply_private_record(ctx: &mut ServerCtx<'_>, record: PrivateRecord<'_>) {

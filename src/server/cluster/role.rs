@@ -17,11 +17,10 @@
 // A part of an `EndedTerm` or a `Handover` without its step must not compile.
 #![deny(unused_variables, unused_must_use, dead_code)]
 
-use super::settings::put_into_effect;
+use crate::cluster::ha::session_move::CloseReason;
 use crate::cluster::handover::Handover;
-use crate::cluster::options::OptionValues;
 use crate::cluster::private_record::PrivateRecord;
-use crate::cluster::session_move::CloseReason;
+use crate::cluster::settings::options::OptionValues;
 use crate::cluster::state::ClusterState;
 use crate::cluster::state::messages::Continuity;
 use crate::cluster::state::primary_term::EndedTerm;
@@ -30,6 +29,7 @@ use crate::cluster::state::shard::RoleKey;
 use crate::lifecycle::{Pause, PauseReason};
 use crate::server::Server;
 use crate::server::commands::diagnostics::hotkeys::cpu_time;
+use crate::server::settings::options::put_into_effect;
 use aikv_clients::client::{BlockReason, Client};
 use aikv_cluster::ids::{MemberId, Term};
 use aikv_cluster::raft_group::{ApplyResult, ApplyTask};
@@ -73,7 +73,7 @@ impl Server {
         }
         if changes_shard {
             node.shard.switch_member(&self.role.key, member_id);
-            self.cluster.service_mut().reader.rounds.reset();
+            self.cluster.read_rounds_mut().reset();
             self.step_down();
         }
     }

@@ -1,10 +1,10 @@
 //! The ACL command. The `acl` module implements the rules, and `server::exec::auth` applies them to clients.
 
 use crate::cluster::ClusterCtx;
-use crate::cluster::fan_out::settings::{Draft, Drafter};
-use crate::server::cluster::replicated_acl::{MAX_LOGGED_NAMES, quote_names};
+use crate::cluster::settings::changes::{Draft, Drafter};
 use crate::server::exec::auth::{DenialDetail, denial_message};
 use crate::server::search::IndexAccess;
+use crate::server::settings::users::{MAX_LOGGED_NAMES, quote_names};
 use crate::server::users::{read_acl_file, read_file_user};
 use crate::server::{ServerCtx, ServerHandler};
 use aikv_clients::acl::{

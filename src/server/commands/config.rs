@@ -2,13 +2,13 @@
 
 use super::acl::{check_local_change, check_new_passwords};
 use crate::cluster::ClusterCtx;
-use crate::cluster::fan_out::settings::Draft;
+use crate::cluster::settings::changes::Draft;
 use crate::cluster::state::ClusterState;
 use crate::environment::{Environment, NetOp};
-use crate::server::cluster::settings::{check_scope, propagate_options, replicate_options};
 use crate::server::crash_report::apply_crash_log;
 use crate::server::exec::cold::check_tier_dir;
 use crate::server::process::{apply_jemalloc_thread, apply_watchdog};
+use crate::server::settings::options::{check_scope, propagate_options, replicate_options};
 use crate::server::{Server, ServerCtx, ServerHandler};
 use aikv_clients::acl::{self, DEFAULT_USER, User, UserChange};
 use aikv_cluster::topology::settings::SharedSettings;

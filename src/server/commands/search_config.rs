@@ -1,7 +1,7 @@
 //! FT.CONFIG, the older interface to the `search-*` options. It uses the names of RediSearch 2, such as
 //! `ON_TIMEOUT` for `search-on-timeout`.
 
-use crate::server::cluster::settings::{check_scope, replicate_options};
+use crate::server::settings::options::{check_scope, replicate_options};
 use crate::server::{ServerCtx, ServerHandler};
 use aikv_commands::SEARCH;
 use aikv_config::{IMMUTABLE, OPTIONS, OptionSpec, Section, TomlValue};

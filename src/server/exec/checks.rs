@@ -4,18 +4,18 @@
 
 use super::auth;
 use super::limits::check_large_request;
-use super::reader_port::{CANNOT_READ, check_read_index};
-use super::unknown_users::check_users_are_known;
 use crate::cluster::fan_out::check_cluster_scope;
-use crate::cluster::service::reader::check_reader_command;
+use crate::cluster::ha::reader_port::check_reader_command;
 use crate::cluster::state::data_state::DataUse;
 use crate::lifecycle::{Accessor, STARTUP_WAIT_INPUT_BYTES};
 use crate::rejection::{Rejection, queued_commands};
 use crate::server::Server;
+use crate::server::ha::reader_port::{CANNOT_READ, check_read_index};
 use crate::server::memory::MemoryStatus;
 use crate::server::memory_guard::check_container;
 use crate::server::persistence::snapshot::check_readers;
 use crate::server::scripting::TOO_SLOW_FOR_READER;
+use crate::server::settings::unknown_users::check_users_are_known;
 use crate::server::undo::refusals::check_undone;
 use aikv_clients::client::waiting::WaitCause;
 use aikv_clients::client::{AdmissionFlags, Client, ClientRole};

@@ -11,9 +11,9 @@ use aikv_db::client_id::{ClientId, ClientIndex};
 
 /// The parts of the server that waking a request can access.
 pub(crate) struct Waits<'a> {
-    pub(super) clients: &'a mut Clients,
-    pub(super) blocked: &'a mut BlockedClients,
-    pub(super) tasks: &'a mut TaskQueue,
+    pub(in crate::server) clients: &'a mut Clients,
+    pub(in crate::server) blocked: &'a mut BlockedClients,
+    pub(in crate::server) tasks: &'a mut TaskQueue,
 }
 
 impl Server {
@@ -58,7 +58,7 @@ impl Server {
                 node.is_some_and(|node| !node.serves_clients(&self.config) || node.is_in_cutover())
             }
             WaitCause::ReadIndex => {
-                self.cluster.service().reader.rounds.is_running() || self.read_rounds_due() == Due::Now
+                self.cluster.read_rounds().is_running() || self.read_rounds_due() == Due::Now
             }
             WaitCause::Listing | WaitCause::LargeRead => self.large_reads_due() != Due::Never,
             WaitCause::Memory if self.memory.guard.is_waiting() => true,

@@ -1,6 +1,6 @@
 //! The warnings about users and options that are not what a node's files, or its cluster, say.
 
-use crate::cluster::options::ClusterOptions;
+use crate::cluster::settings::options::ClusterOptions;
 use aikv_clients::acl::{Acl, DEFAULT_USER};
 use aikv_config::Config;
 use aikv_db::command::error::{MAX_QUOTED_BYTES, clip};

@@ -4,14 +4,11 @@
 
 use super::startup::{DatasetSource, discard_loaded_aof};
 use super::state::{LoadInput, LoadJob, LoadRequester};
-use crate::cluster::bootstrap::should_start_in_cluster_mode;
-use crate::cluster::data_files::check_node_dirs;
 use crate::environment::NetOp;
 use crate::lifecycle::{LoadSource, STARTUP_WAIT_INPUT_BYTES};
 use crate::server::Server;
 use crate::server::replication::primary::new_repl_id;
 use crate::server::replication::replica::apply::{OVERSIZED_VALUE, selects_missing_db};
-use crate::server::replication::replica::full_resync::temp_sync_path;
 use aikv_clients::client::waiting::WaitCause;
 use aikv_clients::client::{BlockReason, Client, ClientRole, Clients};
 use aikv_db::client_id::ClientId;
@@ -22,12 +19,10 @@ use aikv_db::propagation::{ReplIds, ReplOffset};
 use aikv_db::resp::{Args, OwnedArgs, ReplyMark};
 use aikv_persistence::manager::aof::load::{AofLoadStep, AofLoader, AofSource};
 use aikv_persistence::manager::error::LoadError;
-use aikv_persistence::manager::last_backup::LastBackup;
 use aikv_persistence::manager::rdb::load::{DuplicateKeyPolicy, RdbLoad, StepLimit};
 use aikv_persistence::manager::{Persistence, StartupAof, StoredReplPosition, child};
 use aikv_persistence::rdb::RdbLoadStatus;
 use aikv_sys::clock::Now;
-use aikv_sys::file;
 use aikv_sys::log;
 use aikv_sys::signals::{self, SignalMode};
 use std::io;
@@ -52,45 +47,6 @@ impl Server {
         })
     }
 
-    /// Enables automatic saves and starts loading the AOF or RDB file, if there is one. Calls `on_ready` when
-    /// loading has finished.
-    pub fn start_with_data(&mut self, on_ready: impl FnOnce() + Send + 'static) {
-        self.with_persistence(Persistence::enable_saving);
-        self.persistence.last_backup = LastBackup::open(&self.config);
-        self.resources.measure_disk_at_start(&self.config);
-        file::remove_stale_temp_files(Path::new("."), temp_sync_path);
-        let is_node = match should_start_in_cluster_mode(&self.config, &self.env.process) {
-            Ok(is_node) => is_node,
-            Err(error) => return self.exit_with_error(format!("{}: {error}", self.config.dir.display())),
-        };
-        log::info!(
-            "Running mode={}, port={}.",
-            if is_node { "cluster" } else { "standalone" },
-            self.config.port
-        );
-        if is_node {
-            // A cluster node recovers its data from the Raft snapshot and the Raft log instead.
-            return match self.start_as_node() {
-                Ok(()) => {
-                    self.persistence.record_start_without_aof(&self.config);
-                    self.startup_checks().log_durability();
-                    on_ready();
-                }
-                Err(error) => self.exit_with_error(error),
-            };
-        }
-        if let Err(error) = check_node_dirs(&self.config) {
-            return self.exit_with_error(error);
-        }
-        // The clients of a replica need the error, on which they choose another server.
-        if self.config.replicaof.is_none() {
-            self.lifecycle
-                .begin_startup_wait(self.time.now.mono().plus_ms(self.config.debug_startup_wait_ms));
-        }
-        self.start_first_load(LoadRequester::Startup(Box::new(on_ready)));
-        self.check_startup_wait();
-    }
-
     /// Lets the waiting requests run if the load has finished, or fail if it takes too long or their client
     /// has sent too much.
     pub(in crate::server) fn check_startup_wait(&mut self) {
@@ -99,7 +55,7 @@ impl Server {
         self.waits().wake_if(WaitCause::Loading, must_retry);
     }
 
-    fn start_first_load(&mut self, requester: LoadRequester) {
+    pub(in crate::server) fn start_first_load(&mut self, requester: LoadRequester) {
         if self.config.appendonly {
             match self.with_persistence(Persistence::find_aof_at_startup) {
                 Ok(StartupAof::Files(sources)) => return self.start_aof_load(requester, sources),

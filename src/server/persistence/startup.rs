@@ -223,7 +223,7 @@ impl<'a> StartupChecks<'a> {
     }
 
     /// Logs, in one line, which writes a kill and a power cut can lose.
-    pub(super) fn log_durability(&self) {
+    pub(in crate::server) fn log_durability(&self) {
         let (losses, dir) = (describe_durability(self.config), self.config.dir.display());
         log::info!("Durability: {losses}. Data directory: {dir}");
     }

@@ -4,7 +4,7 @@
 pub(crate) mod inspect;
 pub(crate) mod persistence;
 
-use crate::cluster::service::require_node_port;
+use crate::cluster::ha::require_node_port;
 use crate::server::replication::primary;
 use crate::server::{ServerCtx, ServerHandler};
 use aikv_db::command::error::{self, CmdError, CmdResult};

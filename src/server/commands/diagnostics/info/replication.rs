@@ -55,7 +55,7 @@ pub(super) fn replication(s: &Server, f: &mut Fields) {
 fn shard_link(s: &Server, f: &mut Fields) {
     let Some(node) = s.cluster.node() else { return };
     let (primary, is_up) = if f.conn.is_reader() {
-        (s.cluster.primary_for_reader(&s.config, &f.conn), !s.cluster.service().reader.rounds.has_timed_out())
+        (s.cluster.primary_for_reader(&s.config, &f.conn), !s.cluster.read_rounds().has_timed_out())
     } else if s.lifecycle.is_replica() {
         let primary = s.cluster.shard_primary(&s.config).unwrap_or_else(unknown_primary);
         (primary, s.cluster.is_shard_link_up(&s.config, &s.lifecycle))

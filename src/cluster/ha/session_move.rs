@@ -1,5 +1,5 @@
 //! The state of a planned leader change in HA mode, during which the sessions of the service port move to
-//! the next leader. The steps are in `server::cluster::sessions`.
+//! the next leader. The steps are in `server::ha::sessions`.
 
 use aikv_clients::tracking::Redirect;
 use aikv_cluster::ids::{NodeId, Term};

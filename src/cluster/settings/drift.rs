@@ -2,8 +2,8 @@
 //! into effect. The primaries also compare the settings that clients expect to be equal on all shards. The
 //! nodes exchange checksums, and report only the names of the settings.
 
-use super::ClusterCtx;
-use super::state::ClusterState;
+use crate::cluster::ClusterCtx;
+use crate::cluster::state::ClusterState;
 use crate::scripting::functions::Functions;
 use aikv_clients::acl::{Acl, StoredUsers};
 use aikv_cluster::health::{DefaultUser, SettingDigests, node_name};
@@ -43,7 +43,7 @@ pub(crate) struct Difference {
 }
 
 #[derive(Default)]
-pub(super) struct SettingDrift {
+pub(in crate::cluster) struct SettingDrift {
     /// This node's settings as last sent. `None` while it has not caught up with the replicated ones.
     own: Option<SettingDigests>,
     send_at: MonoMs,

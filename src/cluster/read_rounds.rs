@@ -1,25 +1,16 @@
-//! The state of the reader port, and the commands that the port accepts. A follower runs a request only after
-//! a *read round* that started after the request had arrived. In a round, the node learns the leader's commit
-//! index and applies the log up to there. The steps that involve clients are in `server::exec::reader_port`.
-//! With `cluster-consistent-reads`, routing uses the same rounds for the replicas of a sharded cluster. See
-//! "The reader port" in `docs/design/high-availability.md`.
+//! A follower runs a read only after a *read round* that started after the request had arrived. In a round,
+//! the node learns the leader's commit index and applies the log up to there. The rounds serve the reader
+//! port of HA mode, and `cluster-consistent-reads` on shards. `server::cluster::read_rounds` drives them.
 
+use crate::cluster::Cluster;
 use crate::cluster::state::ClusterState;
 use crate::cluster::state::data_state::DataUse;
 use crate::lifecycle::Lifecycle;
-use aikv_clients::client::{Client, Clients};
-use aikv_cluster::byte_string::ByteString;
-use aikv_cluster::message::ClusterMessage;
+use aikv_clients::client::Client;
 use aikv_cluster::multi_raft::ClusterRequest;
 use aikv_cluster::raft_group::ReadIndex;
 use aikv_cluster::raft_group::safety_rules::{SafetyRule, SafetyRules};
-use aikv_config::{ClusterVersion, Config, Scope};
-use aikv_db::command::CmdError;
-use aikv_db::command::spec::{Flags, OnReaderPort};
-use aikv_db::command::table::Command;
-use aikv_metrics::info::{Info, InfoValue};
 use aikv_sys::clock::MonoMs;
-use std::fmt;
 
 /// If a round takes this long at the default timing, requests fail until it ends. An election takes less.
 const ROUND_TIMEOUT_MS: u64 = 2_000;
@@ -27,33 +18,6 @@ const ROUND_TIMEOUT_MS: u64 = 2_000;
 const REPEAT_INTERVAL_MS: u64 = 100;
 /// An idle follower with a reader port starts rounds at this interval, and so notices when it could not read.
 const IDLE_INTERVAL_MS: u64 = 500;
-
-const READ_ONLY: CmdError =
-    CmdError::new("READONLY You can't write against a read only replica. Send writes to the service port.");
-
-/// Why the reader port accepts no connections.
-#[derive(Clone, PartialEq, Eq)]
-pub(crate) enum Closure {
-    NotReady,
-    Unconfirmed,
-    NoPassword,
-    Draining { since: MonoMs },
-    BindFailed(String),
-}
-
-impl fmt::Display for Closure {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Closure::NotReady => "this node is not ready yet",
-            Closure::Unconfirmed => {
-                "this node lags, or reaches no leader with cluster-write-acks quorum; check its links"
-            }
-            Closure::NoPassword => "this node lacks the password of the others; set the same requirepass",
-            Closure::Draining { .. } => "this node is shutting down",
-            Closure::BindFailed(error) => return write!(f, "it cannot be bound ({error}); free that port"),
-        })
-    }
-}
 
 struct RunningRound {
     started_at: MonoMs,
@@ -84,6 +48,10 @@ impl ReadRounds {
 
     pub(crate) fn set_rules(&mut self, rules: SafetyRules) {
         self.rules = rules;
+    }
+
+    pub(super) fn started(&self) -> u64 {
+        self.started
     }
 
     pub(crate) fn is_running(&self) -> bool {
@@ -185,80 +153,21 @@ impl ClusterState {
             && self.shard.applied_index() >= Some(result.index)
             && !lifecycle.is_loading()
     }
-
-    /// Keeps the leader from expiring the TEMPORARY indexes that the clients of this follower use.
-    pub(crate) fn report_used_indexes(&mut self, indexes: Vec<(usize, Vec<u8>)>) {
-        if !indexes.is_empty()
-            && self.topology().cluster_version() >= ClusterVersion::V6
-            && let Some(to) = self.recorded_primary().filter(|id| *id != self.my_id()).cloned()
-        {
-            let indexes = indexes.into_iter().map(|(db, name)| (db, ByteString(name))).collect();
-            self.send(ClusterRequest::Send { to, message: ClusterMessage::IndexesUsed(indexes) });
-        }
-    }
 }
 
-/// The state of the reader port.
-pub(crate) struct ReaderPort {
-    pub rounds: ReadRounds,
-    /// `None` while the port is open.
-    closure: Option<Closure>,
-    requests: u64,
-}
-
-impl Default for ReaderPort {
-    fn default() -> ReaderPort {
-        ReaderPort { rounds: ReadRounds::default(), closure: Some(Closure::NotReady), requests: 0 }
-    }
-}
-
-impl ReaderPort {
-    pub(crate) fn closure(&self) -> Option<&Closure> {
-        self.closure.as_ref()
+impl Cluster {
+    #[inline]
+    pub(crate) fn read_rounds(&self) -> &ReadRounds {
+        &self.read_rounds
     }
 
-    pub(crate) fn set_closure(&mut self, closure: Option<Closure>) {
-        self.closure = closure;
+    pub(crate) fn read_rounds_mut(&mut self) -> &mut ReadRounds {
+        &mut self.read_rounds
     }
 
-    pub(crate) fn count_request(&mut self) {
-        self.requests += 1;
+    /// Returns this node together with its read rounds, or `None` on a standalone server.
+    #[inline]
+    pub(crate) fn node_and_read_rounds(&mut self) -> Option<(&mut ClusterState, &mut ReadRounds)> {
+        Some((self.node.as_deref_mut()?, &mut self.read_rounds))
     }
-
-    /// The time that requests have waited is in the fields of `WaitCause::ReadIndex`.
-    pub(super) fn add_info_fields(&self, config: &Config, clients: &Clients, info: &mut Info) {
-        info.add("reader_port", config.reader_port);
-        info.add("reader_tls_port", config.reader_tls_port);
-        info.add("reader_state", InfoValue::state(self.closure.is_none(), "open", "closed"));
-        info.add("reader_clients", reader_clients(clients).count());
-        info.add("reader_requests", self.requests);
-        info.add("reader_rounds", self.rounds.started);
-    }
-}
-
-/// Returns the clients of the reader port, including those whose last replies are being sent.
-pub(crate) fn reader_clients(clients: &Clients) -> impl Iterator<Item = &Client> {
-    clients.iter().filter(|client| client.conn.is_reader())
-}
-
-/// Checks that the reader port accepts a command. The result does not depend on the node's role.
-///
-/// # Errors
-/// Fails with an error that names the right port.
-pub(crate) fn check_reader_command(command: &Command) -> Result<(), CmdError> {
-    const ANY_PORT: &str = "the service port, or to the node port (the option 'port') for this node alone";
-    let spec = command.spec;
-    if let Some(error) = spec.service_port_error {
-        return Err(CmdError::new(error));
-    }
-    let port = match spec.on_reader_port {
-        OnReaderPort::Allowed | OnReaderPort::Immediate => return Ok(()),
-        _ if command.has_flag(Flags::WRITE) => return Err(READ_ONLY),
-        _ if command.has_flag(Flags::PUBSUB | Flags::MAY_REPLICATE) => "the service port",
-        _ if spec.scope == Some(Scope::Node) => "the node port (the option 'port')",
-        _ if spec.flags.any(Flags::ADMIN | Flags::WRITE_IN_CLUSTER) => ANY_PORT,
-        OnReaderPort::Refused => ANY_PORT,
-        OnReaderPort::ByFlags => return Ok(()),
-    };
-    Err(CmdError::text(format!("ERR '{}' is not allowed on the reader port. Connect to {port}", spec.name)))
 }

@@ -37,7 +37,7 @@ impl Server {
 
 /// Admits the health checks. Other requests wait for a moment, in which a node with a quorum normally catches
 /// up and closes the connections of revoked logins. After that, the node's own users may recover it.
-pub(super) fn check_users_are_known(
+pub(in crate::server) fn check_users_are_known(
     server: &mut Server,
     client: &Client,
     command: &Command,

@@ -6,10 +6,10 @@
 //!    committed first, the node computes the change again.
 //! 3. The node waits until the other nodes have put the change into effect.
 //!
-//! `server::cluster::shared_settings` puts the settings into effect.
+//! `server::settings::shards` puts the settings into effect.
 
-use super::coordinator::{ClusterCall, Continuation};
-use super::definitions::MAX_CONFLICTS;
+use crate::cluster::fan_out::coordinator::{ClusterCall, Continuation};
+use crate::cluster::fan_out::definitions::MAX_CONFLICTS;
 use crate::cluster::route_error::topology_error;
 use crate::cluster::state::ClusterState;
 use crate::cluster::state::proposals::Purpose;
@@ -161,7 +161,7 @@ impl ClusterState {
     }
 
     /// Returns the revision of the settings that are in effect, or `None` before this node has caught up.
-    pub(super) fn settings_revision(&self) -> Option<Revision> {
+    pub(in crate::cluster) fn settings_revision(&self) -> Option<Revision> {
         self.is_following_settings().then(|| self.topology().settings.revision())
     }
 
@@ -289,7 +289,6 @@ impl Cluster {
     /// Returns true if the client waits for the result of its change of the settings.
     pub(crate) fn is_changing_settings(&self, client_id: ClientId) -> bool {
         let is_queued = |node: &ClusterState| node.settings.clients().any(|id| id == client_id);
-        self.node().is_some_and(is_queued)
-            || self.fan_out.coordinations.values().any(|it| it.confirms_settings_of(client_id))
+        self.node().is_some_and(is_queued) || self.fan_out.confirms_settings_of(client_id)
     }
 }

@@ -1,18 +1,14 @@
-//! A server's settings at a failover: cluster-wide options and loaded scripts carry over.
+//! Replicates the options that are set on the service port, so that they survive a failover.
 
-use crate::cluster::data_files::{BACKLOG_FIELD, OPTIONS_FIELD, SCRIPT_FIELD, USER_FIELD, read_aux_fields};
-use crate::cluster::options::OptionValues;
+use crate::cluster::ha::require_node_port;
 use crate::cluster::private_record::PrivateRecord;
-use crate::cluster::service::require_node_port;
+use crate::cluster::settings::options::OptionValues;
 use crate::server::commands::config::set_options;
 use crate::server::{Server, ServerCtx};
 use aikv_config::{ConfigCaller, OptionSpec, Scope, lookup};
 use aikv_db::command::error::{CmdError, check_cluster_version};
 use aikv_db::resp::OwnedArgs;
 use aikv_sys::log;
-use aikv_sys::util::quote::{join_args, split_args};
-use std::fs::File;
-use std::path::Path;
 
 /// Checks that the client may set `options` on the port that it uses.
 ///
@@ -71,7 +67,7 @@ pub(crate) fn adopt_options(server: &mut Server, values: OptionValues) {
 
 /// Sets the options together, because one can depend on another. If that fails, sets them one by one, so that
 /// a value that this node rejects does not affect the others.
-pub(super) fn put_into_effect(server: &mut Server, values: &OptionValues) {
+pub(in crate::server) fn put_into_effect(server: &mut Server, values: &OptionValues) {
     let caller = ConfigCaller { local: true, loading: false };
     let differs = |(name, value): &(&[u8], &[u8])| {
         lookup(name).is_some_and(|option| option.value(&server.config).text().as_bytes() != *value)
@@ -89,56 +85,4 @@ pub(super) fn put_into_effect(server: &mut Server, values: &OptionValues) {
         }
     }
     server.config.sources.is_consistent_reads_explicit = is_explicit;
-}
-
-/// Returns the aux fields of a Raft snapshot: the replicated state that is not part of the dataset.
-pub(super) fn snapshot_fields(server: &Server) -> Vec<(&'static str, String)> {
-    let text = |line: Vec<u8>| String::from_utf8(line).expect("non-ASCII bytes are escaped");
-    // A sharded cluster keeps its users and options in the topology.
-    let is_ha_mode = server.config.is_ha_mode();
-    let users = if is_ha_mode { server.acl.replicated.encode() } else { Vec::new() };
-    let users = users.into_iter().map(|user| (USER_FIELD, user));
-    let scripts = server.scripting.scripts.cache.loaded_bodies();
-    let mut fields: Vec<_> =
-        users.chain(scripts.map(|body| (SCRIPT_FIELD, text(join_args([body]))))).collect();
-    let options = server.cluster.options().replicated();
-    if is_ha_mode && options.iter().next().is_some() {
-        let line =
-            PrivateRecord::Options(options.clone()).encode_as_ack(|args| join_args(args.iter().copied()));
-        fields.push((OPTIONS_FIELD, text(line)));
-    }
-    if server.replication.is_backlog_on_followers {
-        fields.push((BACKLOG_FIELD, "1".to_owned()));
-    }
-    fields
-}
-
-/// Switches to the options and scripts of a Raft snapshot, which also undoes uncommitted changes. Runs before
-/// the keys are loaded, because options determine their encodings.
-pub(super) fn restore_from_snapshot(server: &mut Server, file: &File, path: &Path) {
-    let cache = &mut server.scripting.scripts.cache;
-    // The limit is that of the last scripting command, and the next one sets it again.
-    cache.set_limit(0);
-    if !cache.is_empty() {
-        drop(cache.flush());
-    }
-    let mut options = OptionValues::default();
-    let mut is_backlog_kept = false;
-    for field in read_aux_fields(&server.config, file) {
-        is_backlog_kept |= field.name == BACKLOG_FIELD;
-        let words = split_args(&field.value).unwrap_or_default();
-        let words: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
-        if field.name == OPTIONS_FIELD
-            && let Ok(Some(PrivateRecord::Options(values))) =
-                PrivateRecord::parse(OwnedArgs::from_slices(&words).as_args())
-        {
-            options = values;
-        } else if field.name == SCRIPT_FIELD
-            && let Err(error) = cache.load(&words.concat())
-        {
-            log::warn!("Skipping a script in {}: {}", path.display(), error.as_bytes().escape_ascii());
-        }
-    }
-    adopt_options(server, options);
-    server.with_primary(|primary| primary.apply_backlog_change(is_backlog_kept));
 }

@@ -6,10 +6,10 @@
 //!
 //! A node accepts clients on its node port before it has loaded its snapshot and applied its log. The
 //! node therefore stores a copy of the replicated users in its directory. After a restart, the node uses that
-//! copy until it has caught up with the log, and `exec::unknown_users` limits what its clients may do. The
+//! copy until it has caught up with the log, and `unknown_users` limits what its clients may do. The
 //! copy also has the digests by which the node notices that an edit of its files loses to an override.
 //!
-//! A sharded cluster takes its replicated users from the topology instead; see `shared_settings`. The rest of
+//! A sharded cluster takes its replicated users from the topology instead; see `shards`. The rest of
 //! this file serves both modes.
 
 use crate::cluster::private_record::PrivateRecord;
@@ -54,7 +54,7 @@ impl UserAdmin<'_> {
 
     /// Puts a recorded change into effect on the node that has received its command, even if that node
     /// ignores the cluster's users.
-    pub(super) fn apply_own_change(&mut self, change: UserChange) {
+    pub(in crate::server) fn apply_own_change(&mut self, change: UserChange) {
         if let Some(users) = change.file_users {
             self.acl.take_new_load();
             self.load_file_users(users);
@@ -114,13 +114,13 @@ impl UserAdmin<'_> {
     }
 
     /// Switches to the replicated users of a Raft snapshot. This also undoes uncommitted changes.
-    pub(super) fn restore_replicated_users(&mut self, users: ReplicatedUsers) {
+    pub(in crate::server) fn restore_replicated_users(&mut self, users: ReplicatedUsers) {
         if self.config.is_ha_mode() {
             self.switch_replicated_users(users);
         }
     }
 
-    pub(super) fn switch_replicated_users(&mut self, users: ReplicatedUsers) {
+    pub(in crate::server) fn switch_replicated_users(&mut self, users: ReplicatedUsers) {
         self.change_records(|acl| acl.replace_replicated(users));
     }
 
@@ -140,7 +140,7 @@ impl UserAdmin<'_> {
     }
 
     /// From cluster version 6 on, a password from the environment wins over every replicated one.
-    pub(super) fn follow_cluster_version(&mut self) {
+    pub(in crate::server) fn follow_cluster_version(&mut self) {
         if self.acl.set_has_old_nodes(self.cluster.version() < ClusterVersion::V6) {
             self.follow_record(DEFAULT_USER);
         }
@@ -223,7 +223,7 @@ impl UserAdmin<'_> {
 impl UserAdmin<'_> {
     /// Loads the copy of the replicated users that this node stored in `dir` when it last ran. These users
     /// apply until the node has caught up.
-    pub(super) fn recover_stored_users(&mut self, dir: &Path) {
+    pub(in crate::server) fn recover_stored_users(&mut self, dir: &Path) {
         if !self.config.is_ha_mode() {
             // After CLUSTER RESET, the users of the former cluster stay in effect until a restart.
             self.acl.replicated = ReplicatedUsers::default();

@@ -1,11 +1,11 @@
 //! Puts the users and options of a sharded cluster's topology into effect, and blocks the clients that change
-//! them. `cluster::fan_out::settings` has the steps of such a change. The rules of precedence are those of HA
-//! mode, in `replicated_acl` and `settings`.
+//! them. `cluster::settings::changes` has the steps of such a change. The rules of precedence are those of HA
+//! mode, in `users` and `options`.
 
-use super::settings::put_into_effect;
+use super::options::put_into_effect;
 use crate::cluster::fan_out::coordinator::ClusterCall;
-use crate::cluster::fan_out::settings::{Attempt, Decision, Draft, Drafter};
-use crate::cluster::options::OptionValues;
+use crate::cluster::settings::changes::{Attempt, Decision, Draft, Drafter};
+use crate::cluster::settings::options::OptionValues;
 use crate::server::commands::config::set_options;
 use crate::server::{Server, ServerCtx};
 use aikv_clients::acl::{CommandCounts, ReplicatedUsers, UserRecord};
@@ -85,7 +85,7 @@ fn replicated_users(settings: &SharedSettings) -> ReplicatedUsers {
 impl Server {
     /// Puts the changed users and options of the topology into effect. In HA mode, the topology decides only
     /// the cluster version, and whether this node's shard is the one that has the users.
-    pub(super) fn follow_settings(&mut self) {
+    pub(in crate::server) fn follow_settings(&mut self) {
         self.with_users(|admin| admin.follow_cluster_version());
         let node = self.cluster.expect_node();
         if !self.config.is_ha_mode()
@@ -108,7 +108,11 @@ impl Server {
         self.with_users(|admin| admin.update_stored_users());
     }
 
-    pub(super) fn on_settings_result(&mut self, attempt: Attempt, result: &Result<(), TopologyError>) {
+    pub(in crate::server) fn on_settings_result(
+        &mut self,
+        attempt: Attempt,
+        result: &Result<(), TopologyError>,
+    ) {
         if let Some(decision) = self.cluster.expect_node().on_settings_result(attempt, result) {
             self.on_settings_decided(decision);
         }
@@ -155,7 +159,11 @@ impl Server {
     }
 
     /// As in Redis, a client that has deleted its own user gets the reply before it is disconnected.
-    pub(super) fn reply_to_settings_change(&mut self, client_id: ClientId, reply: Result<Vec<u8>, CmdError>) {
+    pub(in crate::server) fn reply_to_settings_change(
+        &mut self,
+        client_id: ClientId,
+        reply: Result<Vec<u8>, CmdError>,
+    ) {
         let write = |server: &mut Server, client: &mut Client, _: &BlockReason| {
             match &reply {
                 Ok(bytes) => client.reply.raw(bytes),

@@ -1,6 +1,6 @@
 //! The main thread's side of `FAILOVER` on the service port. The Raft thread runs the handover.
 
-use super::ClusterState;
+use crate::cluster::state::ClusterState;
 use aikv_cluster::health::{MemberState, node_name};
 use aikv_cluster::ids::{MemberId, NodeId};
 use aikv_cluster::multi_raft::ClusterRequest;
@@ -43,15 +43,15 @@ impl ClusterState {
     }
 
     fn find_successor(&self, target: Option<&ReplicaAddress>) -> Result<MemberId, CmdError> {
-        let (_, shard) = self.topology.shard_of(&self.my_id).ok_or(NO_REPLICAS)?;
+        let (_, shard) = self.topology().shard_of(self.my_id()).ok_or(NO_REPLICAS)?;
         let is_target = |id: &NodeId| {
-            let Some(node) = self.topology.nodes.get(id) else { return false };
-            *id != self.my_id && target.is_none_or(|(host, port)| node.has_address(host, *port))
+            let Some(node) = self.topology().nodes.get(id) else { return false };
+            id != self.my_id() && target.is_none_or(|(host, port)| node.has_address(host, *port))
         };
         let mut refusals = Vec::new();
         for (member_id, node_id) in shard.members.iter().filter(|(_, id)| is_target(id)) {
             let Some(reason) = self.obstacle_to_leading(node_id) else { return Ok(*member_id) };
-            let name = node_name(&self.topology, node_id);
+            let name = node_name(self.topology(), node_id);
             refusals.push(format!("node {name} is unfit to lead, because {reason}"));
         }
         if refusals.is_empty() {
@@ -61,7 +61,7 @@ impl ClusterState {
     }
 
     fn obstacle_to_leading(&self, node_id: &NodeId) -> Option<String> {
-        let (health, node) = (self.raft_status.health(), &self.topology.nodes[node_id]);
+        let (health, node) = (self.raft_status.health(), &self.topology().nodes[node_id]);
         let group = health.groups.get(&node.shard_id.group_id());
         match group.and_then(|group| group.voters().find(|voter| voter.node_id == *node_id)) {
             _ if node.no_failover => Some("it has cluster-replica-no-failover".to_owned()),

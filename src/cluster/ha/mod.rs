@@ -1,13 +1,22 @@
-//! The server's side of `cluster-mode ha`: which node serves the clients of the service port, and when
-//! those clients are disconnected. A follower relays the connections on its service port to the leader. The
-//! connections are in `relay`.
+//! The state of `cluster-mode ha`: which node serves the clients of the service port, and when those clients
+//! are disconnected. A follower relays the connections on its service port to the leader. The connections are
+//! in `relay`, and the steps that need the whole server in `server::ha`.
+//!
+//! - `leader_change`: `FAILOVER` on the service port.
+//! - `reader_port`: the state of that port, and the commands that it accepts.
+//! - `relay_status`: what the relay thread and the main thread share.
+//! - `session_move`: the state of the sessions during a planned leader change.
 
-pub(crate) mod reader;
+mod leader_change;
+pub(crate) mod reader_port;
+pub(crate) mod relay_status;
+pub(crate) mod session_move;
 
-use self::reader::{ReaderPort, reader_clients};
+use self::reader_port::{ReaderPort, reader_clients};
+use self::relay_status::RelayStatus;
+use self::session_move::{CloseReason, SessionMoves};
 use super::Cluster;
 use super::address::ShownAddress;
-use super::session_move::{CloseReason, SessionMoves};
 use super::shard_replicas::unknown_primary;
 use super::state::ClusterState;
 use crate::lifecycle::Lifecycle;
@@ -22,9 +31,8 @@ use aikv_metrics::info::{Info, InfoValue, field};
 use aikv_sys::clock::MonoMs;
 use aikv_sys::log;
 use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
-use std::sync::{Arc, Mutex, PoisonError};
 
 /// Grace period for a newly relayed client. During this time, the client stays connected even if the follower
 /// that relays it is not known to be running. A follower that has just started can relay clients before its
@@ -35,102 +43,6 @@ const FIRST_REPORT_MS: u64 = 2_000;
 /// The TCP keepalive of a connection between a follower and the leader, in place of `tcp-keepalive`. It keeps
 /// the connection in the tables of firewalls, and closes it if only one end has forgotten it.
 pub(crate) const RELAY_KEEPALIVE_S: u32 = 15;
-
-/// How long a warning shows a failure to connect to the leader.
-const DIAL_FAILURE_SHOWN_MS: u64 = 60_000;
-
-/// A failure to connect a client to the leader.
-struct DialFailure {
-    /// On the boot time clock.
-    at: MonoMs,
-    reason: String,
-}
-
-/// Status that the relay thread and the main thread share. The relay thread writes all fields unless noted
-/// otherwise.
-#[derive(Default)]
-pub(crate) struct RelayStatus {
-    /// The limit of the service port minus the number of clients on the main thread, which writes this field.
-    client_room: AtomicUsize,
-    /// The node has not been ready yet, or is draining.
-    pub is_port_closed: AtomicBool,
-    /// Another node is known to be the leader.
-    pub has_leader: AtomicBool,
-    /// The [`RelayDrops`] that this node reports.
-    pub drops: AtomicU64,
-    /// Connections that are relayed or waiting.
-    pub connections: AtomicUsize,
-    /// Connections that a leader has accepted from this node.
-    pub connections_total: AtomicU64,
-    /// Connections that were closed because there was no leader or `maxclients` was reached.
-    pub refused: AtomicU64,
-    /// The refusals by `maxclients` that the main thread has not logged yet.
-    limit_refusals: AtomicU64,
-    /// Bytes relayed from clients.
-    pub input_bytes: AtomicU64,
-    /// Bytes relayed to clients.
-    pub output_bytes: AtomicU64,
-    /// Connections closed by a leader change or a shutdown, by [`CloseReason`]. Written by both threads.
-    closed: [AtomicU64; CloseReason::ALL.len()],
-    dial_failures: AtomicU64,
-    last_dial_failure: Mutex<Option<DialFailure>>,
-    /// Why the Sentinel port could not be opened.
-    sentinel_failure: Mutex<Option<String>>,
-}
-
-impl RelayStatus {
-    pub(crate) fn client_room(&self) -> usize {
-        self.client_room.load(Relaxed)
-    }
-
-    pub(crate) fn set_client_room(&self, room: usize) {
-        self.client_room.store(room, Relaxed);
-    }
-
-    pub(crate) fn count_limit_refusal(&self) {
-        self.refused.fetch_add(1, Relaxed);
-        self.limit_refusals.fetch_add(1, Relaxed);
-    }
-
-    pub(crate) fn take_limit_refusals(&self) -> u64 {
-        self.limit_refusals.swap(0, Relaxed)
-    }
-
-    /// Returns why the service port accepts no connections, or `None` if it does.
-    pub(crate) fn port_failure(&self) -> Option<String> {
-        self.is_port_closed.load(Relaxed).then(|| "the service port is not open".to_owned())
-    }
-
-    pub(crate) fn report_dial_failure(&self, at: MonoMs, reason: String) {
-        self.dial_failures.fetch_add(1, Relaxed);
-        *self.last_dial_failure.lock().unwrap_or_else(PoisonError::into_inner) =
-            Some(DialFailure { at, reason });
-    }
-
-    pub(crate) fn set_sentinel_failure(&self, failure: Option<String>) {
-        *self.sentinel_failure.lock().unwrap_or_else(PoisonError::into_inner) = failure;
-    }
-
-    /// Describes a failure that leaves the node ready. `now` is the boot time.
-    pub(crate) fn warning(&self, now: MonoMs) -> Option<String> {
-        let failure = self.sentinel_failure.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        failure.or_else(|| self.recent_dial_failure(now))
-    }
-
-    fn recent_dial_failure(&self, now: MonoMs) -> Option<String> {
-        let last = self.last_dial_failure.lock().unwrap_or_else(PoisonError::into_inner);
-        let DialFailure { at, reason } = last.as_ref()?;
-        let age_ms = now.ms_since(*at);
-        (age_ms < DIAL_FAILURE_SHOWN_MS).then(|| {
-            let age_s = age_ms / 1000;
-            format!("relaying a client to the leader failed {age_s} s ago: {reason}; check that node")
-        })
-    }
-
-    pub(crate) fn count_closed(&self, reason: CloseReason) {
-        self.closed[reason as usize].fetch_add(1, Relaxed);
-    }
-}
 
 /// The follower through which a client is connected.
 pub(crate) struct RelayedBy {
@@ -241,12 +153,6 @@ impl ClusterState {
 }
 
 impl Cluster {
-    /// Returns true if this server is a cluster node that divides its keys into hash slots.
-    #[inline]
-    pub(crate) fn is_sharded(&self, config: &Config) -> bool {
-        self.is_enabled() && !config.is_ha_mode()
-    }
-
     /// Returns true if this node is the primary of an HA cluster. That primary executes every
     /// request.
     #[inline]
@@ -260,12 +166,6 @@ impl Cluster {
         let has_import = || clients.iter().any(|client| client.flags.is_import_source);
         (self.service.relay_connections() > 0 || reader_clients(clients).next().is_some() || has_import())
             && self.node.as_ref().is_some_and(|node| !node.is_primary())
-    }
-
-    /// Returns this node together with its read rounds, or `None` on a standalone server.
-    #[inline]
-    pub(crate) fn node_and_read_rounds(&mut self) -> Option<(&mut ClusterState, &mut reader::ReadRounds)> {
-        Some((self.node.as_deref_mut()?, &mut self.service.reader.rounds))
     }
 
     /// Returns the leader's service port, which the reader port names to `conn` as its primary.
@@ -328,7 +228,7 @@ impl Cluster {
         info.add("relay_input_bytes", relay.input_bytes.load(Relaxed));
         info.add("relay_output_bytes", relay.output_bytes.load(Relaxed));
         if config.has_reader_port() {
-            self.service.reader.add_info_fields(config, clients, info);
+            self.service.reader.add_info_fields(config, clients, &self.read_rounds, info);
         }
     }
 }
