@@ -437,7 +437,9 @@ impl RaftThread {
                     }
                     event => Some(event),
                 };
-                drop(event.map(|event| self.event_tx.send(event)));
+                if let Some(event) = event {
+                    let _gone = self.event_tx.send(event);
+                }
             }
             let _gone = self.main_waker.wake();
         }
