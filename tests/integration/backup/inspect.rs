@@ -66,13 +66,11 @@ fn assert_key_agrees(row: &Value, client: &mut Client) {
     if let Some((_, command)) = LENGTH_COMMANDS.iter().find(|(name, _)| *name == kind) {
         assert_eq!(ask(command), Reply::Int(row["length"].as_i64().unwrap()), "{row}");
     }
-    let Reply::Int(usage) = ask("MEMORY USAGE") else { panic!("{row}") };
+    let Reply::Int(usage) = client.line(&format!("MEMORY USAGE {key} SAMPLES 0")) else { panic!("{row}") };
     let expected = usage as u64 - TABLE_BYTES_PER_KEY;
     let accepted = match (kind, key.contains("x200")) {
-        // The server takes the first slices as its sample, and those are the full ones.
-        ("array", true) => expected / 20..=expected,
-        // The server samples the elements of a large value, the graph of a vector set is random, and
-        // documents share their field names.
+        // The spare room of a large value depends on how it has grown, the graph of a vector set is random,
+        // and documents share their field names.
         (_, true) | ("vectorset" | "ReJSON-RL", _) => expected / 4 * 3..=expected / 4 * 5,
         _ => expected..=expected,
     };
@@ -208,6 +206,32 @@ fn values_that_share_their_field_names_add_up_as_in_a_server() {
         let Reply::Int(sum) = client.call(&[b"EVAL", SUM, b"0", prefix]) else { panic!("{row}") };
         let expected = sum as u64 - 3000 * TABLE_BYTES_PER_KEY;
         assert!(number(&row["bytes"]).abs_diff(expected) < expected / 100, "{row}, but not {expected}");
+    }
+}
+
+#[test]
+fn large_element_that_a_sample_misses_is_measured() {
+    const LARGE_BYTES: usize = 1 << 20;
+    let (shell, server, large) = (Shell::new(), start(""), "x".repeat(LARGE_BYTES));
+    let mut client = server.connect();
+    let zeros = "0,".repeat(200);
+    let document = format!(r#"[{zeros}[{zeros}"{large}"]]"#);
+    client.call(&[b"JSON.SET", b"document", b"$", document.as_bytes()]);
+    for number in 0..100 {
+        client.line(&format!("ZADD zset 0 {number}"));
+    }
+    client.call(&[b"ZADD", b"zset", b"1", large.as_bytes()]);
+    run_all(&mut client, "SAVE");
+    let report = inspect(&shell, &server.dir().join("dump.rdb").display().to_string());
+    let expected = LARGE_BYTES as u64..LARGE_BYTES as u64 * 3 / 2;
+    assert_eq!(rows(&report["largest_keys"]).len(), 2);
+    for row in rows(&report["largest_keys"]) {
+        let line = format!("MEMORY USAGE {} SAMPLES 0", row["key"].as_str().unwrap());
+        let Reply::Int(usage) = client.line(&line) else { panic!("{row}") };
+        assert!(
+            expected.contains(&number(&row["bytes"])) && expected.contains(&(usage as u64)),
+            "{row} {usage}"
+        );
     }
 }
 

@@ -472,9 +472,12 @@ pub fn memory_bytes_sampled(entry: &Entry, samples: usize) -> usize {
     entry.allocated_bytes() + external
 }
 
-/// Calls [`memory_bytes_sampled`] with five samples, the default of `MEMORY USAGE`.
+/// The default of `SAMPLES` in `MEMORY USAGE`.
+pub const DEFAULT_MEMORY_SAMPLES: usize = 5;
+
+/// Calls [`memory_bytes_sampled`] with [`DEFAULT_MEMORY_SAMPLES`].
 pub fn memory_bytes(entry: &Entry) -> usize {
-    memory_bytes_sampled(entry, 5)
+    memory_bytes_sampled(entry, DEFAULT_MEMORY_SAMPLES)
 }
 
 fn object_bytes(object: &Object, samples: usize) -> usize {
@@ -498,6 +501,7 @@ fn object_bytes(object: &Object, samples: usize) -> usize {
         }
         Object::Stream(stream) => stream.memory_bytes(samples),
         Object::Array(array) => array.memory_bytes(samples),
+        Object::Json(document) if samples == 0 => json::module_type::measure(document, None),
         other => other.as_module_value().map_or(0, ModuleValue::memory_bytes),
     }
 }

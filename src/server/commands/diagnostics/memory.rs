@@ -8,6 +8,7 @@ use aikv_db::command::error::{self, CmdError, CmdResult};
 use aikv_db::command::spec::{Flags, OnReaderPort, SPEC, Scope, Spec, access, key};
 use aikv_db::keyspace::HashedKey;
 use aikv_db::resp::Reply;
+use aikv_db::value::DEFAULT_MEMORY_SAMPLES;
 use aikv_metrics::dashboard::KeyUsage;
 use aikv_sys::alloc;
 
@@ -90,16 +91,16 @@ const TABLE_BYTES_PER_KEY: usize = 11;
 
 fn usage(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let mut cursor = ArgCursor::new(ctx.args, 3);
+    let mut samples = DEFAULT_MEMORY_SAMPLES;
     while !cursor.is_done() {
         if !cursor.take_keyword("samples") {
             return Err(error::SYNTAX);
         }
-        if cursor.int()? < 0 {
-            return Err(error::SYNTAX);
-        }
+        samples = usize::try_from(cursor.int()?).map_err(|_| error::SYNTAX)?;
     }
+    // Even without sampling, this is one pass over stored data, which the work limit leaves free.
     let found = ctx.server.keyspace.peek(ctx.client.db, HashedKey::new(ctx.args.get(2)));
-    match found.map(|entry| entry.memory_bytes() + TABLE_BYTES_PER_KEY) {
+    match found.map(|entry| entry.memory_bytes_sampled(samples) + TABLE_BYTES_PER_KEY) {
         Some(bytes) => ctx.client.reply.len_int(bytes),
         None => ctx.client.reply.null(),
     }

@@ -54,9 +54,14 @@ impl<E: Deref<Target = Entry>> StoredEntry<E> {
     /// Returns the memory that the entry needs while it is hot. The compressed size is not offered, because
     /// it reveals whether a value resembles those of other users.
     pub fn memory_bytes(&self) -> usize {
+        self.memory_bytes_sampled(value::DEFAULT_MEMORY_SAMPLES)
+    }
+
+    /// See [`value::memory_bytes_sampled`]. A cold value has the size that was recorded when it became cold.
+    pub fn memory_bytes_sampled(&self, samples: usize) -> usize {
         match ColdValue::of(&self.stored) {
             Some(value) => value.hot_bytes() + self.key().len(),
-            None => value::memory_bytes(&self.stored),
+            None => value::memory_bytes_sampled(&self.stored, samples),
         }
     }
 }

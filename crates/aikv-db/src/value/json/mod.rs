@@ -12,7 +12,7 @@
 
 pub mod cost;
 pub mod keys;
-mod module_type;
+pub(super) mod module_type;
 pub mod parse;
 pub mod path;
 mod path_parser;

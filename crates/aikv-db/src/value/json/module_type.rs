@@ -46,7 +46,7 @@ impl ModuleValue for Node {
     }
 
     fn memory_bytes(&self) -> usize {
-        measure(self, MEASURED_MAX)
+        measure(self, Some(MEASURED_MAX))
     }
 
     fn free_effort_exceeds(&self, threshold: usize) -> bool {
@@ -81,16 +81,16 @@ impl ModuleValue for Node {
     }
 }
 
-/// Estimates the memory of a subtree in bytes, measuring about `nodes` nodes.
-fn measure(node: &Node, nodes: usize) -> usize {
+/// Estimates the memory of a subtree in bytes, measuring about `nodes` nodes, or all for `None`.
+pub(crate) fn measure(node: &Node, nodes: Option<usize>) -> usize {
     // A shared key list is divided evenly among its users.
     let keys = match node.view() {
         JsonView::JsonObjectView(object) => object.extra.memory_bytes() / Arc::strong_count(object.extra),
         _ => 0,
     };
     let children = node.children();
-    let measured = children.len().min(nodes.max(1));
-    let each = nodes / measured.max(1);
+    let measured = nodes.map_or(children.len(), |nodes| children.len().min(nodes.max(1)));
+    let each = nodes.map(|nodes| nodes / measured.max(1));
     let bytes: usize = children[..measured].iter().map(|child| measure(child, each)).sum();
     keys + node.block_bytes() + (bytes as f64 * children.len() as f64 / measured.max(1) as f64) as usize
 }
