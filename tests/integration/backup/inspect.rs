@@ -339,6 +339,7 @@ fn backup_that_differs_from_its_manifest_fails() {
 fn match_lists_escaped_names_and_limits_the_totals() {
     let (shell, server) = (Shell::new(), start(""));
     server.connect().call(&[b"SET", b"a\x1b[2J\n\"\xc2\x9b:1", b"v"]);
+    server.connect().call(&[b"SET", b"", b"v"]);
     run_all(&mut server.connect(), "DEBUG POPULATE 2000,SELECT 1,SET a 1,SET ab 1,SAVE");
     let dump = server.dir().join("dump.rdb").display().to_string();
     let text = shell.run(&format!("aikv inspect {dump} --match 'a*'"));
@@ -352,6 +353,7 @@ fn match_lists_escaped_names_and_limits_the_totals() {
     assert_eq!(names("--match 'a*' --db 0"), [r#"a\x1b[2J\n\"\xc2\x9b:1"#]);
     assert_eq!(names("--match 'a*' --db 1 --exclude ab"), ["a"]);
     assert!(names("--match nothing").is_empty());
+    assert_eq!(names("--match '*' --exclude '?*'"), [""]);
     // This list is printed in several pieces.
     assert_eq!(BTreeSet::from_iter(names("--match 'key:*'")).len(), 2000);
     let listed = shell.run(&format!("aikv inspect {dump} --match 'key:*' --top 0"));

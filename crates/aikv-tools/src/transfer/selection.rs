@@ -102,12 +102,11 @@ impl Selection {
     }
 
     pub(crate) fn is_matched(&self, key: &[u8]) -> bool {
-        !self.has_patterns()
-            || self.patterns.iter().any(|pattern| glob::matches(pattern, key, Case::Sensitive))
+        !self.has_patterns() || matches_any(&self.patterns, key)
     }
 
     pub(crate) fn is_excluded(&self, key: &[u8]) -> bool {
-        self.exclusions.iter().any(|pattern| glob::matches(pattern, key, Case::Sensitive))
+        matches_any(&self.exclusions, key)
     }
 
     pub(crate) fn has_key(&self, key: &[u8]) -> bool {
@@ -140,4 +139,9 @@ impl Selection {
             item => consume(item),
         }
     }
+}
+
+/// As in KEYS and SCAN, `*` also matches the empty name.
+fn matches_any(patterns: &[Vec<u8>], key: &[u8]) -> bool {
+    patterns.iter().any(|pattern| pattern == b"*" || glob::matches(pattern, key, Case::Sensitive))
 }
