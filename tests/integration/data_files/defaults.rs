@@ -179,6 +179,39 @@ fn server_with_another_dump_leaves_the_aof_of_a_stopped_server_alone() {
 }
 
 #[test]
+fn servers_with_different_dump_names_never_take_each_others_aof() {
+    let dir = TempDir::new().unwrap();
+    let start = |name| start(dir.path(), &["--dbfilename", name]);
+    for (index, name) in ["first.rdb", "second.rdb", "dump.rdb"].into_iter().enumerate() {
+        let mut server = start(name);
+        assert_eq!(key_count(&server), 0, "{name}");
+        fill(&mut server.connect(), "key", index + 1);
+        server.kill();
+    }
+    assert_eq!(["dump.rdb", "second.rdb", "first.rdb"].map(|name| key_count(&start(name))), [3, 2, 1]);
+}
+
+#[test]
+fn aof_follows_a_dump_that_is_renamed_but_not_a_copy() {
+    let dir = TempDir::new().unwrap();
+    let mut server = start(dir.path(), &["--enable-protected-configs", "yes"]);
+    fill(&mut server.connect(), "key", 2);
+    assert_eq!(server.connect().inline("CONFIG SET save \"\" dbfilename set.rdb"), "+OK");
+    server.kill();
+    let start = |name| start(dir.path(), &["--dbfilename", name]);
+    let mut server = start("set.rdb");
+    assert_eq!(server.connect().inline("SAVE"), "+OK");
+    fill(&mut server.connect(), "later", 1);
+    server.kill();
+    shell(dir.path(), "cp set.rdb copy.rdb");
+    assert_eq!(key_count(&start("copy.rdb")), 2);
+    shell(dir.path(), "mv set.rdb moved.rdb");
+    for _ in 0..2 {
+        assert_eq!(key_count(&start("moved.rdb")), 3);
+    }
+}
+
+#[test]
 fn aof_without_manifest_stops_each_start_and_both_printed_commands_work() {
     for (choice, keys) in [("To use the AOF", 3), ("To start without it", 0)] {
         let dir = data_dir_with(AIDB, "key", 3);

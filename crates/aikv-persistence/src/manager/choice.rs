@@ -199,7 +199,8 @@ impl Candidates<'_> {
         let aof_files = manifest.files().map(|file| self.aof.with_file_name(&file.name));
         let aof_time = aof_files.chain([list.clone()]).filter_map(|path| modified(&path)).max();
         let name = self.rdb.file_name().unwrap_or_default().to_string_lossy();
-        if OwnRdbFiles::load(&list).is_own_at(self.rdb, &name) {
+        let own_files = OwnRdbFiles::load(&list);
+        if own_files.is_own_at(self.rdb, &name) || own_files.is_renamed_to(self.rdb, &name) {
             let is_later = modified(self.rdb) > aof_time.map(|time| time + SAME_TIME);
             return if is_later { RdbKind::CopiedLater } else { RdbKind::Own };
         }

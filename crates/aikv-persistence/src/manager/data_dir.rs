@@ -242,6 +242,10 @@ impl Persistence {
         // Schedule a save to the new path. If the operator runs CONFIG REWRITE, the next start will look for
         // the data only at that path.
         self.rdb.scheduled |= self.has_save_points(config) && !self.rdb.own_files.is_own(&config.dbfilename);
+        if self.aof.state() == AofState::On {
+            // That start finds the AOF by the new name.
+            self.store_own_rdb_files(ctx);
+        }
         Ok(())
     }
 

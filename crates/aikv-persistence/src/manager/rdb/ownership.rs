@@ -34,6 +34,9 @@ const REQUESTED_RDB_LIFETIME_S: u64 = 3600;
 pub(crate) struct Fingerprint(pub NonZeroU64);
 
 impl Fingerprint {
+    /// Stands for a file that has not been saved yet.
+    const UNSAVED: Fingerprint = Fingerprint(NonZeroU64::MIN);
+
     pub(crate) fn of(path: &Path) -> io::Result<Fingerprint> {
         let file = file::open(path)?;
         let length = file.metadata()?.len();
@@ -124,13 +127,31 @@ impl OwnRdbFiles {
         file::is_file(path).unwrap_or(false) && Fingerprint::of(path).is_ok_and(is_listed)
     }
 
-    /// Returns true if the list has files, and the existing file `name` is none of them by name or content.
-    /// The AOF then belongs to a server with another `dbfilename`.
+    /// Returns true if the list has files, and the file `name` is none of them, even after a rename. The
+    /// AOF then belongs to a server with another `dbfilename`.
     pub fn is_unrelated_to(&self, name: &str) -> bool {
-        let Ok(fingerprint) = Fingerprint::of(Path::new(name)) else { return false };
-        let found = OwnFile::new(name, fingerprint);
-        let is_related = |file: &OwnFile| file.name == found.name || file.fingerprint == fingerprint;
-        !self.files.is_empty() && !self.files.iter().any(is_related)
+        !self.files.is_empty() && !self.has_name(name) && !self.is_renamed_to(Path::new(name), name)
+    }
+
+    /// Returns true if a listed file has got the new name `name`, and is at `path`. A copy does not count,
+    /// because it may be meant for a second server.
+    pub(crate) fn is_renamed_to(&self, path: &Path, name: &str) -> bool {
+        let is_moved = |file: &OwnFile| {
+            file.fingerprint.matches(path) && !may_have_content(&path.with_file_name(&file.name))
+        };
+        !self.has_name(name) && self.files.iter().any(is_moved)
+    }
+
+    fn has_name(&self, name: &str) -> bool {
+        let escaped = name.escape_debug().to_string();
+        self.files.iter().any(|file| file.name == escaped)
+    }
+
+    /// Lists `name` even before its first save, so that the list shows whose AOF it belongs to.
+    fn claim(&mut self, name: &str) {
+        if !self.has_name(name) {
+            self.files.push(OwnFile::new(name, Fingerprint::UNSAVED));
+        }
     }
 
     /// Returns true if the file `name` in the working directory has content that the server did not load or
@@ -321,6 +342,9 @@ impl Persistence {
     /// Stores the list of own files with the AOF. A failure is only logged: its worst result is that the next
     /// start treats the RDB file as foreign.
     pub fn store_own_rdb_files(&mut self, ctx: &PersistCtx<'_>) {
+        if ctx.config.writes_aof() {
+            self.rdb.own_files.claim(&ctx.config.dbfilename);
+        }
         // Do not overwrite the stored list during a BGSAVE. The child adds its RDB file to the stored list,
         // but the list in memory gets that entry only when the child exits. Storing the in-memory list now
         // would remove the entry from disk.
