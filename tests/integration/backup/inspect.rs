@@ -171,6 +171,7 @@ fn sharded_backup_and_node_directories_agree_with_the_servers() {
             send(node, "DBSIZE")
         );
         assert!(shell.run(&format!("aikv inspect {dir} 2>&1")).contains("one shard"));
+        shell.fails(&format!("aikv inspect {dir} --compare backups"), "Compare two backups");
     }
     shell.run("sed -i s/redis-ver/redis-vex/ backups/*/shard-1.rdb");
     shell.fails("aikv inspect backups --match nothing", "shard-1.rdb");

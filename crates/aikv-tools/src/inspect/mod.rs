@@ -76,6 +76,9 @@ pub(crate) fn run(matches: &ArgMatches) -> CommandResult {
     let older = older.map(|older| reader.read(&older, Census::new(0, None))).transpose()?;
     let mut list = selection.has_patterns().then(|| KeyList::new(format));
     let newer = reader.read(&source, Census::new(max_rows, list.as_mut()))?;
+    if let Some(older) = &older {
+        newer.origin.check_comparable(&older.origin)?;
+    }
     let report = Report::new(&newer, older.as_ref(), max_rows, selection.loss);
     output::print(&report, list, format);
     Ok(())

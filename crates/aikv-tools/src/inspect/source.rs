@@ -47,11 +47,34 @@ pub(super) struct Origin {
     pub time: Option<UnixMs>,
     /// True for a backup from `aikv backup`.
     pub has_manifest: bool,
+    pub extent: Extent,
+}
+
+/// How much of a sharded cluster a source holds.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Extent {
+    OneShard,
+    SeveralShards,
+    /// The source is not sharded, or does not show that.
+    Unknown,
 }
 
 impl Origin {
     fn of_file(path: &Path, time: Option<UnixMs>) -> Origin {
-        Origin { name: path.display().to_string(), time, has_manifest: false }
+        Origin { name: path.display().to_string(), time, has_manifest: false, extent: Extent::Unknown }
+    }
+
+    /// Fails if the difference between two sources would be the other shards, and not growth.
+    pub(super) fn check_comparable(&self, older: &Origin) -> ToolResult<()> {
+        let extents = [self.extent, older.extent];
+        if extents.contains(&Extent::OneShard) && extents.contains(&Extent::SeveralShards) {
+            return Err(format!(
+                "Cannot compare {} with {}, because a node holds one shard, and the backup has all. \
+                 Compare two backups",
+                self.name, older.name
+            ));
+        }
+        Ok(())
     }
 }
 
@@ -126,7 +149,8 @@ impl<'a> Reader<'a> {
             let found = count(keys, "key");
             return Err(format!("{} has {found}, but its manifest states {}", backup.location, backup.keys));
         }
-        Ok(Origin { name: backup.location.clone(), time, has_manifest: true })
+        let extent = if backup.shards.len() > 1 { Extent::SeveralShards } else { Extent::Unknown };
+        Ok(Origin { name: backup.location.clone(), time, has_manifest: true, extent })
     }
 
     fn read_dump(&self, path: &Path, census: &mut Census<'_>) -> ToolResult<Origin> {
@@ -161,10 +185,12 @@ impl<'a> Reader<'a> {
         scratch: &Scratch,
         census: &mut Census<'_>,
     ) -> ToolResult<Origin> {
+        let mut extent = Extent::Unknown;
         if let Dataset::Member(path) = log
             && Generation::open(path).is_ok_and(|generation| generation.is_of_shard())
         {
             progress("This node holds one shard of a sharded cluster. The other shards are left out.");
+            extent = Extent::OneShard;
         }
         let time = time_of_log(log, &self.config);
         let mut server = self.replay(log, scratch)?;
@@ -195,7 +221,7 @@ impl<'a> Reader<'a> {
                 census.add(db as u64, &entry, time);
             }
         }
-        Ok(Origin::of_file(log.path(), time))
+        Ok(Origin { extent, ..Origin::of_file(log.path(), time) })
     }
 
     fn replay(&self, log: &Dataset, scratch: &Scratch) -> ToolResult<Server> {
