@@ -66,12 +66,16 @@ fn data_of_an_unknown_module_is_dropped_only_on_request() {
 }
 
 #[test]
-fn restore_does_not_count_expired_keys() {
-    let shell = Shell::new();
+fn restore_and_import_do_not_count_expired_keys() {
+    let (shell, target) = (Shell::new(), start(""));
     let expired = |number: u16| {
         [&b"\xfc"[..], &1_u64.to_le_bytes(), b"\x00\x02", &number.to_le_bytes(), b"\x01v"].concat()
     };
-    write_rdb(&shell, &[b"\xfe\x00\x00\x01k\x01v", &Vec::from_iter((0..5000).flat_map(expired))]);
+    let expired_field = [&b"\x18\x01h"[..], &1000_u64.to_le_bytes(), b"\x01\x01\x01f\x01v"].concat();
+    let expired_keys = Vec::from_iter((0..5000).flat_map(expired));
+    write_rdb(&shell, &[b"\xfe\x00\x00\x01k\x01v", &expired_field, &expired_keys]);
+    let imported = shell.run(&format!("aikv import new.rdb --to 127.0.0.1:{}", target.port));
+    assert!(imported.contains("Copied 1 key. Skipped 5001 expired keys."), "{imported}");
     assert!(shell.run("aikv restore new.rdb --data-dir data").contains("Restored 1 key "));
 }
 

@@ -315,7 +315,7 @@ fn damaged_dump_aof_or_archive_fails() {
     write_rdb(&shell, "value.rdb", b"\x10\x01k\x03abc");
     shell.fails("aikv inspect value.rdb", "Cannot read the RDB");
     write_rdb(&shell, "module.rdb", b"\xf7\x81\x01\x02\x03\x04\x05\x06\x07\x08\x02\x01\x00\x00\x01k\x01v");
-    shell.fails("aikv inspect module.rdb", "cannot decode the data of the module");
+    shell.fails("aikv inspect module.rdb", "belongs to no key");
     assert!(!shell.run("aikv inspect module.rdb --accept-loss").contains("Decoded everything"));
 }
 

@@ -2,8 +2,9 @@
 
 use super::output::KeyList;
 use super::report::KeyRow;
+use crate::replay::has_expired;
 use aikv::PrefixTotals;
-use aikv_db::value::{self, Entry, ValueType, hash};
+use aikv_db::value::{self, Entry, ValueType};
 use aikv_metrics::dashboard::KeyUsage;
 use aikv_sys::clock::UnixMs;
 use std::cmp::Reverse;
@@ -39,7 +40,7 @@ impl<'a> Census<'a> {
 
     /// Counts a key of a file that was written at `time`. Without a time, no key has expired.
     pub(super) fn add(&mut self, db: u64, entry: &Entry, time: Option<UnixMs>) {
-        if time.is_some_and(|time| has_expired(entry, time)) {
+        if time.is_some_and(|time| has_expired(entry, time.as_ms())) {
             self.expired_keys += 1;
             return;
         }
@@ -79,11 +80,4 @@ impl<'a> Census<'a> {
     pub(super) fn expired_keys(&self) -> u64 {
         self.expired_keys
     }
-}
-
-/// A hash also expires with its last field.
-fn has_expired(entry: &Entry, time: UnixMs) -> bool {
-    let is_due = |expiry: Option<i64>| expiry.is_some_and(|at| at <= time.as_ms());
-    is_due(entry.expiry())
-        || (is_due(value::next_field_expiry(entry)) && hash::view(entry, time.as_ms()).live_len() == 0)
 }

@@ -6,14 +6,13 @@ use super::json_sample::JsonSample;
 use crate::backup::catalog::{Backup, StoredFile};
 use crate::replay::datasets::{self, Dataset, Found};
 use crate::replay::generation::{Generation, Loss, Record};
-use crate::replay::{UNKNOWN_INDEXES, load_copy};
+use crate::replay::{describe_module_data, load_copy};
 use crate::scratch::Scratch;
 use crate::transfer::selection::Selection;
 use crate::transfer::snapshot::{Item, RdbFacts, read_rdb_with_facts};
 use crate::{ToolResult, count, progress};
 use aikv::Server;
 use aikv_config::Config;
-use aikv_db::search::saved::redisearch;
 use aikv_db::value::EncodingLimits;
 use aikv_persistence::manager::choice::{Candidates, Choice, InDoubt, Purpose};
 use aikv_persistence::progress_bar::ProgressReader;
@@ -169,10 +168,7 @@ impl<'a> Reader<'a> {
                 Ok(())
             }
             Item::Library(_) | Item::Search(_) => Ok(()),
-            Item::ModuleData(redisearch::TYPE_NAME) => self.selection.loss.report(UNKNOWN_INDEXES),
-            Item::ModuleData(module) => {
-                self.selection.loss.report(&format!("AiKv cannot decode the data of the module {module}"))
-            }
+            Item::ModuleData(module) => self.selection.loss.omit(&describe_module_data(module)),
         })?;
         Ok(facts)
     }

@@ -31,7 +31,7 @@ use std::path::{Path, PathBuf};
 use timeline::{Cut, Timeline};
 
 pub(crate) const SCRATCH_PREFIX: &str = "temp-restore-";
-pub(crate) const UNKNOWN_INDEXES: &str =
+const UNKNOWN_INDEXES: &str =
     "the search indexes have a newer format, and must be created again with FT.CREATE";
 
 /// Describes the data of a module that belongs to no key, and that AiKv cannot load.
@@ -98,12 +98,10 @@ fn warn_about_flushes(lines: &[String]) {
 }
 
 /// A hash expires with its last field.
-fn has_expired(entry: &Entry, now_ms: i64) -> bool {
+pub(crate) fn has_expired(entry: &Entry, now_ms: i64) -> bool {
     let is_due = |at_ms: Option<i64>| at_ms.is_some_and(|at_ms| at_ms <= now_ms);
     is_due(entry.expiry())
-        || (entry.cold().is_none()
-            && is_due(value::next_field_expiry(entry))
-            && hash::view(entry, now_ms).iter().next().is_none())
+        || (is_due(value::next_field_expiry(entry)) && hash::view(entry, now_ms).live_len() == 0)
 }
 
 /// Prints the keys of each database, and the expired ones. Returns the number of keys that have not expired.

@@ -7,6 +7,7 @@ use super::source::Source;
 use super::target::Target;
 use crate::connection::Connection;
 use crate::layout::Info;
+use crate::replay::has_expired;
 use aikv_db::value::{self, Entry};
 use aikv_sys::clock::Clock;
 use aikv_sys::util::hash_slot::key_slot;
@@ -237,7 +238,7 @@ pub(crate) fn check(sources: &[Source], target: &mut Target, selection: &Selecti
     for source in sources {
         let Source::File(file) = source else { continue };
         file.read(selection, &mut |item| match item {
-            Item::Key { db, entry } if entry.expiry().is_none_or(|at| at > now_ms) => {
+            Item::Key { db, entry } if !has_expired(entry, now_ms) => {
                 rooms[target.owner_of(key_slot(entry.key()))].add(db, Footprint::of(entry));
                 target.select(db)
             }

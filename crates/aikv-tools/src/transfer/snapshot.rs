@@ -6,7 +6,7 @@ use super::source::{Progress, SourceReport};
 use super::target::{IndexCreation, Target, show};
 use super::{ToolResult, report, warn};
 use crate::connection::Value;
-use crate::replay::describe_module_data;
+use crate::replay::{describe_module_data, has_expired};
 use aikv_config::Config;
 use aikv_db::search::dictionary_rdb;
 use aikv_db::search::saved::{SavedCatalog, SavedIndex};
@@ -179,7 +179,7 @@ impl<'a> SnapshotWriter<'a> {
     fn write_key(&mut self, db: u64, entry: &Entry) -> ToolResult<()> {
         // Skip expired keys, except with `--follow`. In that mode, the source decides when a key has expired
         // and sends the deletion.
-        if self.mode != ImportMode::Follow && entry.expiry().is_some_and(|at| at <= self.started_ms) {
+        if self.mode != ImportMode::Follow && has_expired(entry, self.started_ms) {
             self.report.expired += 1;
             return Ok(());
         }

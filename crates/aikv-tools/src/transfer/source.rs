@@ -16,6 +16,7 @@ use crate::command_line::{Endpoint, without_secrets};
 use crate::connection::{Access, Address, Connection};
 use crate::full_resync::{self, FullResync, Position, ResyncError, Stream};
 use crate::layout::{Info, Layout, Primary};
+use crate::replay::has_expired;
 use aikv_persistence::progress_bar::ProgressReader;
 use aikv_sys::clock::Clock;
 use aikv_sys::util::hash_slot::{SLOTS, key_slot};
@@ -285,7 +286,7 @@ impl RdbFile {
         let (mut keys, now_ms) = (0, Clock::real().wall_ms());
         self.read(&options.selection, &mut |item| match item {
             Item::Key { db, entry } => {
-                keys += u64::from(entry.expiry().is_none_or(|at| at > now_ms));
+                keys += u64::from(!has_expired(entry, now_ms));
                 target.select(db)?;
                 if may_conflict {
                     target.push(key_slot(entry.key()), &[b"EXISTS", entry.key()])

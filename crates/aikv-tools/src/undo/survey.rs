@@ -3,6 +3,7 @@
 use super::Existing;
 use super::compare::{Compared, Pipeline, State};
 use super::conflicts::{Conflicts, KeyOnTarget};
+use crate::replay::has_expired;
 use crate::transfer::outcomes::{KeyId, Outcomes};
 use crate::transfer::room::Room;
 use crate::transfer::selection::Selection;
@@ -65,7 +66,7 @@ impl Survey {
         let (now_ms, mut has_definitions) = (Clock::real().wall_ms(), false);
         file.read(&selection.without_patterns(), &mut |item| {
             match item {
-                Item::Key { entry, .. } if entry.expiry().is_some_and(|at| at <= now_ms) => {}
+                Item::Key { entry, .. } if has_expired(entry, now_ms) => {}
                 Item::Key { db, entry } if is_wanted(KeyId::new(db, entry.key())) => {
                     survey.may_have_queues |= item.can_be_queue() && selection.has_key(entry.key());
                     survey.add(db, entry, selection, target)?;
