@@ -101,7 +101,7 @@ fn other_database_is_copied_into_shards_from_a_snapshot_and_from_a_scan() {
         "SET zero 1,SELECT 1,MSET a 1 b 2,ACL SETUSER u on nopass ~* +@all -psync",
     );
     let import = |rest| import_line(source.port, &shards.nodes[0], rest);
-    shell.fails(&import("--db 1"), "--to-db 0");
+    shell.fails(&import("--db 1"), "--db 0, and the keys of each other one with --db N --to-db 0");
     shell.fails(&import("--to-db 0"), "--db");
     for rest in ["--db 1 --to-db 0 --follow", "--prefix p --follow"] {
         shell.fails(&import(rest), "cannot be used with");

@@ -196,10 +196,12 @@ impl Room {
             excess_bytes if excess_bytes <= tolerated_bytes => {
                 crate::warn(&format!("{}, and may evict some keys", self.describe_use()));
             }
-            _ => {
+            excess_bytes => {
+                let can_evict = excess_bytes <= self.evictable_bytes();
+                let alternative = if can_evict { ", or for a cache, add --allow-eviction" } else { "" };
                 return Err(format!(
                     "The data does not fit: {}, and would evict keys or reject writes. Raise its maxmemory \
-                     to at least {}mb, or for a cache, add --allow-eviction",
+                     to at least {}mb{alternative}",
                     self.describe_use(),
                     (used_bytes + used_bytes / MARGIN_DIVISOR).div_ceil(1 << 20)
                 ));

@@ -546,7 +546,8 @@ impl Target {
         if db != self.db {
             self.sync()?;
             let advice = if self.is_cluster() {
-                "Copy one database at a time, with aikv import --db N --to-db 0"
+                "Copy database 0 and its indexes with aikv import --db 0, and the keys of each other one \
+                 with --db N --to-db 0. Load any functions yourself"
             } else {
                 "Raise `databases`"
             };

@@ -749,7 +749,13 @@ fn cutover_needs_room_before_its_question_and_at_its_end() {
     let options = "--maxmemory 5mb --maxmemory-policy allkeys-lru --debug-cold-values no";
     let source = [start("--debug-cold-values no")];
     run(&source, &["DEBUG POPULATE 200 key 50000"]);
-    Import::start(&address(&source[0]), &start(options), CUTOVER).expect(false, "does not fit");
+    for (policy, can_evict) in [("allkeys-lru", true), ("noeviction", false)] {
+        let target = start(&options.replace("allkeys-lru", policy));
+        let mut import = Import::start(&address(&source[0]), &target, CUTOVER);
+        let (status, log) = (import.process.wait_for_exit(), import.process.log());
+        assert!(!status.success() && log.contains("does not fit"), "{log}");
+        assert_eq!(log.contains("--allow-eviction"), can_evict, "{log}");
+    }
     for (percent, is_success, message) in [(88, false, "Resumed the writes"), (200, true, "Verified")] {
         run(&source, &["SET writable 1"]);
         let target = [start(options)];
