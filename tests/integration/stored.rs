@@ -125,13 +125,13 @@ fn undo_line(port: u16, answer: &str) -> String {
 }
 
 /// Flushes a primary, and brings its data back from the stored snapshot and log.
-fn flush_and_undo(port: u16) {
+fn flush_and_undo(port: u16, confirmation: &str) {
     let work = tempfile::tempdir().unwrap();
     run(port, "FLUSHALL");
     // A leader can acknowledge a write that only its followers have stored so far.
     let is_logged = || tool(work.path(), &undo_line(port, "--dry-run")).output().unwrap().status.success();
     wait_until("the flush in the log", is_logged);
-    run_tool(work.path(), &undo_line(port, "--yes"));
+    run_tool(work.path(), &undo_line(port, confirmation));
 }
 
 fn start(dir: &Path, options: &str) -> ServerProcess {
@@ -255,7 +255,7 @@ fn ha_mode_opens_whole_on_each_node_and_undoes_a_flush() {
             });
             release.assert_contents(&[port], HA);
         }
-        flush_and_undo(service_ports[2]);
+        flush_and_undo(service_ports[2], "--yes");
         release.assert_contents(&service_ports[2..], HA);
 
         drop(nodes);
@@ -287,7 +287,7 @@ fn shards_open_whole_and_undo_a_flush() {
         let (nodes, ports) = start_shards(dir.path());
         release.assert_contents(&ports, SHARDS);
         for port in ports {
-            flush_and_undo(port);
+            flush_and_undo(port, "--one-shard --yes");
         }
         release.assert_contents(&ports, SHARDS);
 
