@@ -25,7 +25,6 @@ use crate::platform::{self, drop_cache, sync_range};
 use error::error_between;
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, IoSlice, Seek, SeekFrom, Write};
-use std::ops::Range;
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt, fchown};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicI32, AtomicI64, AtomicU8, AtomicU64, Ordering};
@@ -415,22 +414,6 @@ fn create_dirs_with_mode(path: &Path, mode: u32) -> io::Result<()> {
     synced
 }
 
-/// Call this after appending the bytes `appended` to a log. Now and then, it allocates the disk space that
-/// follows, without changing the file's length. Most fsyncs then need not allocate blocks, and so end sooner.
-/// Nothing may rely on the space, because a full disk or a file system without that feature is ignored.
-pub fn reserve_ahead(file: &File, appended: Range<u64>) {
-    if let Some(length) = bytes_to_reserve(&appended) {
-        let _only_for_speed = platform::reserve(file, appended.end, length);
-    }
-}
-
-/// Returns the distance to the next step if `appended` has passed one. The steps grow with the file, because
-/// a closed file keeps its unused space.
-fn bytes_to_reserve(appended: &Range<u64>) -> Option<u64> {
-    let step = (1 << (appended.end / 8).max(64 << 10).ilog2()).min(4 << 20);
-    (appended.start / step < appended.end / step).then(|| step - appended.end % step)
-}
-
 /// A sequentially written file. Writeback can be started along the way, so that the final fsync has little
 /// left to do.
 #[derive(Debug)]
@@ -680,19 +663,6 @@ mod tests {
     #[cfg(target_os = "linux")]
     fn file_system_without_a_size_does_not_look_full() {
         assert!(disk_space(&File::open("/proc").unwrap()).is_none());
-    }
-
-    #[test]
-    fn space_is_reserved_rarely_and_in_proportion_to_the_file() {
-        let (mut calls, mut reserved_until) = (0, 0);
-        for end in (5000..100 << 20).step_by(5000) {
-            if let Some(length) = bytes_to_reserve(&(end - 5000..end)) {
-                assert!((1..=(end / 8).max(64 << 10)).contains(&length), "{length} at {end}");
-                (calls, reserved_until) = (calls + 1, end + length);
-            }
-            assert!(end < reserved_until || end < 64 << 10, "{end}");
-        }
-        assert!(calls < 100, "{calls}");
     }
 
     #[test]

@@ -105,8 +105,7 @@ impl AppendOnlyFile {
 
     /// See [`file::append_vectored`].
     pub fn append(&self, file_len: u64, slices: &mut [IoSlice<'_>]) -> (usize, io::Result<()>) {
-        let (written, result) = file::append_vectored(&self.file, file_len, slices);
-        (written, result.inspect(|()| file::reserve_ahead(&self.file, file_len..file_len + written as u64)))
+        file::append_vectored(&self.file, file_len, slices)
     }
 
     /// Flushes the data and the size to disk.

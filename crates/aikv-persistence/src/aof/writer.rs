@@ -251,11 +251,9 @@ impl WriteBatch {
         if !self.delay.is_zero() {
             std::thread::sleep(self.delay);
         }
-        let start = self.file.size();
         if let Err(error) = self.file.write(&self.buffer) {
             return (WriteResult::WriteFailed, Err(error));
         }
-        file::reserve_ahead(&self.file.file, start..self.file.size());
         match self.file.fsync() {
             Ok(()) => (WriteResult::Fsynced, Ok(())),
             Err(error) => (WriteResult::FsyncFailed, Err(error)),

@@ -99,10 +99,6 @@ pub(crate) fn lock_name(dir: &File, hash: u64, tag: u16) -> io::Result<NameClaim
     }
 }
 
-pub(crate) fn reserve(_: &File, _: u64, _: u64) -> io::Result<()> {
-    Err(unsupported())
-}
-
 pub(crate) fn sync_range(_: &File, _: u64, _: u64) -> io::Result<()> {
     Ok(())
 }

@@ -10,7 +10,7 @@ pub use uring::UringBatch;
 
 use super::NameClaim;
 use crate::process::{self, check};
-use rustix::fs::{Advice, FallocateFlags, OFlags};
+use rustix::fs::{Advice, OFlags};
 use rustix::thread::CpuSet;
 use std::fs::{self, File};
 use std::io;
@@ -119,11 +119,6 @@ pub(crate) fn lock_name(dir: &File, hash: u64, tag: u16) -> io::Result<NameClaim
     let other = fcntl(libc::F_OFD_GETLK, libc::F_WRLCK, 1)?;
     let is_free = libc::c_int::from(other.l_type) == libc::F_UNLCK;
     Ok(if is_free { NameClaim::Held(None) } else { NameClaim::Busy((other.l_len - 1) as u16) })
-}
-
-/// Allocates disk space for a byte range without changing the file's length.
-pub(crate) fn reserve(file: &File, offset: u64, length: u64) -> io::Result<()> {
-    Ok(rustix::fs::fallocate(file, FallocateFlags::KEEP_SIZE, offset, length)?)
 }
 
 /// Starts writeback of a byte range without flushing metadata, so that the final fsync of a large file has
