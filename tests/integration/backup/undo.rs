@@ -47,6 +47,20 @@ fn flush_is_undone_standalone_and_in_ha_mode() {
 }
 
 #[test]
+fn flush_is_undone_in_a_directory_that_servers_share() {
+    let dir = tempfile::TempDir::new().unwrap();
+    let servers = [(); 2].map(|()| ServerProcess::aikv(dir.path(), &[]));
+    for (index, server) in servers.iter().enumerate() {
+        run_all(&mut server.connect(), &format!("SET own{index} 1,FLUSHALL"));
+    }
+    for (index, server) in servers.iter().enumerate() {
+        Shell::new().run(&undo_line(server.port, "--yes"));
+        let found = ["DBSIZE", &format!("EXISTS own{index}")].map(|request| send(server, request));
+        assert_eq!(found, [Reply::Int(1), Reply::Int(1)]);
+    }
+}
+
+#[test]
 fn undo_takes_only_the_shard_of_the_named_node() {
     let cluster = Cluster::start(2, &[]);
     cluster.meet();

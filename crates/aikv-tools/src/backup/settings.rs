@@ -132,7 +132,7 @@ impl Settings {
                     return Err(format!(
                         "The user '{}' has another password on the target than in the backup. Add \
                          --passwords keep to keep the target's passwords, or --passwords restore to \
-                         replace them",
+                         replace them. A cluster refuses to replace a password from its environment",
                         user.name.escape_ascii()
                     ));
                 }

@@ -46,6 +46,7 @@ impl DataDir {
         let path = std::fs::read_dir(&path).and_then(|_| path.canonicalize()).map_err(|error| {
             format!("Cannot read {}: {}. {ADVICE}", path.display(), io_error_text(&error))
         })?;
+        let path = if named.is_some() { path } else { narrow_to_own_aof(server, path, config)? };
         let mut dir = DataDir { path, doubt: None };
         let logs =
             datasets::find_logs(&dir.path, config).map_err(|error| dir.explain(&io_error_text(&error)))?;
@@ -88,6 +89,15 @@ impl DataDir {
         let advice = if error.contains("Permission denied") { ADVICE } else { "Nothing was changed." };
         format!("Cannot undo from {}: {error}\n{advice}", self.path.display())
     }
+}
+
+/// In a directory that several servers share, only the server knows which AOF is its own.
+fn narrow_to_own_aof(server: &mut Connection, dir: PathBuf, config: &Config) -> ToolResult<PathBuf> {
+    if datasets::find_logs(&dir, config).is_ok() {
+        return Ok(dir);
+    }
+    let aof_dir = dir.join(server.option("appenddirname")?);
+    Ok(if datasets::find_logs(&aof_dir, config).is_ok_and(|logs| !logs.is_empty()) { aof_dir } else { dir })
 }
 
 /// `log` is the manifest of an AOF, or the directory `GROUP-MEMBER` of a Raft member. The ID of a shard is
