@@ -21,7 +21,7 @@ pub use lock::{LockAttempt, LockProbe, NameLock, lock_until_exit, try_lock};
 pub use sync_probe::SyncProbe;
 
 use crate::log;
-use crate::platform::{self, drop_cache, sync_range};
+use crate::platform::{drop_cache, sync_range};
 use error::error_between;
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, IoSlice, Seek, SeekFrom, Write};
