@@ -78,7 +78,6 @@ use settings::options::ClusterOptions;
 use slot_migration::state::RunningMigrations;
 use state::ClusterState;
 use state::primary_term::PrimaryTerm;
-use state::shard::RoleKey;
 
 /// The cluster subsystem: the node, and the state that exists before the node or outlives `CLUSTER RESET`.
 #[derive(Default)]
@@ -119,11 +118,6 @@ pub(crate) struct ClusterCtx<'a> {
 }
 
 impl Cluster {
-    /// Returns the state of a standalone server, and the one key to the roles of the nodes that it becomes.
-    pub(crate) fn with_role_key() -> (Cluster, RoleKey) {
-        (Cluster::default(), RoleKey::new())
-    }
-
     /// Returns true if this server is a cluster node.
     #[inline]
     pub(crate) fn is_enabled(&self) -> bool {

@@ -2,6 +2,7 @@
 
 use super::data_state::{DataState, DataUse};
 use super::primary_term::{EndedTerm, PrimaryTerm};
+use crate::cluster::Cluster;
 use aikv_cluster::ids::{LogIndex, MemberId, Term};
 use aikv_cluster::raft_group::{ApplyTask, SnapshotSource};
 use aikv_config::WriteAcks;
@@ -23,9 +24,10 @@ enum ShardRole {
 /// The right to change a node's role. A server has one key, in a private field of `server::cluster::role`.
 pub(crate) struct RoleKey(());
 
-impl RoleKey {
-    pub(in crate::cluster) fn new() -> RoleKey {
-        RoleKey(())
+impl Cluster {
+    /// Returns the state of a standalone server, and the one key to the roles of the nodes that it becomes.
+    pub(crate) fn with_role_key() -> (Cluster, RoleKey) {
+        (Cluster::default(), RoleKey(()))
     }
 }
 

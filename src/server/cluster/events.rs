@@ -197,6 +197,6 @@ impl Server {
     }
 }
 
-fn is_proposer(reason: &BlockReason) -> bool {
+pub(super) fn is_proposer(reason: &BlockReason) -> bool {
     matches!(reason, BlockReason::Cluster)
 }

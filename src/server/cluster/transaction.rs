@@ -2,6 +2,7 @@
 //! usual. The changes are then proposed as one batch. When the batch has been decided, the result of each
 //! change is inserted into the EXEC reply, and the reply is sent.
 
+use super::events::is_proposer;
 use crate::cluster::state::proposals::Purpose;
 use crate::cluster::state::transactions::{DataAccess, DeferredReply};
 use crate::rejection::reveals_data;
@@ -79,7 +80,7 @@ impl Server {
                 client.write_offset = client.write_offset.max(access.end_offset);
             }
         };
-        self.unblock_with_reply(reply.client_id, |reason| matches!(reason, BlockReason::Cluster), write);
+        self.unblock_with_reply(reply.client_id, is_proposer, write);
     }
 
     /// Sends the result of a `CLUSTER RESET`, as part of the EXEC reply if it ran in a transaction.
@@ -88,7 +89,7 @@ impl Server {
             let write = |server: &mut Server, client: &mut Client, _: &BlockReason| {
                 server.write_exec_reply(client, reply, |_| result.clone());
             };
-            self.unblock_with_reply(reply.client_id, |reason| matches!(reason, BlockReason::Cluster), write);
+            self.unblock_with_reply(reply.client_id, is_proposer, write);
         } else if let Some(client_id) = purpose.as_ref().and_then(Purpose::client_id) {
             self.reply_to_proposer(client_id, result);
         }
