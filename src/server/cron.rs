@@ -1,6 +1,7 @@
 //! Periodic jobs, like `serverCron` in Redis.
 
 use super::Server;
+use super::persistence::erasure::Erasure;
 use super::persistence::snapshot::ScanPacing;
 use super::process::apply_watchdog;
 use super::scheduler::Scheduler;
@@ -39,6 +40,7 @@ const JOBS: &[CronJob] = &[
     (100, |server| server.with_persistence(Persistence::maybe_start_bgsave)),
     (100, |server| server.with_persistence(Persistence::aof_cron)),
     (100, |server| server.with_persistence(Persistence::lock_cron)),
+    (100, Server::erasure_cron),
     (100, Server::report_node_saves),
     (100, Server::promotion_cron),
     (100, |server| server.notifier().limit_tracking_table()),
@@ -90,6 +92,7 @@ pub(crate) struct CronState {
     /// The last result of [`Server::release_clients_if_cut_off`].
     pub(super) is_cut_off: bool,
     pub(super) snapshot_pacing: ScanPacing,
+    pub(super) erasure: Erasure,
     pub(super) scheduler: Scheduler,
     /// When a cluster node last reported to its Raft thread that it is not stuck.
     pub(super) progress_at: MonoMs,

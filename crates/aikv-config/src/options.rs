@@ -228,7 +228,7 @@ options_with_ignored! {
         /// Skip fsync of the AOF while a background save or AOF rewrite is in progress.
         "no-appendfsync-on-rewrite" no_appendfsync_on_rewrite: bool = false, YesNo, MODIFIABLE;
         /// Rewrite the AOF when it has grown by this percentage since the last rewrite.
-        /// 0 disables automatic rewrites.
+        /// 0 disables automatic rewrites, including the rewrites and Raft snapshots by `history-max-age`.
         "auto-aof-rewrite-percentage" auto_aof_rewrite_percentage: u32 = 100, int(0, INT_MAX), MODIFIABLE;
         /// Minimum AOF size for an automatic rewrite.
         "auto-aof-rewrite-min-size" auto_aof_rewrite_min_size: u64 = 64 << 20,
@@ -247,11 +247,13 @@ options_with_ignored! {
         /// Disk space for replaced AOFs or Raft logs, from which `aikv restore --until` recovers data.
         /// They are kept in `history/`, and deleted earlier if the disk runs low. Two logs may exceed this
         /// size: the one with the latest flush (or else the newest), and the largest one with a flush or a
-        /// full resync. An explicit 0 deletes the history. Without the option, no more logs are kept, and the
-        /// old ones age out. In a cluster, set this on every node.
+        /// full resync. An explicit 0 deletes the history. Without the option, only the logs that
+        /// `history-max-age` replaces are kept. In a cluster, set this on every node.
         "history-max-size" history_max_size: u64 = 0, Memory { min: 0, max: SIGNED_MAX }, MODIFIABLE,
             scope: Scope::Node;
         /// Number of seconds for which the history keeps an AOF or Raft log after its replacement.
+        /// A log is also replaced once its oldest write has this age, so deleted data leaves the disk within
+        /// twice this time. Redis' defaults and `auto-aof-rewrite-percentage 0` turn that replacement off.
         "history-max-age" history_max_age: u32 = 86400, int(1, INT_MAX), MODIFIABLE, scope: Scope::Node;
         /// Age of the last backup, in hours, at which the server warns. 0 disables the warning.
         /// The default suits a daily backup. The alert `AiKvBackupOverdue` has its own limit.

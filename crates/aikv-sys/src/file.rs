@@ -15,7 +15,7 @@ pub use capability::{
     make_private, make_umask_private, set_mode,
 };
 pub use error::{cause_of, error_at, error_in, is_space_error, record_space_error, take_space_error};
-pub use inspect::{exists, if_present, is_dir, is_file, list, metadata, read_text};
+pub use inspect::{exists, if_present, is_dir, is_file, list, metadata, oldest_time, read_text};
 pub use lock::{LockAttempt, LockProbe, NameLock, lock_until_exit, try_lock};
 #[cfg(feature = "test-util")]
 pub use sync_probe::SyncProbe;

@@ -4,6 +4,7 @@
 //! error.
 
 pub(super) mod durability;
+pub(super) mod erasure;
 pub(super) mod load;
 pub(super) mod progress;
 pub(super) mod snapshot;

@@ -14,7 +14,7 @@ const README: &str = include_str!("../../../README.md");
 const GETTING_STARTED: &str = include_str!("../../../docs/guides/getting-started.md");
 pub(super) const BACKUP: &str = include_str!("../../../docs/guides/backup.md");
 const UNDO: &str = include_str!("../../../docs/guides/undo.md");
-const PERSISTENCE: &str = include_str!("../../../docs/guides/persistence.md");
+pub(super) const PERSISTENCE: &str = include_str!("../../../docs/guides/persistence.md");
 const MIGRATION: &str = include_str!("../../../docs/guides/migrating-from-redis.md");
 
 #[test]

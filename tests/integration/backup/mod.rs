@@ -3,9 +3,11 @@
 //! Also files that cannot be loaded completely (`formats`), and `--until` (`undo`, `history`).
 //! Also imports of large keys (`large_keys`), and from a source without replication (`managed`).
 //! `inspect` compares `aikv inspect` with a server.
+//! Also the removal of deleted data from the disks (`erasure`).
 //! `guides` runs the documented examples, with the harness in `reader`.
 
 mod directory;
+mod erasure;
 mod formats;
 mod guides;
 mod history;

@@ -103,6 +103,11 @@ pub enum ClusterRequest {
     RepairFollowers,
     /// Takes a snapshot as soon as possible, unless one is in progress.
     TakeSnapshot,
+    /// Removes the present entries of this node's shard members from the disk, for which the data member
+    /// takes a snapshot. The field numbers the request; see [`SharedRaftStatus::finished_erasure`].
+    EraseLogs(u64),
+    /// Like [`ClusterRequest::EraseLogs`], but causes no snapshot.
+    SweepLogs,
     /// Forwards Pub/Sub messages to other nodes.
     Publish(MessageBatch),
     /// Requests [`ClusterEvent::MessagesForwarded`].
@@ -290,6 +295,8 @@ pub struct SharedRaftStatus {
     pub is_lease_used: AtomicBool,
     /// Size of the last snapshot of this node's data. Written by the main thread.
     pub snapshot_bytes: AtomicU64,
+    /// The number of the last [`ClusterRequest::EraseLogs`] that the data member has passed on to its WAL.
+    pub finished_erasure: AtomicU64,
     /// The commit index of this node's shard, as far as this node knows it.
     pub commit_index: AtomicU64,
     /// This node is a voter in its shard.

@@ -562,6 +562,8 @@ impl MultiRaft {
                 self.start_leader_change(to, timeout_us, ready)
             }
             ClusterRequest::TakeSnapshot => self.groups.data_mut().schedule_snapshot(),
+            ClusterRequest::EraseLogs(number) => self.erase_logs(number),
+            ClusterRequest::SweepLogs => self.sweep_logs(),
             ClusterRequest::RepairFollowers => self.groups.data_mut().repair_halted_members(),
             ClusterRequest::ConfirmMessages => ready.events.push(ClusterEvent::MessagesForwarded),
             ClusterRequest::Publish(batch) => self.forward_messages(&batch, ready),

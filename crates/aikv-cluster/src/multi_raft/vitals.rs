@@ -79,12 +79,27 @@ pub(super) struct VitalsState {
     timeout_us: Option<u64>,
     /// The last value sent in [`ClusterEvent::OutOfSpace`].
     is_out_of_space: bool,
+    /// The number of the last request to erase the logs.
+    requested_erasure: u64,
 }
 
 impl MultiRaft {
     /// Returns true if the main thread has made no progress for `cluster-stuck-timeout`.
     pub fn is_stuck(&self) -> bool {
         self.groups.data().is_stuck()
+    }
+
+    pub(super) fn erase_logs(&mut self, number: u64) {
+        self.vitals.requested_erasure = number;
+        for local in self.groups.shards_mut() {
+            local.group.erase_log();
+        }
+    }
+
+    pub(super) fn sweep_logs(&mut self) {
+        for local in self.groups.shards_mut() {
+            local.group.sweep_log();
+        }
     }
 
     /// Passes the measurements to the groups, once per tick.
@@ -94,6 +109,9 @@ impl MultiRaft {
         if elapsed_us > 0 {
             let vitals = &status.vitals;
             self.groups.data_mut().set_snapshot_bytes(status.snapshot_bytes.load(Relaxed));
+            if !self.groups.data().is_erasing() {
+                status.finished_erasure.store(self.vitals.requested_erasure, Relaxed);
+            }
             self.vitals.blocked_us += elapsed_us.min(MAX_CHECK_GAP_US);
             self.check_main_thread(vitals, ready);
             self.check_disk_space(vitals, ready);

@@ -758,6 +758,7 @@ impl RaftGroup {
         let needed = self.raft.store().snapshot_needed.get()
             || self.apply_state.is_snapshot_scheduled
             || self.is_snapshot_due(LogSize { bytes: self.apply_state.bytes_since_snapshot, entries })
+            || self.needs_snapshot_for_erasure()
             || self.needs_snapshot_for_space();
         // Do not start another snapshot while the previous one waits for its last entry to be committed. If
         // the group has no quorum, the new snapshot would have to wait too.

@@ -22,6 +22,16 @@ pub(super) struct LogSize {
     pub(crate) entries: u64,
 }
 
+/// The progress of removing entries from the disk. An ordinary compaction retains some entries, and deletes
+/// only whole segments.
+#[derive(Default)]
+pub(super) struct Erasure {
+    /// The entries up to this index must go.
+    target: LogIndex,
+    /// The WAL has been told to erase the entries up to this index.
+    erased: LogIndex,
+}
+
 impl RaftGroup {
     /// Returns the amount of log that triggers a snapshot. The snapshot is due when either the number of
     /// bytes or the number of entries is reached.
@@ -61,14 +71,18 @@ impl RaftGroup {
     /// Makes `snapshot` the current snapshot and compacts the log up to `index`, but not past the applied
     /// index.
     pub(super) fn compact(&mut self, index: LogIndex, snapshot: Arc<GroupSnapshot>, out: &mut GroupReady) {
-        let compact_index = index.min(self.reported_applied_index());
         self.raft.mut_store().is_snapshot_corrupt = false;
+        self.stagger_next_snapshot();
+        out.wal_batches.push(self.compact_log(index, snapshot));
+    }
+
+    fn compact_log(&mut self, index: LogIndex, snapshot: Arc<GroupSnapshot>) -> WalBatch {
+        let compact_index = index.min(self.reported_applied_index());
         let log = &mut self.raft.mut_store().log;
         log.snapshot = Arc::clone(&snapshot);
         log.compact(compact_index);
         self.membership.compact(snapshot.last_included.index);
-        self.stagger_next_snapshot();
-        out.wal_batches.push(WalBatch { snapshot: Some(snapshot), compact_index, ..WalBatch::default() });
+        WalBatch { snapshot: Some(snapshot), compact_index, ..WalBatch::default() }
     }
 
     /// Returns the first index to retain when a snapshot covers the log up to `index`.
@@ -83,6 +97,13 @@ impl RaftGroup {
         let baseline = index.saturating_sub(retained) + 1;
         let baseline =
             baseline.max(self.log().first_index_within(index, self.config.snapshot_threshold_bytes / 2));
+        let limit =
+            self.log().first_index_within(index, self.config.max_witness_log_bytes.max(self.snapshot_bytes));
+        self.first_needed_index().map_or(baseline, |first| baseline.min(first.max(limit)))
+    }
+
+    /// Returns the first entry that this leader has yet to deliver to a reachable member.
+    fn first_needed_index(&self) -> Option<LogIndex> {
         let since = self.ticks.saturating_sub(self.election_ticks());
         let next_needed = |(id, progress): (&u64, &Progress)| {
             let id = MemberId(*id);
@@ -94,10 +115,7 @@ impl RaftGroup {
             };
             is_reachable.then_some(LogIndex(next))
         };
-        let min_needed = self.raft.raft.prs().iter().filter_map(next_needed).min();
-        let limit =
-            self.log().first_index_within(index, self.config.max_witness_log_bytes.max(self.snapshot_bytes));
-        min_needed.filter(|_| self.is_leader()).map_or(baseline, |first| baseline.min(first.max(limit)))
+        self.raft.raft.prs().iter().filter_map(next_needed).min().filter(|_| self.is_leader())
     }
 
     /// A witness must not use up the reserve of its node. On a full disk, the witness therefore keeps less
@@ -132,16 +150,73 @@ impl RaftGroup {
         } else {
             applied
         };
-        if index <= self.log().base.index + MIN_COMPACTION_ENTRIES || applied != self.applied_index {
-            return;
+        if index > self.log().base.index + MIN_COMPACTION_ENTRIES
+            && let Some(snapshot) = self.witness_snapshot()
+        {
+            self.compact(index, snapshot, out);
         }
-        let Some(term) = self.log().term_of(applied) else { return };
-        let last_included = LogId { term, index: applied };
-        let snapshot = GroupSnapshot {
-            last_included,
+    }
+
+    /// Returns `None` while the WAL has yet to write a committed entry.
+    fn witness_snapshot(&self) -> Option<Arc<GroupSnapshot>> {
+        let index = Some(self.reported_applied_index()).filter(|index| *index == self.applied_index)?;
+        Some(Arc::new(GroupSnapshot {
+            last_included: LogId { term: self.log().term_of(index)?, index },
             conf_state: self.membership.current().clone(),
             data: bytes::Bytes::new(),
+        }))
+    }
+
+    // ---- erasure ----
+
+    /// Removes the entries that the log has now from the disk. A data member takes a snapshot for that. A
+    /// witness waits for the snapshots of the data members.
+    pub(crate) fn erase_log(&mut self) {
+        self.erasure.target = self.last_index();
+    }
+
+    /// Like [`RaftGroup::erase_log`], but a data member erases only what its snapshot already covers.
+    pub(crate) fn sweep_log(&mut self) {
+        if self.kind == MemberKind::Witness {
+            return self.erase_log();
+        }
+        self.erasure.target = self.erasure.target.max(self.log().snapshot.last_included.index);
+    }
+
+    pub(crate) fn is_erasing(&self) -> bool {
+        self.erasure.erased < self.erasure_target()
+    }
+
+    /// A new leader can have shortened the log.
+    fn erasure_target(&self) -> LogIndex {
+        self.erasure.target.min(self.last_index())
+    }
+
+    pub(super) fn needs_snapshot_for_erasure(&self) -> bool {
+        let target = self.erasure_target();
+        self.log().snapshot.last_included.index < target && self.apply_state.has_applied(target)
+    }
+
+    /// Erases the entries that must go, as far as snapshots cover them and no reachable member needs them.
+    pub(super) fn advance_erasure(&mut self, out: &mut GroupReady) {
+        if !self.is_erasing() {
+            return;
+        }
+        let (covered, snapshot) = if self.kind == MemberKind::Witness {
+            (self.min_snapshot_index, self.witness_snapshot())
+        } else {
+            let snapshot = &self.log().snapshot;
+            let index = snapshot.last_included.index;
+            (index, self.apply_state.has_applied(index).then(|| Arc::clone(snapshot)))
         };
-        self.compact(index, Arc::new(snapshot), out);
+        let index = self.erasure_target().min(covered).max(self.log().base.index);
+        let is_due = self.erasure.erased < index
+            && index <= self.reported_applied_index()
+            && self.first_needed_index().is_none_or(|first| index < first);
+        if let Some(snapshot) = snapshot.filter(|_| is_due) {
+            let batch = self.compact_log(index, snapshot);
+            self.erasure.erased = index;
+            out.wal_batches.push(WalBatch { last_erased: Some(self.log().base), ..batch });
+        }
     }
 }

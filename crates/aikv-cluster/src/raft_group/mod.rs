@@ -8,7 +8,7 @@
 //! - `storage`: the in-memory log and the batches that persist it.
 //! - `message`: messages between members.
 //! - `apply`: keeps the state machine, which runs on another thread, consistent with the log.
-//! - `compaction`: the snapshot interval and log retention.
+//! - `compaction`: the snapshot interval, log retention and erasure.
 //! - `commit_notice`: sends the commit index to replicas promptly, and collects their reports for `WAIT`.
 //! - `leader`, `lease`: leader duties, the pacing of appends, leadership transfer and the read lease.
 //! - `lease::read_index`: linearizable reads on a follower.
@@ -280,6 +280,7 @@ pub(crate) struct RaftGroup {
     snapshot_bytes: u64,
     /// The percentage by which the next snapshot comes early, so that the members take turns.
     snapshot_lead_percent: u64,
+    erasure: compaction::Erasure,
     /// This member may have changed since [`RaftGroup::handle_ready`] last ran.
     is_dirty: bool,
     ticks: u64,
@@ -341,6 +342,7 @@ impl RaftGroup {
             last_failover: None,
             snapshot_bytes: 0,
             snapshot_lead_percent: 0,
+            erasure: compaction::Erasure::default(),
             is_dirty: true,
             ticks: 0,
         };
@@ -748,6 +750,7 @@ impl RaftGroup {
         self.drive_state_machine(out);
         self.advance_read_round(out);
         self.maybe_snapshot(out);
+        self.advance_erasure(out);
         self.send_commit_notices(out);
         self.send_apply_report(out);
         self.assert_consistent();

@@ -92,6 +92,9 @@ pub struct WalBatch {
     pub snapshot: Option<Arc<GroupSnapshot>>,
     /// Entries up to this index may be deleted.
     pub compact_index: LogIndex,
+    /// The entry at `compact_index`, if no file may keep that entry or an earlier one. The `snapshot` of a
+    /// data member is then not new.
+    pub last_erased: Option<LogId>,
     /// A new value for the lost-tail flag, persisted immediately. The log must be fsynced before the flag is
     /// cleared.
     pub lost_tail: Option<bool>,
@@ -126,6 +129,7 @@ impl WalBatch {
                 copied_chunks: _,
                 snapshot: None,
                 compact_index: _,
+                last_erased: _,
                 lost_tail: None,
                 promise: None,
                 must_sync: false,

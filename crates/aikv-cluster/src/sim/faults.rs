@@ -17,6 +17,8 @@ pub(crate) enum FaultProfile {
     PowerLoss,
     /// Frequent member replacements, mixed with power losses.
     Membership,
+    /// All kinds, while members often erase their logs.
+    Erasure,
     /// No random faults. The test injects its own.
     None,
 }
@@ -49,6 +51,13 @@ impl Sim {
         let next = match self.config.faults {
             FaultProfile::None => return,
             FaultProfile::SplitBrain => self.split_brain_fault(),
+            FaultProfile::Erasure if self.rng.below(3) > 0 => {
+                let member = self.pick(&self.used_machines());
+                if let Some(group) = &mut self.machines[member].group {
+                    group.mark_dirty().erase_log();
+                }
+                100_000
+            }
             FaultProfile::PowerLoss if self.rng.below(5) == 0 && self.power_losses.len() < 4 => {
                 self.mass_power_loss();
                 500_000
@@ -98,11 +107,12 @@ impl Sim {
     /// Decides whether a machine's next WAL write gets a fault. Prefers batches that change several files.
     pub(super) fn should_disturb_write(&mut self, idx: usize) -> bool {
         let one_in = match self.machines[idx].disk.queue.front() {
-            Some(batch) if batch.install_snapshot.is_some() => 5,
+            Some(batch) if batch.install_snapshot.is_some() || batch.last_erased.is_some() => 5,
             Some(batch) if batch.snapshot.is_some() || batch.must_sync => 100,
             _ => 2000,
         };
-        let has_disk_faults = matches!(self.config.faults, FaultProfile::All | FaultProfile::PowerLoss);
+        let has_disk_faults =
+            matches!(self.config.faults, FaultProfile::All | FaultProfile::PowerLoss | FaultProfile::Erasure);
         has_disk_faults && !self.healed && self.rng.below(one_in) == 0
     }
 

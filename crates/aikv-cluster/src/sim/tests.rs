@@ -101,6 +101,11 @@ fn history_is_linearizable_under_all_faults() {
 }
 
 #[test]
+fn history_is_linearizable_while_logs_are_erased() {
+    run_many(FaultProfile::Erasure, 12);
+}
+
+#[test]
 fn history_is_linearizable_under_split_brain_faults() {
     run_many(FaultProfile::SplitBrain, test_size(3, 12));
 }

@@ -3,13 +3,14 @@
 
 use super::file_system::{FileSystem, OsFiles};
 use super::member_files::{encode_snapshot, read_snapshot};
-use super::{Wal, fsync_times, remove_rdb_file_in, resolve_rdb_path};
+use super::{Wal, erasure, fsync_times, remove_rdb_file_in, resolve_rdb_path};
 use crate::ids::LogIndex;
 use crate::node_file::mark_possible_loss;
-use crate::raft_group::{GroupSnapshot, MemberKind};
+use crate::raft_group::{GroupSnapshot, LogId, MemberKind, WalBatch};
 use aikv_sys::mmap::AppendOnlyFile;
 use aikv_sys::{background, file, log};
-use std::io::{self, ErrorKind};
+use std::io;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::mpsc::channel;
@@ -38,7 +39,10 @@ pub struct SnapshotJob<F: FileSystem = OsFiles> {
     /// The log up to the snapshot. Replay relies on its being durable before the snapshot.
     log: Vec<SyncTarget<F::File>>,
     snapshot: Arc<GroupSnapshot>,
-    obsolete_segments: Vec<PathBuf>,
+    /// The numbers of the segments that stay, without the active one.
+    closed_segments: Range<u64>,
+    /// See [`WalBatch::last_erased`].
+    last_erased: Option<LogId>,
 }
 
 impl<F: FileSystem> SnapshotJob<F> {
@@ -49,11 +53,10 @@ impl<F: FileSystem> SnapshotJob<F> {
     pub fn run(&self) -> io::Result<LogIndex> {
         self.files.sync_or_exit(&self.log)?;
         write_snapshot(&self.files, &self.member_dir, self.kind, &self.snapshot)?;
-        for path in &self.obsolete_segments {
-            match self.files.remove(path) {
-                Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
-                _ => {}
-            }
+        let Range { start: first_seq, end: active_seq } = self.closed_segments;
+        erasure::remove_segments(&self.files, &self.member_dir, |segment| segment.seq < first_seq)?;
+        if let Some(last) = self.last_erased {
+            erasure::erase_entries(&self.files, &self.member_dir, last, active_seq)?;
         }
         Ok(self.snapshot.last_included.index)
     }
@@ -68,9 +71,10 @@ pub(super) fn write_snapshot(
     let path = member_dir.join("snapshot");
     let old = read_snapshot(files, &path).unwrap_or_default();
     files.write_atomically(&path, &encode_snapshot(snapshot))?;
-    if kind == MemberKind::Data && old.data != snapshot.data && !old.data.is_empty() {
-        // The previous snapshot's RDB file is no longer referenced.
-        remove_rdb_file_in(files, &resolve_rdb_path(member_dir, &old.data));
+    // The recorded paths of one file differ if the node directory was renamed.
+    let [old_rdb, new_rdb] = [&old.data, &snapshot.data].map(|data| resolve_rdb_path(member_dir, data));
+    if kind == MemberKind::Data && old_rdb != new_rdb && !old.data.is_empty() {
+        remove_rdb_file_in(files, &old_rdb);
     }
     Ok(())
 }
@@ -115,21 +119,24 @@ impl<F: FileSystem> Wal<F> {
         Ok(())
     }
 
-    /// Starts a new segment, and gives up the segments that contain no entry after `compact_index`.
+    /// Starts a new segment, and gives up the segments that contain no entry after `batch.compact_index`.
     pub(super) fn begin_snapshot(
         &mut self,
         snapshot: &Arc<GroupSnapshot>,
-        compact_index: LogIndex,
+        batch: &WalBatch,
     ) -> io::Result<SnapshotJob<F>> {
         self.roll_segment()?;
-        let count = self.segments[1..].iter().take_while(|next| next.prev.index <= compact_index).count();
+        let count =
+            self.segments[1..].iter().take_while(|next| next.prev.index <= batch.compact_index).count();
+        self.segments.drain(..count);
         Ok(SnapshotJob {
             files: self.files.clone(),
             member_dir: self.member_dir.clone(),
             kind: self.state.kind,
             log: self.sync_targets(),
             snapshot: Arc::clone(snapshot),
-            obsolete_segments: self.segments.drain(..count).map(|segment| segment.path).collect(),
+            closed_segments: self.segments[0].seq..self.position().segment_seq,
+            last_erased: batch.last_erased,
         })
     }
 }

@@ -88,8 +88,8 @@ impl Wal {
     pub fn log_replaced_by(&self, batch: &WalBatch) -> Option<ReplacedLog> {
         let last_index = match (&batch.install_snapshot, &batch.snapshot) {
             (Some(_), _) => None,
-            (None, Some(snapshot)) => Some(snapshot.last_included.index),
-            (None, None) => return None,
+            (None, Some(snapshot)) if batch.last_erased.is_none() => Some(snapshot.last_included.index),
+            (None, _) => return None,
         };
         (self.state.kind == MemberKind::Data && self.last.index > LogIndex::ZERO).then(|| ReplacedLog {
             member_dir: self.member_dir.clone(),

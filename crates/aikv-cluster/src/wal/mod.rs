@@ -17,6 +17,7 @@
 //!
 //! - `log_ends`: records the end of each log, and checks it at the next start.
 //! - `durability`: fsyncs and local snapshots, which can run on other threads.
+//! - `erasure`: removes old entries from the disk by a deadline.
 //! - `file_system`: the file operations, which the simulator replaces.
 //! - `node_dir`: creates and deletes members.
 //! - `offload`: indexes the written entries, so that the log can drop its copies.
@@ -30,6 +31,7 @@
 //!   replace their contents.
 
 mod durability;
+mod erasure;
 pub(crate) mod file_system;
 mod fsync_times;
 #[cfg(test)]
@@ -47,6 +49,7 @@ mod replay;
 mod tests;
 
 pub use durability::{SnapshotJob, SyncTarget, WalPosition, sync_or_exit};
+pub use erasure::oldest_segment_time;
 pub use fsync_times::{latest_fsync_time_us, running_fsync_time_us, take_fsync_times_us};
 pub use kept::{ReplacedLog, is_member_empty, keep_member};
 pub use log_ends::{LogEndRecorder, record_clean_stop};
@@ -299,7 +302,7 @@ impl<F: FileSystem> Wal<F> {
             self.sync()?;
         }
         self.store_state(state)?;
-        batch.snapshot.as_ref().map(|snapshot| self.begin_snapshot(snapshot, batch.compact_index)).transpose()
+        batch.snapshot.as_ref().map(|snapshot| self.begin_snapshot(snapshot, batch)).transpose()
     }
 
     /// Makes the written batches as durable as `policy` and their `must_sync` demand. Call this before
@@ -385,8 +388,9 @@ impl<F: FileSystem> Wal<F> {
 
     /// Deletes all segments except the active one, after a snapshot has replaced the whole log.
     fn remove_old_segments(&mut self) -> io::Result<()> {
-        let old = self.segments.len() - 1;
-        self.segments.drain(..old).try_for_each(|old| self.files.remove(&old.path))
+        let active_seq = self.position().segment_seq;
+        self.segments.retain(|segment| segment.seq == active_seq);
+        erasure::remove_segments(&self.files, &self.member_dir, |segment| segment.seq < active_seq)
     }
 
     fn write_snapshot(&self, snapshot: &GroupSnapshot) -> io::Result<()> {

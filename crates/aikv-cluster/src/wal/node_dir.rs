@@ -42,7 +42,8 @@ pub(super) fn member_at(path: &Path) -> Option<GroupMember> {
 pub(super) fn list_member_files(member_dir: &Path) -> io::Result<Vec<PathBuf>> {
     let mut paths = file::list(member_dir)?;
     paths.retain(|path| {
-        ["state", "snapshot", OWNER_FILE].contains(&file::final_name(path)) || Segment::at(path).is_some()
+        let name = file::final_name(path);
+        ["state", "snapshot", OWNER_FILE].contains(&name) || Segment::at(Path::new(name)).is_some()
     });
     Ok(paths)
 }

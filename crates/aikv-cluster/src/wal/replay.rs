@@ -37,8 +37,8 @@ pub(super) struct ReplayedLog {
 }
 
 /// The contents of a segment.
-struct SegmentData {
-    bytes: Bytes,
+pub(super) struct SegmentData {
+    pub(super) bytes: Bytes,
     is_mapped: bool,
 }
 
@@ -157,7 +157,7 @@ fn restart_log_at(segment: &Segment, previous: Option<&Segment>, log: &mut Membe
 
 impl SegmentData {
     /// Reads a small segment into memory, and maps a large one.
-    fn load(files: &impl FileSystem, path: &Path) -> io::Result<SegmentData> {
+    pub(super) fn load(files: &impl FileSystem, path: &Path) -> io::Result<SegmentData> {
         if let Some(bytes) = files.map(path, MIN_MAPPED_BYTES) {
             return Ok(SegmentData { bytes, is_mapped: true });
         }

@@ -107,6 +107,45 @@ fn replay_restores_log_truncated_across_segments() {
     assert_eq!((log.base.term, log.last_id()), (Term(2), last_included));
 }
 
+#[test]
+fn erasure_cuts_the_segment_with_the_surviving_entry_and_keeps_the_rdb_file_of_a_moved_node() {
+    let dir = tempfile::tempdir().expect("temp dir");
+    let reopen = |log: &MemberLog| {
+        Wal::open(dir.path(), GroupId(1), MemberId(1), MemberKind::Data, log).expect("open WAL")
+    };
+    let read = || load_members(dir.path(), DiskIntegrity::Intact).expect("load members").remove(0).log;
+    let numbered = |term, range: std::ops::Range<u64>| {
+        let entry = |index| Entry { index, term, data: format!("<{index}>").into(), ..Entry::default() };
+        WalBatch { entries: range.map(entry).collect(), ..WalBatch::default() }
+    };
+    reopen(&MemberLog::bootstrap(&[MemberId(1)])).write(&numbered(1, 2..9)).expect("write");
+    let (log, last) = (read(), LogId { term: Term(2), index: LogIndex(6) });
+    let mut wal = reopen(&log);
+    wal.write(&numbered(2, 5..10)).expect("write");
+    let original = wal.segments.last().expect("active segment").path.clone();
+    let mut store = |data: &'static str, last_erased: Option<LogId>| {
+        let snapshot = GroupSnapshot { last_included: last, data: data.into(), ..(*log.snapshot).clone() };
+        let (snapshot, compact_index) = (Some(Arc::new(snapshot)), last.index);
+        let job = wal.write(&WalBatch { snapshot, compact_index, last_erased, ..WalBatch::default() });
+        job.expect("write").expect("a snapshot job").run().expect("store the snapshot");
+    };
+    let stored_indexes = || {
+        let segments = list_segments(&OsFiles, original.parent().expect("member directory")).expect("list");
+        let text = String::from_iter(segments.iter().map(|at| fs::read_to_string(&at.path).expect("read")));
+        Vec::from_iter((2..10).filter(|index| text.contains(&format!("<{index}>"))))
+    };
+    store("", None);
+    assert_eq!(stored_indexes(), [2, 3, 4, 5, 6, 7, 8, 9]);
+    store("", Some(last));
+    assert_eq!(stored_indexes(), [7, 8, 9]);
+    assert_eq!((read().base, read().payloads().count(), read().lost_tail), (last, 3, false));
+
+    fs::write(dir.path().join("saved.rdb"), "data").expect("write");
+    store("/old/saved.rdb", None);
+    store("/new/saved.rdb", Some(last));
+    assert!(dir.path().join("saved.rdb").exists());
+}
+
 /// A power loss can bring back entries that a new leader has overwritten. They must not count as committed.
 #[test]
 fn commit_index_never_outlives_the_entries_that_it_covers() {

@@ -73,6 +73,11 @@ impl Config {
         self.defaults == Defaults::Aikv
     }
 
+    /// Returns true if a log is rewritten once its oldest write has reached `history-max-age`.
+    pub fn has_rewrite_by_age(&self) -> bool {
+        self.defaults == Defaults::Aikv && self.auto_aof_rewrite_percentage > 0
+    }
+
     /// Returns true if no setting turns the AOF on or off.
     pub fn is_aof_unset(&self) -> bool {
         !self.sources.is_appendonly_explicit && !self.has_explicit_aidb()

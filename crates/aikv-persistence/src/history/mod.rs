@@ -9,8 +9,10 @@
 //! The name of a generation ends with `.partial` while it is created or deleted. A directory without the
 //! marker is never touched.
 
+mod age;
 mod retention;
 
+pub use age::{AgeLimit, LogAge};
 use aikv_config::Config;
 use aikv_sys::clock::UnixMs;
 use aikv_sys::util::memsize::human_bytes;
@@ -20,6 +22,7 @@ use std::fs::{self, DirBuilder};
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError};
 
 /// The directory of the generations, within the data directory.
@@ -184,7 +187,7 @@ impl HistoryStatus {
 struct Settings {
     data_dir: PathBuf,
     owner: PathBuf,
-    /// `None` without the option. No generation is then added, and the existing ones age out.
+    /// `None` without the option. A generation is then added only if it is replaced for its age.
     max_bytes: Option<u64>,
     max_age_ms: i64,
     now: UnixMs,
@@ -230,6 +233,8 @@ struct LiveFlushes {
 pub struct History {
     settings: Arc<Mutex<Option<Settings>>>,
     flushes: Arc<Mutex<LiveFlushes>>,
+    /// See [`History::record_old_age`].
+    is_live_log_old: Arc<AtomicBool>,
     /// A thread holds this lock while it changes the directory, so a partial generation that the holder finds
     /// is abandoned.
     disk: Arc<Mutex<Disk>>,
@@ -272,6 +277,12 @@ impl History {
         flushes.before_base |= std::mem::take(&mut flushes.after_base);
     }
 
+    /// Records that the live log is being replaced for its age. Such a log is kept even without
+    /// `history-max-size`, because an undo could have used it for longer.
+    pub fn record_old_age(&self) {
+        self.is_live_log_old.store(true, Relaxed);
+    }
+
     /// Keeps the live generation, which is about to be replaced. `link_files` hard-links its files into the
     /// given directory. A failure is only logged.
     pub fn keep(&self, successor: Option<u64>, link_files: impl FnOnce(&Path) -> io::Result<()>) {
@@ -279,9 +290,11 @@ impl History {
             // A base from another server replaces the whole log.
             self.record_base_start();
         }
-        // The live generation ends even if it is not kept, so these two steps precede any return.
+        // The live generation ends even if it is not kept, so these steps precede any return.
         let has_flush = std::mem::take(&mut lock(&self.flushes).before_base);
-        let Some(settings) = self.end_live_generation().filter(Settings::is_enabled) else { return };
+        let is_old = self.is_live_log_old.swap(false, Relaxed);
+        let is_wanted = |settings: &Settings| settings.max_bytes.map_or(is_old, |bytes| bytes > 0);
+        let Some(settings) = self.end_live_generation().filter(is_wanted) else { return };
         let disk = lock(&self.disk);
         if disk.limits.is_charged_as_memory {
             return;

@@ -223,7 +223,7 @@ pub(super) fn prune(settings: &Settings, disk: Disk) -> HistoryStatus {
             Verdict::Keep => {
                 status.generations += 1;
                 status.bytes += candidate.bytes;
-                status.oldest_time = Some(first_recoverable(generation.timed_since));
+                status.oldest_time = status.oldest_time.map(|_| first_recoverable(generation.timed_since));
             }
             Verdict::OverSize if candidate.has_flush => {
                 let path = generation.path.display();

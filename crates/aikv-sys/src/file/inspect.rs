@@ -2,9 +2,11 @@
 //! false for both, so Clippy rejects those.
 
 use super::{error_at, read_dir};
+use crate::clock::UnixMs;
 use std::fs::{self, Metadata};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
 
 /// Turns the error for an absent file into `None`.
 ///
@@ -23,6 +25,14 @@ pub fn if_present<T>(result: io::Result<T>) -> io::Result<Option<T>> {
 /// Fails if the answer is unknown.
 pub fn metadata(path: &Path) -> io::Result<Option<Metadata>> {
     if_present(fs::metadata(path)).map_err(error_at("stat", path))
+}
+
+/// Returns the earliest known time at which one of the files was created or modified.
+pub fn oldest_time(paths: impl Iterator<Item = PathBuf>) -> Option<UnixMs> {
+    let times = paths.flat_map(fs::metadata).flat_map(|found| [found.created(), found.modified()]).flatten();
+    // Some file systems report 0 instead of an error.
+    let unix_ms = times.filter_map(|time| time.duration_since(UNIX_EPOCH).ok()?.as_millis().try_into().ok());
+    unix_ms.filter(|ms| *ms > 0).min().map(UnixMs::from_ms)
 }
 
 /// Returns true if anything is at `path`.

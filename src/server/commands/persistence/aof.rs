@@ -18,7 +18,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
             arity: 1,
             flags: Flags::ADMIN.with(Flags::NOSCRIPT).with(Flags::NO_ASYNC_LOADING),
             group: "server",
-            summary: "Rewrites the append-only file (AOF) in the background.",
+            summary: "Rewrites the append-only file (AOF), or the Raft log of a node, in the background.",
             ..SPEC
         },
         ServerHandler::Server(bgrewriteaof),
@@ -42,7 +42,13 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
 ];
 
 fn bgrewriteaof(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    match ctx.server.with_persistence(Persistence::request_rewrite) {
+    // The Raft log takes the place of the AOF.
+    let status = if ctx.server.config.cluster_enabled {
+        Ok(RewriteStatus::Started)
+    } else {
+        ctx.server.with_persistence(Persistence::request_rewrite)
+    };
+    match status {
         // Reply only after the child has been forked.
         Ok(RewriteStatus::Started) if ctx.server.persistence.wait_for_rewrite(ctx.client.id) => {
             ctx.server.blocked.block(ctx.client, BlockReason::AofRewrite);
@@ -50,6 +56,7 @@ fn bgrewriteaof(ctx: &mut ServerCtx<'_>) -> CmdResult {
         Ok(status) => ctx.client.reply.simple(rewrite_status_reply(status)),
         Err(error) => return Err(CmdError::text(format!("ERR {error}"))),
     }
+    ctx.server.request_erasure();
     Ok(Outcome::Done)
 }
 

@@ -271,6 +271,16 @@ impl Keyspace {
         self.cold.tier.is_failing()
     }
 
+    /// Starts to remove the deleted and outdated values from the files of the disk tier.
+    pub fn erase_tier_garbage(&mut self) {
+        self.cold.tier.erase_garbage();
+    }
+
+    /// Returns true until [`Keyspace::erase_tier_garbage`] has finished.
+    pub fn is_erasing_tier_garbage(&self) -> bool {
+        self.cold.tier.is_erasing()
+    }
+
     /// Returns the descriptors that a fork child needs in order to read values. Call this before the fork.
     pub fn tier_descriptors(&self) -> Vec<RawFd> {
         self.cold.tier.descriptors()

@@ -46,8 +46,12 @@ pub(crate) struct Segment {
     file: File,
     dir: PathBuf,
     len: Count,
+    /// The size of all records, without the padding of the blocks.
+    record_bytes: Count,
     live_bytes: Count,
     is_compacting: AtomicBool,
+    /// The segment takes no more records, and is compacted however much of it is live.
+    must_erase: AtomicBool,
     stats: Arc<ColdStats>,
 }
 
@@ -57,8 +61,9 @@ impl Segment {
         let id = process::os_random_u64();
         let file = file::create_unlinked(&dir.join(format!("temp-tier-{id:016x}")))?;
         direct::bypass_page_cache(&file);
-        let (len, live_bytes, is_compacting) = Default::default();
-        Ok(Segment { id, file, dir: dir.to_owned(), len, live_bytes, is_compacting, stats })
+        let (len, record_bytes, live_bytes, is_compacting, must_erase) = Default::default();
+        let dir = dir.to_owned();
+        Ok(Segment { id, file, dir, len, record_bytes, live_bytes, is_compacting, must_erase, stats })
     }
 
     /// Returns the size of the records to which entries refer.
@@ -68,6 +73,10 @@ impl Segment {
 
     pub(super) fn is_compacting(&self) -> bool {
         self.is_compacting.load(Relaxed)
+    }
+
+    fn must_erase(&self) -> bool {
+        self.must_erase.load(Relaxed)
     }
 
     fn live_percent(&self) -> usize {
@@ -92,6 +101,7 @@ impl Segment {
         }
         file::write_at(&self.file, start, &blocks)?;
         self.len.add(blocks.len());
+        self.record_bytes.add(at);
         self.stats.tier_disk_bytes.add(blocks.len());
         Ok(extents)
     }
@@ -234,7 +244,19 @@ impl Tier {
     fn is_open(&self, segment: &Segment) -> bool {
         // Compaction continues after the limit was lowered, even to 0.
         let tier_bytes = self.max_bytes.load(Relaxed).max(self.stats.tier_disk_bytes.get());
-        segment.len.get() < tier_bytes / SEGMENTS && !segment.is_compacting()
+        segment.len.get() < tier_bytes / SEGMENTS && !segment.is_compacting() && !segment.must_erase()
+    }
+
+    /// Makes compaction replace each segment that has a record to which no entry refers.
+    pub(crate) fn erase_garbage(&self) {
+        for segment in &self.files().segments {
+            segment.must_erase.fetch_or(segment.live_bytes.get() < segment.record_bytes.get(), Relaxed);
+        }
+    }
+
+    /// Returns true until the segments that [`Tier::erase_garbage`] has chosen are gone.
+    pub(crate) fn is_erasing(&self) -> bool {
+        self.files().segments.iter().any(|segment| segment.must_erase())
     }
 
     /// Removes the segments to which nothing refers. Dropping them can take long, because the file system
@@ -262,11 +284,13 @@ impl Tier {
             MIN_LIVE_PERCENT
         };
         let (mut segments, mut skipped_bytes) = (self.files().segments.clone(), 0);
-        while skipped_bytes <= unsettled_bytes
-            && let Some(newest) = segments.pop()
-        {
-            skipped_bytes += newest.len.get();
+        let mut settled = segments.len();
+        while skipped_bytes <= unsettled_bytes && settled > 0 {
+            settled -= 1;
+            skipped_bytes += segments[settled].len.get();
         }
+        let unsettled = segments.split_off(settled);
+        segments.extend(unsettled.into_iter().filter(|segment| segment.must_erase()));
         // Other threads change the counts, and sorting needs a consistent order.
         let mut ranked: Vec<_> = segments.iter().map(|segment| (segment.live_percent(), segment)).collect();
         ranked.sort_by_key(|(percent, _)| *percent);
@@ -277,7 +301,8 @@ impl Tier {
         let mut has_work = false;
         for (percent, segment) in ranked {
             let live_bytes = segment.live_bytes.get();
-            let is_selected = percent < min_percent && (1..=budget).contains(&live_bytes);
+            let is_selected =
+                (percent < min_percent || segment.must_erase()) && (1..=budget).contains(&live_bytes);
             segment.is_compacting.store(is_selected, Relaxed);
             budget -= if is_selected { live_bytes } else { 0 };
             has_work |= is_selected;

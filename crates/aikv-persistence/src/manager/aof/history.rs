@@ -1,7 +1,7 @@
-//! Passes the files that a rewrite replaces to the [`History`].
+//! Passes the files that a rewrite replaces to the [`History`], and tracks the age of the AOF.
 
 use crate::aof::manifest::{Manifest, archived_name};
-use crate::history::{History, LiveLog};
+use crate::history::{AgeLimit, History, LiveLog, LogAge};
 use crate::manager::{AofState, PersistCtx, Persistence, aof_dir_in};
 use aikv_config::Config;
 use aikv_sys::clock::UnixMs;
@@ -16,6 +16,23 @@ impl Persistence {
         let manifest = config.writes_aof().then(|| aof_dir_in(PathBuf::new(), config).manifest_path());
         self.history.configure(config, manifest.as_deref().map(LiveLog::Aof), now);
         self.history.clone()
+    }
+
+    /// Dates the loaded commands, so that restarts do not postpone the rewrite by age.
+    pub(super) fn date_loaded_aof(&mut self, ctx: &PersistCtx<'_>) {
+        let (aof_dir, manifest) = (self.aof.files.dir(), self.aof.files.manifest());
+        let has_commands = |name: &str| aof_dir.file(name).metadata().is_ok_and(|found| found.len() > 0);
+        let has_log = manifest.incrs.iter().any(|incr| has_commands(&incr.name));
+        let oldest = file::oldest_time(manifest.files().map(|entry| aof_dir.file(&entry.name)));
+        self.aof.rewrite.log_age = LogAge::loaded(ctx.keyspace, oldest.filter(|_| has_log));
+    }
+
+    /// Returns true if the AOF should be rewritten for its age now.
+    pub(super) fn is_aof_old(&self, ctx: &PersistCtx<'_>) -> bool {
+        let is_over = |limit| self.aof.rewrite.log_age.is_over(limit, ctx.now.unix());
+        self.aof.state == AofState::On
+            && !self.backup.blocks_rewrite()
+            && AgeLimit::of(ctx.config, ctx.run_id).is_some_and(is_over)
     }
 
     /// Returns a job for the fsync thread, which keeps the files that the finishing rewrite replaces. The job

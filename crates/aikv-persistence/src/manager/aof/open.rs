@@ -237,6 +237,7 @@ impl Persistence {
             self.aof.files.dir().remove_archived();
         }
         self.aof.files.reset_rewrite_base_size();
+        self.date_loaded_aof(ctx);
         self.update_durability(ctx);
         if !loaded.is_empty() {
             self.make_loaded_aof_durable(ctx);

@@ -17,6 +17,7 @@ use super::files::remove_history;
 use super::open::base_file;
 use crate::aof::manifest::{BaseFormat, Manifest};
 use crate::aof::writer::AofWriter;
+use crate::history::LogAge;
 use crate::manager::backup::remove_stale_temp_aof;
 use crate::manager::child::{self, ChildKind, ChildWork};
 use crate::manager::error::RewriteError;
@@ -65,6 +66,7 @@ pub struct AofRewrite {
     started_at: UnixMs,
     /// IDs of the clients blocked in `BGREWRITEAOF` until the child is forked.
     blocked_clients: Vec<ClientId>,
+    pub(super) log_age: LogAge,
 }
 
 impl Default for AofRewrite {
@@ -82,6 +84,7 @@ impl Default for AofRewrite {
             phase: RewritePhase::Idle,
             started_at: UnixMs::default(),
             blocked_clients: Vec::new(),
+            log_age: LogAge::default(),
         }
     }
 }
@@ -460,6 +463,7 @@ impl Persistence {
         let temp_path = child.temp_file.clone();
         let fork_offset = ctx.repl_stream.end_offset();
         self.history.record_base_start();
+        self.aof.rewrite.log_age.record_base_start(ctx.keyspace, ctx.now.unix());
         self.aof.rewrite.phase = RewritePhase::Running(PendingBase { temp_path, format, fork_offset });
         self.notify_rewrite_clients();
         Ok(())
@@ -563,6 +567,7 @@ impl Persistence {
         let rewrite = &mut aof.rewrite;
         rewrite.failures = 0;
         rewrite.captures_unlogged_writes = false;
+        rewrite.log_age.record_base_stored();
         rewrite.count += 1;
         rewrite.last_ok = true;
         rewrite.last_seconds = Some(ctx.now.unix().ms_since(rewrite.started_at) / 1000);
@@ -647,9 +652,10 @@ impl Persistence {
         must_wait
     }
 
-    /// Starts a rewrite if one is scheduled, or if the AOF has grown by `auto-aof-rewrite-percentage`. Also
-    /// retries enabling an AOF that failed to start.
+    /// Starts a rewrite if one is scheduled, or if the AOF has grown by `auto-aof-rewrite-percentage` or
+    /// reached `history-max-age`. Also retries enabling an AOF that failed to start.
     pub(crate) fn maybe_start_rewrite(&mut self, ctx: &mut PersistCtx<'_>) {
+        self.aof.rewrite.log_age.record_changes(ctx.keyspace, ctx.now.unix());
         let (write_failed, urgent) = match &self.aof.failure {
             Some(AofFailure::Write(_)) => (true, false),
             failure => (false, failure.is_some() || self.aof.start_failed),
@@ -665,10 +671,17 @@ impl Persistence {
             }
             return;
         }
-        if !(self.aof.rewrite.scheduled || self.has_aof_outgrown_limit(ctx)) {
+        let is_old = self.is_aof_old(ctx);
+        if !(self.aof.rewrite.scheduled || is_old || self.has_aof_outgrown_limit(ctx)) {
             return;
         }
         if !self.aof.rewrite.is_backing_off(now_s, urgent) {
+            if is_old {
+                log::info!(
+                    "Starting automatic rewriting of AOF, whose oldest write has reached history-max-age"
+                );
+                self.history.record_old_age();
+            }
             // A failure is counted and logged, and the rewrite is retried later.
             let _logged = self.start_rewrite(ctx);
         }

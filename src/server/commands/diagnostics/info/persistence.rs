@@ -102,7 +102,7 @@ fn aof(s: &Server, f: &mut Fields) {
     let (aof, rewrite) = (&s.persistence.aof, &s.persistence.aof.rewrite);
     let on = aof.state() != aikv_persistence::manager::AofState::Off;
     f.add("aof_enabled", u8::from(s.acks().has_append_only_log()));
-    f.add("aof_rewrite_in_progress", u8::from(rewrite.is_running()));
+    f.add("aof_rewrite_in_progress", u8::from(rewrite.is_running() || s.is_erasing_raft_log()));
     f.add("aof_rewrite_scheduled", u8::from(rewrite.is_scheduled()));
     f.add("backup_in_progress", u8::from(s.persistence.backup.is_in_progress()));
     f.add("aof_last_rewrite_time_sec", rewrite.last_seconds.unwrap_or(-1));
