@@ -15,6 +15,8 @@ use aikv_cluster::node_file::NodeIdentity;
 use aikv_cluster::raft_group::{ApplyResult, ApplyTask};
 use aikv_cluster::raft_group::{GroupSnapshot, Payload};
 use aikv_cluster::topology::Topology;
+use aikv_cluster::version::PROTOCOL_VERSION;
+use aikv_config::ClusterVersion;
 use aikv_db::client_id::ClientIndex;
 use aikv_db::command::spec::{Flags, Scope, Spec};
 use aikv_sys::util::rng::{Rng, test_seed, test_size};
@@ -38,12 +40,17 @@ fn leaders() -> [Leader; 2] {
 
 impl Leader {
     fn new(mode: &str) -> Leader {
+        Leader::of_release(mode, PROTOCOL_VERSION)
+    }
+
+    fn of_release(mode: &str, release: ClusterVersion) -> Leader {
         let mut config = config_with(&[
             ("cluster-mode", mode),
             ("snapshot-method", "fork"),
             ("proto-max-bulk-len", "1mb"),
         ]);
         (config.cluster_enabled, config.repl_diskless_sync_delay) = (true, 0);
+        config.debug.release = Some(release);
         let (mut server, dir) = (TestServer::new(config), tempfile::tempdir().expect("create a directory"));
         server.persistence.inline_child = true;
         let (node_id, boot_id) = ("a".repeat(40).into(), String::new());
@@ -51,7 +58,7 @@ impl Leader {
             identity: NodeIdentity { node_id, cluster_secret: String::new(), incarnation: 1, boot_id },
             recovered: Vec::new(),
             dir: dir.path().to_owned(),
-            format: aikv_cluster::version::PROTOCOL_VERSION,
+            format: release,
             raft_config: Default::default(),
             rules: Default::default(),
             seed: 7,
@@ -453,13 +460,14 @@ fn new_password_closes_the_clients_of_a_follower_only_until_it_has_caught_up() {
 fn step_down_ends_temporary_modes() {
     for mut leader in leaders() {
         leader.send("CONFIG SET import-mode yes\r\nHOTKEYS START METRICS 1 CPU");
-        leader.send("DEBUG SET-ACTIVE-EXPIRE 0");
+        leader.send("DEBUG SET-ACTIVE-EXPIRE 0\r\nDEBUG QUICKLIST-PACKED-THRESHOLD 100");
         assert_eq!(leader.ask("CLIENT PAUSE 99999"), "+OK\r\n");
         leader.apply(ApplyTask::StepDown(TERM));
         let (operator, server) = (leader.server.connect(), &mut leader.server);
         assert!(server.request(operator, "CONFIG GET import-mode").ends_with("no\r\n"));
         assert_eq!(server.request(operator, "HOTKEYS STOP"), "$-1\r\n");
         assert_eq!(server.config.debug.active_expire, server.config.is_ha_mode());
+        assert_eq!(server.keyspace.list_plain_threshold == 0, server.config.is_ha_mode());
     }
 }
 

@@ -4,10 +4,14 @@
 use super::{Leader, TERM, leaders};
 use aikv::testing::relay::take_departures;
 use aikv_clients::acl::StoredUsers;
-use aikv_cluster::ids::Term;
+use aikv_clients::client::{ConnInfo, PortKind};
+use aikv_cluster::ids::{MemberId, Term};
 use aikv_cluster::message::StreamPosition;
-use aikv_cluster::multi_raft::ClusterRequest;
+use aikv_cluster::multi_raft::{ClusterEvent, ClusterRequest};
 use aikv_cluster::raft_group::{ApplyResult, ApplyTask};
+use aikv_cluster::topology::TopologyError;
+use aikv_config::{ClusterVersion, YesNoLocal};
+use aikv_sys::util::hash_slot::SLOTS;
 use std::sync::atomic::Ordering;
 
 const NEXT_TERM: Term = Term(2);
@@ -39,6 +43,12 @@ impl Leader {
             _ => None,
         });
         writes.collect()
+    }
+
+    /// Delivers the first task of this node's member in another shard.
+    fn move_to_another_shard(&mut self) {
+        let task = ApplyTask::Committed(0);
+        self.server.handle_cluster_event(ClusterEvent::ApplyTask { member_id: MemberId(2), task });
     }
 
     /// Returns an HA leader of [`NEXT_TERM`] that waits for the subscribers of another node.
@@ -217,4 +227,123 @@ fn restarted_node_serves_with_the_replicated_users_as_soon_as_it_leads() {
     leader.server.acl.stored = StoredUsers::Recovering(Default::default());
     leader.promote(NEXT_TERM);
     assert!(!matches!(leader.server.acl.stored, StoredUsers::Recovering(_)));
+}
+
+#[test]
+fn failed_promotion_is_proposed_again() {
+    let mut leader = Leader::new("sharded");
+    leader.apply(ApplyTask::StepDown(TERM));
+    leader.apply(ApplyTask::BecomePrimary(NEXT_TERM));
+    for (result, term) in [(Err(TopologyError::NoQuorum), None), (Ok(()), Some(NEXT_TERM))] {
+        let proposal_id = leader.take_requests().into_iter().find_map(|request| match request {
+            ClusterRequest::Propose { proposal_id, .. } => proposal_id,
+            _ => None,
+        });
+        let proposal_id = proposal_id.expect("a promotion is proposed");
+        leader.server.handle_cluster_event(ClusterEvent::ProposalResult { proposal_id, result });
+        assert_eq!(leader.server.cluster.node().expect("a node").shard.term(), term);
+    }
+}
+
+#[test]
+fn primary_that_moves_to_another_shard_ends_its_term() {
+    let mut leader = Leader::new("sharded");
+    leader.move_to_another_shard();
+    let shard = &leader.server.cluster.node().expect("a node").shard;
+    assert_eq!((shard.member_id(), shard.term()), (MemberId(2), None));
+}
+
+/// The index of a round means nothing in the log of another shard.
+#[test]
+fn replica_that_moves_to_another_shard_starts_a_new_read_round() {
+    let mut node = Leader::new("sharded");
+    node.replay(&["SET key 1"]);
+    for round in [1, 2] {
+        assert_eq!(node.ask("READONLY\r\nGET key"), "+OK\r\n");
+        assert!(
+            node.take_requests().iter().any(|it| matches!(it, ClusterRequest::ReadIndex(n) if *n == round))
+        );
+        node.move_to_another_shard();
+    }
+}
+
+#[test]
+fn step_down_closes_held_writers_and_idle_replicas_of_the_node_port() {
+    for request in ["SET lost 1", "SYNC"] {
+        let mut leader = Leader::new("sharded");
+        leader.server.config.repl_diskless_sync_delay = 1_000;
+        let client = leader.send("REPLCONF capa eof");
+        leader.server.output(client);
+        leader.server.send(client, request);
+        assert!(leader.is_open(client));
+        leader.apply(ApplyTask::StepDown(TERM));
+        assert!(!leader.is_open(client), "{request}");
+    }
+}
+
+#[test]
+fn step_down_before_the_promotion_closes_the_service_port() {
+    let mut leader = Leader::new("ha");
+    leader.apply(ApplyTask::StepDown(TERM));
+    leader.apply(ApplyTask::BecomePrimary(NEXT_TERM));
+    let client = leader.send("");
+    assert!(leader.is_open(client));
+    leader.apply(ApplyTask::StepDown(NEXT_TERM));
+    assert!(!leader.is_open(client));
+}
+
+#[test]
+fn unfinished_query_of_a_reader_survives_a_step_down_only_without_unresolved_writes() {
+    for is_committed in [true, false] {
+        let mut leader = Leader::new("ha");
+        leader.send("FT.CREATE i SCHEMA n NUMERIC\r\nHSET a n 1\r\nHSET b n 2\r\nHSET c n 3");
+        if is_committed {
+            leader.commit();
+        }
+        leader.server.use_single_step_slices(1);
+        let conn = ConnInfo { is_local: true, port: PortKind::Reader, ..ConnInfo::default() };
+        let reader = leader.server.accept(conn).expect("the client is accepted");
+        assert_eq!(leader.server.request(reader, "FT.SEARCH i *"), "", "the query needs more slices");
+        leader.apply(ApplyTask::StepDown(TERM));
+        assert_eq!(leader.is_open(reader), is_committed);
+    }
+}
+
+#[test]
+fn keys_expire_again_after_a_term_that_has_ended_in_a_cutover() {
+    let mut leader = Leader::new("sharded");
+    leader.send("SET key 1 PX 10");
+    leader.commit();
+    leader.server.keyspace.set_paused_slots(0..SLOTS);
+    leader.apply(ApplyTask::StepDown(TERM));
+    leader.promote(NEXT_TERM);
+    leader.wait_ms(1_000);
+    leader.send("GET key");
+    assert_eq!(leader.server.keyspace.total_keys(), 0);
+}
+
+/// In this version, no record of the undo follows, for whose commit the message would wait.
+#[test]
+fn busy_script_that_is_undone_ends_the_term_and_sends_no_message() {
+    let mut leader = Leader::of_release("ha", ClusterVersion(5));
+    leader.server.config.busy_reply_threshold = 20;
+    leader.server.config.enable_debug_command = YesNoLocal::Yes;
+    let script = "redis.call('incr', 'a') redis.call('publish', 'news', 'half') \
+                  for i = 1, 10 do redis.call('debug', 'sleep', '0.01') for j = 1, 2e5 do end end \
+                  redis.call('topk.reserve', 'top', 200000000)";
+    let client = leader.send(format!("DEBUG SET-DISABLE-DENY-SCRIPTS 1\r\nEVAL \"{script}\" 0"));
+    leader.commit();
+    for _ in 0..50 {
+        leader.wait_ms(1);
+    }
+    let reply = leader.server.output(client);
+    assert!(reply.contains("The script was undone"), "{reply}");
+    let requests = leader.take_requests();
+    assert!(!requests.iter().any(|it| matches!(it, ClusterRequest::Publish(batch) if batch.count > 0)));
+    assert!(requests.iter().any(|request| {
+        matches!(request, ClusterRequest::ApplyResult { result: ApplyResult::Diverged(TERM), .. })
+    }));
+    assert_eq!(leader.server.cluster.node().expect("a node").shard.term(), None);
+    let operator = leader.server.connect();
+    assert!(leader.server.request(operator, "KEYS *").starts_with("-CLUSTERDOWN"));
 }
