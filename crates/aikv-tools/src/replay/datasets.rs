@@ -65,7 +65,7 @@ pub(crate) fn is_local(backup: &Path) -> bool {
 /// The contents of a source.
 pub(crate) enum Found {
     /// A backup from `aikv backup`, whose files have not been read yet.
-    Backup(Backup),
+    Backup(Box<Backup>),
     /// At most one AOF, followed by at most one RDB file.
     Files(Vec<Dataset>),
 }
@@ -240,7 +240,7 @@ fn search(root: &Path, config: &Config) -> io::Result<Found> {
             let files = find_data_files(root, config)?.into_iter().map(|dataset| dataset.path().to_owned());
             choose(files.chain([PathBuf::from(&backup.location)]).collect(), root, |_| false)?;
         }
-        return Ok(Found::Backup(backup));
+        return Ok(Found::Backup(Box::new(backup)));
     }
     let (datasets, mut candidates) = (find_data_files(root, config)?, find_locations(root, MAX_DEPTH));
     if !candidates.is_empty() {
