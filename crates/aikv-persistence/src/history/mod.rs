@@ -218,6 +218,8 @@ struct Disk {
     /// The last argument of [`History::prune`].
     limits: DiskLimits,
     cap: Option<SpaceCap>,
+    /// The time of the newest generation, if it was replaced for its age.
+    aged_at: Option<UnixMs>,
 }
 
 /// Whether the live log has a flush, on each side of the latest attempt to save a base.
@@ -295,13 +297,13 @@ impl History {
         let is_old = self.is_live_log_old.swap(false, Relaxed);
         let is_wanted = |settings: &Settings| settings.max_bytes.map_or(is_old, |bytes| bytes > 0);
         let Some(settings) = self.end_live_generation().filter(is_wanted) else { return };
-        let disk = lock(&self.disk);
+        let mut disk = lock(&self.disk);
         if disk.limits.is_charged_as_memory {
             return;
         }
         let generation = settings.next_generation(successor, has_flush);
         match generation.create(link_files) {
-            Ok(()) => {}
+            Ok(()) => disk.aged_at = is_old.then_some(generation.replaced_at),
             Err(error) if error.kind() == io::ErrorKind::Unsupported => {
                 file::Capability::HardLinks.warn_missing(error)
             }
@@ -443,6 +445,20 @@ mod tests {
             history.keep(Some(1), |dir| File::create(dir.join("log"))?.set_len(mib << 20));
         }
         assert_eq!([(); 2].map(|()| history.halve(DiskLimits::default()).bytes >> 20), [6, 0]);
+    }
+
+    #[test]
+    fn log_that_is_replaced_for_its_age_displaces_no_generation() {
+        let dir = tempfile::tempdir().unwrap();
+        let history = history_in(dir.path());
+        let keep_large = || {
+            history.keep(Some(1), |dir| File::create(dir.join("log"))?.set_len(2 << 20));
+            history.prune(DiskLimits::default()).generations
+        };
+        lock(&history.settings).as_mut().unwrap().max_bytes = Some(1 << 20);
+        assert_eq!([keep_large(), keep_large()], [1, 1]);
+        history.record_old_age();
+        assert_eq!([keep_large(), keep_large()], [2, 1]);
     }
 
     #[test]

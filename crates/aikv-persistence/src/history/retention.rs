@@ -80,6 +80,9 @@ struct Candidate {
     has_flush: bool,
     /// The next generation does not continue this one, as after a full resync.
     ends_in_gap: bool,
+    /// The generation would still be the live log if it had not been replaced for its age. It must not
+    /// displace another one.
+    is_aged: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -89,8 +92,8 @@ enum Verdict {
     NoRoom,
 }
 
-/// Returns the indexes of up to two `candidates` that have the first claim to the room, and are exempt from
-/// the size. One has the latest flush, or is the newest. The other is the largest with a flush or a gap,
+/// Returns the indexes of the `candidates` that have the first claim to the room, and are exempt from
+/// the size. One has the latest flush, or is the newest. Another is the largest with a flush or a gap,
 /// because a second flush or resync of an emptied server must not displace the lost data.
 fn protected(candidates: &[Candidate], mut room_bytes: u64) -> Vec<usize> {
     let latest_flush = candidates.iter().position(|candidate| candidate.has_flush);
@@ -101,8 +104,8 @@ fn protected(candidates: &[Candidate], mut room_bytes: u64) -> Vec<usize> {
         .max_by_key(|(_, candidate)| candidate.bytes)
         .map(|(index, _)| index);
     let claims = match latest_flush.filter(|index| candidates[*index].bytes <= room_bytes) {
-        Some(index) => [Some(index), largest_loss],
-        None => [largest_loss, Some(0)],
+        Some(index) => [Some(index), largest_loss, None],
+        None => [largest_loss, Some(0), candidates.iter().position(|candidate| !candidate.is_aged)],
     };
     let mut indexes = Vec::new();
     for index in claims.into_iter().flatten() {
@@ -120,7 +123,7 @@ fn judge(candidates: &[Candidate], max_bytes: u64, room_bytes: u64) -> Vec<Verdi
     let mut claimed_bytes: u64 = protected.iter().map(|index| candidates[*index].bytes).sum();
     let (mut total_bytes, mut verdicts) = (0, Vec::new());
     for (index, candidate) in candidates.iter().enumerate() {
-        total_bytes += candidate.bytes;
+        total_bytes += if candidate.is_aged { 0 } else { candidate.bytes };
         if protected.contains(&index) {
             verdicts.push(Verdict::Keep);
             continue;
@@ -202,6 +205,7 @@ pub(super) fn prune(settings: &Settings, disk: Disk) -> HistoryStatus {
         bytes: Usage::measure(&kept.path, &mut seen).bytes,
         has_flush: kept.has_flush,
         ends_in_gap: kept.successor.is_none(),
+        is_aged: disk.aged_at == Some(kept.replaced_at),
     };
     let candidates: Vec<Candidate> = generations.iter().map(measure).collect();
     let used_bytes = candidates.iter().map(|candidate| candidate.bytes).sum();
@@ -271,6 +275,7 @@ mod tests {
                 bytes: sizes[at],
                 has_flush: flushes.contains(&at),
                 ends_in_gap: false,
+                is_aged: false,
             });
             assert_eq!(judge(&candidates, 10, room_bytes), expected, "{sizes:?} {flushes:?} {room_bytes}");
         }
@@ -278,8 +283,12 @@ mod tests {
 
     #[test]
     fn generation_before_a_full_resync_outlasts_newer_ones() {
-        let candidates =
-            [12, 4, 20].map(|bytes| Candidate { bytes, has_flush: false, ends_in_gap: bytes != 12 });
+        let candidates = [12, 4, 20].map(|bytes| Candidate {
+            bytes,
+            has_flush: false,
+            ends_in_gap: bytes != 12,
+            is_aged: false,
+        });
         assert_eq!(judge(&candidates, 10, 99), [Keep, OverSize, Keep]);
         assert_eq!(judge(&candidates, 10, 25), [NoRoom, NoRoom, Keep]);
     }
