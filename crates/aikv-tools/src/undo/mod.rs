@@ -139,7 +139,7 @@ pub(crate) fn run(matches: &ArgMatches) -> CommandResult {
         report("This undoes only the shard of that directory. Repeat it with a node of each other shard.");
     }
     if !has_history {
-        warn("the server shows no history, so its next rewrite or snapshot may delete this log");
+        warn("the server shows no history-max-size, so its next rewrite or snapshot may delete this log");
         undo.keep_recovered();
     }
     report(&undo.plan_and_copy(kind, &interrupts)?);
