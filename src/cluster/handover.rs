@@ -1,4 +1,4 @@
-//! What a primary passes to its successor in a planned leader change, in either cluster mode.
+//! The state that a primary passes to its successor in a planned leader change, in either cluster mode.
 
 use crate::cluster::ha::session_move::Announcement;
 

@@ -34,7 +34,7 @@ pub(crate) struct RunningMigrations {
     pub(super) import_headroom_bytes: usize,
 }
 
-/// What outlasts the [`RunningMigrations`].
+/// The state that outlasts the [`RunningMigrations`].
 #[derive(Default)]
 pub(crate) struct SlotMigrationState {
     /// Why this node has given up migrations, for as long as the topology lists them.

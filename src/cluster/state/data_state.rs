@@ -17,7 +17,7 @@ pub(crate) enum DataState {
     PartialUnit,
 }
 
-/// What a request or a job does with the keyspace.
+/// The way in which a request or a job uses the keyspace.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum DataUse {
     /// A read that counts as a state of the shard: after READONLY, on the reader port, or for a full resync.
@@ -25,7 +25,7 @@ pub(crate) enum DataUse {
     /// A read that cannot be redirected: a command without keys such as KEYS, or a blocked reader's retry.
     LocalRead,
     /// Work that shows no data to a client, such as applying the log or saving a snapshot.
-    Upkeep,
+    Maintenance,
 }
 
 impl DataState {
@@ -33,8 +33,8 @@ impl DataState {
     pub(crate) fn allows(self, data_use: DataUse) -> bool {
         match self {
             DataState::Committed => true,
-            DataState::AwaitingLog => matches!(data_use, DataUse::LocalRead | DataUse::Upkeep),
-            DataState::Unresolved => matches!(data_use, DataUse::Upkeep),
+            DataState::AwaitingLog => matches!(data_use, DataUse::LocalRead | DataUse::Maintenance),
+            DataState::Unresolved => matches!(data_use, DataUse::Maintenance),
             DataState::Halted(_) | DataState::PartialUnit => false,
         }
     }
@@ -46,7 +46,7 @@ mod tests {
 
     #[test]
     fn each_state_allows_only_its_uses() {
-        let uses = [DataUse::ReplicaRead, DataUse::LocalRead, DataUse::Upkeep];
+        let uses = [DataUse::ReplicaRead, DataUse::LocalRead, DataUse::Maintenance];
         for (state, expected) in [
             (DataState::Committed, [true, true, true]),
             (DataState::AwaitingLog, [false, true, true]),

@@ -179,7 +179,7 @@ impl ShardState {
     /// Returns true if the keyspace is unusable until a snapshot has replaced it.
     #[inline]
     pub(crate) fn is_halted(&self) -> bool {
-        !self.data.allows(DataUse::Upkeep)
+        !self.data.allows(DataUse::Maintenance)
     }
 
     /// Returns the committed entry that this node could not apply.

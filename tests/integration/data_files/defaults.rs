@@ -1,4 +1,4 @@
-//! What AiKv's own defaults, and those of Redis, do with the data. These servers get no defaults from the
+//! The effect of AiKv's own defaults, and of Redis', on the data. These servers get no defaults from the
 //! test harness.
 
 use super::*;

@@ -162,7 +162,7 @@ fn reply_that_does_not_fit_closes_the_client_and_finishes_the_unit() {
 
 #[test]
 fn default_work_limit_is_ten_times_higher_after_a_write() {
-    // This passes the check of its work only with the higher limit, and then lacks the memory.
+    // The command passes the check of its work only with the higher limit, and then lacks the memory.
     const STEP: &str = "TOPK.RESERVE {t}top 100000000";
     let server = start_with_accounts("");
     run(&mut server.connect(), STEP).assert_error("request-work-limit");

@@ -144,7 +144,7 @@ pub struct NodeReport {
     pub versions: Option<NodeVersions>,
     /// The node's data lags so far that it redirects READONLY reads, as a new replica does.
     pub is_behind: bool,
-    /// What the node has found out about its links.
+    /// The node's findings about its links.
     pub links: LinkReport,
 }
 

@@ -33,7 +33,7 @@ pub struct LoadedAof<'a> {
     pub is_empty: bool,
 }
 
-/// What to do if either file may be the newer one.
+/// The decision if either file may be the newer one.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum InDoubt {
     /// Load the AOF, as Redis does with `appendonly yes`.

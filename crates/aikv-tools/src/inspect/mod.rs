@@ -24,7 +24,7 @@ use source::{Reader, Source};
 use std::path::PathBuf;
 
 const AFTER_HELP: &str = "\
-Exits with 0 if everything was decoded, and a backup matches its manifest. The figures are as of the time of
+Exits with 0 if everything was decoded, and a backup matches its manifest. The numbers are as of the time of
 the source, so they include the keys that have expired since. Bytes are those in the memory of a server.
 A dump or a backup needs little more memory than its largest key. A log is replayed from a copy, which needs
 as much memory as the server. The source is never changed, and its server may be running.

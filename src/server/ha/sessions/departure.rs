@@ -18,7 +18,7 @@ const CACHED_KEYS_BYTES_MAX: usize = 4 << 20;
 /// Limit of the scripts that move with the leadership.
 const MOVED_SCRIPT_BYTES_MAX: usize = 16 << 20;
 
-/// What the sessions of one handover have in common.
+/// The state that the sessions of one handover share.
 struct Departures {
     id: HandoverId,
     receivers: HashSet<ClientId>,
