@@ -64,4 +64,8 @@ pub trait DocumentSource {
     /// Returns `None` if the key does not exist, or if it does not have the type (hash or JSON) that the
     /// index covers.
     fn document(&self, key: &[u8]) -> Option<Box<dyn Document + '_>>;
+
+    /// Announces that `path` will probably be read from each of a few keys, so that their cache misses can
+    /// overlap.
+    fn prefetch(&self, _keys: &[&[u8]], _path: &[u8]) {}
 }

@@ -6,8 +6,7 @@
 //! the axis. Unlike the subtraction of a mean, this does not harm the vectors that lack the shared part.
 
 use crate::NodeId;
-use crate::code::{divide, length, sum};
-use aikv_sys::simd;
+use crate::kernels::{self, divide, dot, length};
 use std::sync::Arc;
 
 /// The rounds in which [`Axis::fit`] moves toward the densest group of vectors.
@@ -65,22 +64,8 @@ impl Axis {
 
     /// Returns the dot product with a vector of signed bytes.
     pub(crate) fn dot_bytes(&self, bytes: &[u8]) -> f32 {
-        const LANES: usize = 32;
-        let Some(axis) = &self.0 else { return 0.0 };
-        let ((axis_blocks, axis_rest), (blocks, rest)) = (axis.as_chunks::<LANES>(), bytes.as_chunks());
-        let term = |x: &f32, byte: &u8| x * f32::from(*byte as i8);
-        let sums = simd::vectorized(|| {
-            let add = |sums: [f32; LANES], (x, y): (&[f32; LANES], &[u8; LANES])| {
-                std::array::from_fn(|i| sums[i] + term(&x[i], &y[i]))
-            };
-            axis_blocks.iter().zip(blocks).fold([0.0; LANES], add)
-        });
-        axis_rest.iter().zip(rest).map(|(x, byte)| term(x, byte)).chain(sums).sum()
+        self.0.as_ref().map_or(0.0, |axis| kernels::dot_bytes(axis, bytes))
     }
-}
-
-fn dot(a: &[f32], b: &[f32]) -> f64 {
-    sum(a, b, |x, y| x * y)
 }
 
 fn add_scaled(total: &mut [f32], vector: &[f32], factor: f32) {
@@ -190,6 +175,7 @@ impl Axes {
         }
     }
 
+    #[inline]
     pub(crate) fn last_outdated(&self) -> Option<NodeId> {
         let word = self.outdated.last()?;
         Some(NodeId(64 * (self.outdated.len() as u32 - 1) + word.ilog2()))

@@ -65,6 +65,12 @@ impl<T: Share + Copy + Default> Rows<T> {
         &self.chunks[id.index() >> self.shift][self.offset(id)..][..self.width]
     }
 
+    /// Returns the row of `id`, which must exist, and the rows that follow it in memory.
+    #[inline]
+    pub(crate) fn rest_of_chunk(&self, id: NodeId) -> &[T] {
+        &self.chunks[id.index() >> self.shift][self.offset(id)..]
+    }
+
     #[inline]
     pub(crate) fn row_mut(&mut self, id: NodeId) -> &mut [T] {
         let offset = self.offset(id);

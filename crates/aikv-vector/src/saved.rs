@@ -202,7 +202,7 @@ fn can_connect(graph: &Graph, id: NodeId, other: NodeId, level: usize) -> bool {
         && graph.levels(other) > level
         && graph.has_room(id, level)
         && graph.has_room(other, level)
-        && !graph.links(id, level).contains(&other)
+        && !graph.has_link(id, other, level)
 }
 
 /// Returns true if every link is valid: its target is not the node itself, exists on the link's level, and
@@ -235,7 +235,7 @@ pub(crate) fn restore(graph: &mut Graph, codes: &Codes, saved: &[SavedNode]) {
         graph.add_node(id, node.levels.len());
         for (level, links) in node.levels.iter().enumerate() {
             for link in links.iter().copied().map(NodeId) {
-                if graph.has_room(id, level) && !graph.links(id, level).contains(&link) {
+                if graph.has_room(id, level) && !graph.has_link(id, link, level) {
                     graph.push_link(id, link, level);
                 }
             }
@@ -244,8 +244,7 @@ pub(crate) fn restore(graph: &mut Graph, codes: &Codes, saved: &[SavedNode]) {
     for (node, id) in nodes() {
         for level in 0..node.levels.len() {
             let links = graph.links(id, level).iter().copied();
-            let one_way: Vec<NodeId> =
-                links.filter(|link| !graph.links(*link, level).contains(&id)).collect();
+            let one_way: Vec<NodeId> = links.filter(|link| !graph.has_link(*link, id, level)).collect();
             for link in one_way {
                 graph.remove_link(id, link, level);
             }

@@ -7,10 +7,10 @@
 
 use crate::axis::Axis;
 use crate::code::OwnedCode;
+use crate::code::estimate::{Measure, Precision, Probe};
 use crate::traversal::{Nearest, Packed, Traversal};
 use crate::{Metric, Neighbor, NodeId, Quantization, VectorIndex};
 use std::cmp::Reverse;
-use std::collections::BinaryHeap;
 
 /// If a filter is known to match at most this many nodes, scanning them is faster than traversing the graph.
 pub const SCAN_LIMIT: usize = 5_000;
@@ -22,12 +22,18 @@ const RESCORE_COST: usize = 20;
 /// therefore replaced by a scan if its filter is expected to reject more than `index.len() / EXPANSION_COST`
 /// nodes.
 const EXPANSION_COST: usize = 64;
-/// While comparing one node, a scan prefetches the code of the node this many positions ahead.
-const PREFETCH_DISTANCE: u8 = 6;
-/// A scan collects this many contenders and then examines the most promising ones first. Their exact
-/// distances rule out most of the other contenders. Examining the contenders in scan order would need many
-/// more exact distances.
-const CONTENDER_BATCH: usize = 256;
+/// A scan compares at most this many nodes with one cutoff.
+const SCAN_BATCH: usize = 256;
+/// A scan collects this many contenders per result, and then examines the most promising ones first. Their
+/// exact distances rule out most of the other contenders. Examining the contenders in scan order would need
+/// many more exact distances.
+const CONTENDERS_PER_RESULT: usize = 64;
+const MIN_CONTENDERS: usize = 256;
+const MAX_CONTENDERS: usize = 8_192;
+/// The nearest contenders are sorted first, which are this fraction of all. The others are rarely needed.
+const CONTENDERS_PER_SORTED: usize = 16;
+/// The number of nodes that are passed to [`Source::prefetch`] at once.
+const PREFETCH_BATCH: usize = 16;
 /// The largest acceptable error of an estimated distance, as a fraction of the distance to the farthest
 /// candidate. If an error is larger, the search replaces the traversal with a scan. Such errors occur if the
 /// differences between the vectors are too small for the codes to represent.
@@ -46,6 +52,8 @@ pub trait Source {
     /// Returns the exact distance of a node, or `None` to exclude the node from the results. Not called for
     /// [`Quantization::Float`], except after [`Search::allow_for_doubles`].
     fn rescore(&mut self, id: NodeId, estimate: f32) -> Option<f32>;
+    /// Announces nodes for which `rescore` will probably be called next.
+    fn prefetch(&self, _nodes: &[Neighbor]) {}
     /// Returns true if `rescore` has used up the time slice.
     fn must_pause(&self) -> bool {
         false
@@ -84,10 +92,9 @@ enum Phase {
     /// Scans the remaining IDs, from the back.
     Among(Vec<NodeId>),
     Traverse(Box<GraphWalk>),
-    /// Rescores the remaining candidates of a traversal, from the back. `reach` is the estimated distance of
-    /// the farthest candidate in `GraphWalk::beam`.
+    /// Rescores the candidates of a traversal, which are in `Search::upcoming`. `reach` is the estimated
+    /// distance of the farthest candidate in `GraphWalk::beam`.
     Rescore {
-        candidates: Vec<Neighbor>,
         reach: f32,
     },
     Done,
@@ -127,11 +134,14 @@ pub struct Search {
     /// The number of nodes that a traversal may still visit, if the caller has limited it.
     visits_left: Option<usize>,
     /// The nodes that a scan could not exclude, with the lower bounds of their distances.
-    contenders: BinaryHeap<Reverse<Packed>>,
+    contenders: Vec<Reverse<Packed>>,
     /// True while the scan pauses to examine `contenders`.
     is_examining: bool,
-    /// See [`Search::allow_for_doubles`].
-    has_doubles: bool,
+    /// The nodes to examine or rescore next, from the back.
+    upcoming: Vec<Neighbor>,
+    /// The [`Source`] has prefetched the nodes from this position of `upcoming` on.
+    prefetched_from: usize,
+    precision: Precision,
     results: Nearest,
 }
 
@@ -147,9 +157,11 @@ impl Search {
             phase: Phase::Scan { next: 0 },
             unlinked: Vec::new(),
             visits_left: None,
-            contenders: BinaryHeap::new(),
+            contenders: Vec::new(),
             is_examining: false,
-            has_doubles: false,
+            upcoming: Vec::new(),
+            prefetched_from: 0,
+            precision: Precision::Single,
             results: Nearest::new(options.limit),
         };
         match options.strategy {
@@ -190,7 +202,7 @@ impl Search {
     /// States that the query and the stored vectors were rounded from doubles. A scan then rescores every
     /// node that could be among the results in double precision, including those that tie as floats.
     pub fn allow_for_doubles(&mut self) {
-        self.has_doubles = true;
+        self.precision = Precision::Double;
     }
 
     /// Continues the search until it is finished or `work` is used up, and returns true if it is finished.
@@ -202,27 +214,12 @@ impl Search {
         }
         let unit = options.quantization.code_bytes(options.dim).div_ceil(BYTES_PER_WORK_UNIT);
         loop {
-            let comparisons = match &mut self.phase {
+            let limit = (*work / unit).clamp(1, SCAN_BATCH);
+            let comparisons = match &self.phase {
                 _ if self.is_examining => self.examine_next_contender(index, source),
                 Phase::Done => return true,
-                Phase::Scan { next } if (*next as usize) < index.codes().rows() => {
-                    let id = NodeId(*next);
-                    *next += 1;
-                    let later = NodeId(id.0.saturating_add(PREFETCH_DISTANCE.into()));
-                    if index.contains(later) {
-                        index.codes().prefetch(later);
-                    }
-                    self.scan(index, id)
-                }
-                Phase::Among(ids) if !ids.is_empty() => {
-                    let id = ids.swap_remove(ids.len() - 1);
-                    if let Some(later) =
-                        ids.iter().nth_back(PREFETCH_DISTANCE.into()).filter(|id| index.contains(**id))
-                    {
-                        index.codes().prefetch(*later);
-                    }
-                    self.scan(index, id)
-                }
+                Phase::Scan { next } if (*next as usize) < index.codes().rows() => self.scan(index, limit),
+                Phase::Among(ids) if !ids.is_empty() => self.scan(index, limit),
                 Phase::Scan { .. } | Phase::Among(_) => {
                     self.phase = Phase::Done;
                     self.is_examining = true;
@@ -243,13 +240,6 @@ impl Search {
         self.results.take_sorted()
     }
 
-    #[inline]
-    fn lower_bound(&self, index: &VectorIndex, estimate: Neighbor) -> f32 {
-        let (query, code) = (self.query.as_code(), index.code(estimate.id));
-        let bound = index.codes().lower_bound(query, code, estimate.distance);
-        if self.has_doubles { index.codes().widen_for_doubles(query, code, bound) } else { bound }
-    }
-
     /// Returns the distance beyond which a node is not among the results.
     #[inline]
     fn cutoff(&self) -> f32 {
@@ -258,33 +248,64 @@ impl Search {
 
     /// Returns true if a node could be among the results, allowing for the error of its estimated distance.
     fn is_contender(&self, index: &VectorIndex, estimate: Neighbor) -> bool {
-        self.lower_bound(index, estimate) <= self.cutoff()
+        let (query, code) = (self.query.as_code(), index.code(estimate.id));
+        index.codes().lower_bound(query, code, estimate.distance, self.precision) <= self.cutoff()
     }
 
-    /// Scans one node and returns the cost.
-    #[inline]
-    fn scan(&mut self, index: &VectorIndex, id: NodeId) -> usize {
-        if index.contains(id) {
-            let distance = self.lower_bound(index, index.codes().neighbor(self.query.as_code(), id));
-            if distance <= self.cutoff() {
-                self.contenders.push(Reverse(Packed::new(Neighbor { id, distance })));
-                self.is_examining = self.contenders.len() >= CONTENDER_BATCH;
+    /// Scans up to `limit` nodes and returns the cost.
+    fn scan(&mut self, index: &VectorIndex, limit: usize) -> usize {
+        let measure = Measure::LowerBound(self.precision);
+        let probe = Probe { query: self.query.as_code(), measure, cutoff: self.cutoff() };
+        let add = |bound: Neighbor| {
+            if index.contains(bound.id) {
+                self.contenders.push(Reverse(Packed::new(bound)));
             }
-        }
-        1
+        };
+        let count = match &mut self.phase {
+            Phase::Scan { next } => {
+                let count = index.codes().probe_rows(probe, NodeId(*next), limit, add);
+                *next += count as u32;
+                count
+            }
+            Phase::Among(ids) => {
+                let mut batch = ids.split_off(ids.len().saturating_sub(limit));
+                let count = batch.len();
+                batch.retain(|id| index.contains(*id));
+                batch.reverse();
+                index.codes().probe_list(probe, &batch, add);
+                count
+            }
+            _ => 1,
+        };
+        let enough = self.results.limit().saturating_mul(CONTENDERS_PER_RESULT);
+        self.is_examining = self.contenders.len() >= enough.clamp(MIN_CONTENDERS, MAX_CONTENDERS);
+        count
     }
 
     /// Examines the contender whose lower bound is smallest. Ends the batch if no remaining contender can be
     /// among the results. Returns the cost.
     fn examine_next_contender(&mut self, index: &VectorIndex, source: &mut dyn Source) -> usize {
-        match self.contenders.pop().map(|bound| bound.0.unpack()) {
+        if self.upcoming.is_empty() && !self.contenders.is_empty() {
+            let count = self.contenders.len() / CONTENDERS_PER_SORTED + PREFETCH_BATCH;
+            let first = self.contenders.len().saturating_sub(count);
+            self.contenders.select_nth_unstable(first);
+            self.contenders[first..].sort_unstable();
+            let nearest = self.contenders.drain(first..).map(|bound| bound.0.unpack()).collect();
+            self.set_upcoming(nearest);
+        }
+        match self.upcoming.pop() {
             Some(bound) if bound.distance <= self.cutoff() => self.examine(index, source, bound.id),
             _ => {
                 self.contenders.clear();
+                self.upcoming.clear();
                 self.is_examining = false;
                 1
             }
         }
+    }
+
+    fn set_upcoming(&mut self, nodes: Vec<Neighbor>) {
+        (self.prefetched_from, self.upcoming) = (nodes.len(), nodes);
     }
 
     /// Adds a node to the results if it qualifies. First estimates its distance again, because the vector may
@@ -311,9 +332,15 @@ impl Search {
         source: &mut dyn Source,
         estimate: Neighbor,
     ) -> Option<f32> {
-        let distance = match index.options().quantization {
-            Quantization::Float if !self.has_doubles => estimate.distance,
-            _ => source.rescore(estimate.id, estimate.distance)?,
+        let distance = match (index.options().quantization, self.precision) {
+            (Quantization::Float, Precision::Single) => estimate.distance,
+            _ => {
+                if self.upcoming.len() < self.prefetched_from {
+                    self.prefetched_from = self.upcoming.len().saturating_sub(PREFETCH_BATCH);
+                    source.prefetch(&self.upcoming[self.prefetched_from..]);
+                }
+                source.rescore(estimate.id, estimate.distance)?
+            }
         };
         if distance <= self.radius {
             self.results.offer(Neighbor { id: estimate.id, distance });
@@ -354,15 +381,15 @@ impl Search {
         let reach = candidates.last().map_or(f32::INFINITY, |farthest| farthest.distance);
         candidates.reverse();
         candidates.append(&mut walk.in_range);
-        self.phase = Phase::Rescore { candidates, reach };
+        self.set_upcoming(candidates);
+        self.phase = Phase::Rescore { reach };
         1
     }
 
     /// Rescores the nearest remaining candidate of a traversal and returns the cost.
     fn rescore_next(&mut self, index: &VectorIndex, source: &mut dyn Source) -> usize {
-        let Phase::Rescore { candidates, reach } = &mut self.phase else { return 1 };
-        let reach = *reach;
-        let Some(candidate) = candidates.pop() else {
+        let Phase::Rescore { reach } = self.phase else { return 1 };
+        let Some(candidate) = self.upcoming.pop() else {
             let is_short = !self.results.is_full() && self.radius == f32::INFINITY;
             if is_short && self.visits_left.is_none() {
                 return self.restart_as_scan();
@@ -386,6 +413,7 @@ impl Search {
     /// Discards the results so far and returns the cost of doing so.
     fn restart_as_scan(&mut self) -> usize {
         self.results.take_sorted();
+        self.upcoming.clear();
         self.phase = Phase::Scan { next: 0 };
         1
     }

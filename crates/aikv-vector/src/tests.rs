@@ -1,11 +1,13 @@
 //! Compares searches with brute force, and checks the graph under random changes.
 
+use crate::code::estimate::{Measure, Precision, Probe};
 use crate::*;
 use aikv_sys::util::rng::{Rng, test_seed};
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 
 const METRICS: [Metric; 3] = [Metric::L2, Metric::InnerProduct, Metric::Cosine];
+const QUANTIZATIONS: [Quantization; 3] = [Quantization::Float, Quantization::Int8, Quantization::Binary];
 
 /// An index together with its exact vectors.
 struct Model {
@@ -167,6 +169,103 @@ fn exact_distances_follow_their_definitions() {
 }
 
 #[test]
+fn kernels_match_their_definitions_at_every_length() {
+    let mut rng = Rng::from_seed(test_seed());
+    for len in 1..100 {
+        // Halves keep the sums exact, and are the ties of the rounding.
+        let mut vector = Vec::from_iter((0..len).map(|_| (rng.below(509) as f32 - 254.0) / 2.0));
+        vector[rng.below(len as u64) as usize] = -127.0;
+        let kernels::Quantized { bytes, range, rounded } = kernels::quantize(&vector);
+        assert_eq!((range, &rounded), (127.0, &Vec::from_iter(vector.iter().map(|x| x.round()))));
+        assert!(bytes.iter().map(|byte| f32::from(*byte as i8)).eq(rounded.iter().copied()));
+        let dot: f32 = vector.iter().zip(&rounded).map(|(x, y)| x * y).sum();
+        let blob = Vec::from_iter(rounded.iter().map(|x| x.to_le_bytes()));
+        assert_eq!((kernels::dot_bytes(&vector, &bytes), kernels::dot(&vector, &blob)), (dot, dot.into()));
+        let signs = kernels::signs(&vector);
+        let is_positive = |at: usize| vector.get(at).is_some_and(|x| *x > 0.0);
+        assert_eq!(signs.len(), Quantization::Binary.code_bytes(len));
+        assert!((0..8 * signs.len()).all(|at| (signs[at / 8] >> (at % 8) & 1 == 1) == is_positive(at)));
+        assert_eq!(kernels::quantize(&vec![0.0; len]).bytes, vec![0; len]);
+    }
+}
+
+/// Replicas of another release or CPU must compute the same codes and links.
+#[test]
+fn codes_and_links_have_fixed_bits() {
+    let digest = |quantization| {
+        let graph = Some(GraphOptions { m: 4, ef_construction: 20 });
+        let mut index =
+            VectorIndex::new(IndexOptions { dim: 109, metric: Metric::Cosine, quantization, graph });
+        for node in 0..100 {
+            index.insert(&Vec::from_iter((0..109).map(|at| mix(node * 109 + at) as i32 as f32 / 1e9)));
+            index.link_next();
+        }
+        let mut bytes = encode(&index.graph_snapshot().unwrap());
+        for id in index.ids() {
+            let code = index.code(id);
+            let floats = [code.range(), code.norm(), index.distance(id, NodeId::new(0))];
+            bytes.extend(floats.map(f32::to_le_bytes).as_flattened().iter().chain(code.bytes()));
+        }
+        bytes.into_iter().fold(0, |digest, byte| mix(digest ^ u64::from(byte))) as u32
+    };
+    assert_eq!(QUANTIZATIONS.map(digest), [2_730_104_502, 2_681_867_825, 1_295_074_889]);
+}
+
+#[test]
+fn batches_give_the_same_values_as_single_comparisons() {
+    let mut rng = Rng::from_seed(test_seed());
+    let shapes = QUANTIZATIONS.into_iter().flat_map(|kind| [5, 32, 77, 1_100].map(|dim| (kind, dim)));
+    for ((quantization, dim), metric) in shapes.flat_map(|shape| METRICS.map(|metric| (shape, metric))) {
+        let mut index = VectorIndex::new(IndexOptions { dim, metric, quantization, graph: None });
+        let mut vectors =
+            Vec::from_iter((0..70).map(|_| Vec::from_iter((0..dim).map(|_| 30.0 + rng.next_f64() as f32))));
+        vectors.extend([0.0, f32::MAX].map(|extreme| vec![extreme; dim]));
+        let ids = Vec::from_iter(vectors.iter().map(|vector| index.insert(vector)));
+        check_batches(&index, &vectors[0], &ids);
+        index.review_axis();
+        while let Some(id) = index.next_outdated() {
+            index.encode_again(id, Some(&vectors[id.index()]));
+        }
+        check_batches(&index, &vectors[0], &ids);
+    }
+}
+
+fn check_batches(index: &VectorIndex, query: &[f32], ids: &[NodeId]) {
+    let (codes, query) = (index.codes(), index.codes().encode(query));
+    let query = query.as_code();
+    for precision in [None, Some(Precision::Single), Some(Precision::Double)] {
+        let single = |id: &NodeId| {
+            let estimate = codes.neighbor(query, *id).distance;
+            let bound =
+                precision.map(|precision| codes.lower_bound(query, codes.get(*id), estimate, precision));
+            Neighbor { id: *id, distance: bound.unwrap_or(estimate) }
+        };
+        for cutoff in [single(&ids[1]).distance, f32::INFINITY] {
+            let probe =
+                Probe { query, measure: precision.map_or(Measure::Estimate, Measure::LowerBound), cutoff };
+            let (mut listed, mut scanned, mut next) = (Vec::new(), Vec::new(), 0);
+            codes.probe_list(probe, ids, |found| listed.push(found));
+            while next < ids.len() {
+                next += codes.probe_rows(probe, ids[next], 50, |found| scanned.push(found));
+            }
+            let expected = Vec::from_iter(ids.iter().map(single).filter(|found| found.distance <= cutoff));
+            assert_eq!((&listed, &scanned), (&expected, &expected), "{:?}", index.options());
+        }
+    }
+}
+
+#[test]
+fn scan_for_many_neighbors_rescores_few_others() {
+    let mut model = Model::new(Metric::L2, 8, 0);
+    for _ in 0..5_000 {
+        model.add();
+    }
+    let query = model.random_vector();
+    assert_eq!(model.search(&query, nearest(100, Strategy::Scan), 1).0, model.brute_force(&query, 100, 1));
+    assert!(model.reads.get() < 150, "{:?}", model.reads);
+}
+
+#[test]
 fn scans_are_exact_and_rescore_few_vectors() {
     for metric in METRICS {
         let mut model = Model::new(metric, 8, 0);
@@ -307,7 +406,8 @@ fn scans_stay_exact_while_the_axis_and_the_vectors_change() {
                 let code = codes.encode(&query);
                 for (id, vector) in &model.vectors {
                     let estimate = codes.neighbor(code.as_code(), *id).distance;
-                    let bound = codes.lower_bound(code.as_code(), codes.get(*id), estimate);
+                    let bound =
+                        codes.lower_bound(code.as_code(), codes.get(*id), estimate, Precision::Single);
                     assert!(bound <= metric.distance(&query, vector), "{metric:?}, {offset}, {peak}");
                 }
             }
@@ -406,7 +506,7 @@ fn swap_remove_keeps_the_graph_connected_and_releases_memory() {
 
 #[test]
 fn identical_and_extreme_vectors_stay_connected() {
-    for quantization in [Quantization::Float, Quantization::Int8, Quantization::Binary] {
+    for quantization in QUANTIZATIONS {
         for metric in METRICS {
             let graph = Some(GraphOptions { m: 4, ef_construction: 10 });
             let mut index = VectorIndex::new(IndexOptions { dim: 2, metric, quantization, graph });

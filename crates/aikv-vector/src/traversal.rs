@@ -1,5 +1,6 @@
 //! Best-first traversal of one level of the graph. Both linking and searching use this traversal.
 
+use crate::code::estimate::Probe;
 use crate::code::{Code, Codes};
 use crate::graph::Graph;
 use crate::{Neighbor, NodeId};
@@ -150,10 +151,8 @@ impl Traversal {
         if let Some(Reverse(likely_next)) = self.frontier.peek() {
             graph.prefetch_links(likely_next.unpack().id);
         }
-        codes.compare_each(query, &self.batch[..unseen], |neighbor| {
-            if neighbor.distance <= threshold {
-                self.frontier.push(Reverse(Packed::new(neighbor)));
-            }
+        codes.probe_list(Probe::estimates(query, threshold), &self.batch[..unseen], |neighbor| {
+            self.frontier.push(Reverse(Packed::new(neighbor)));
         });
         unseen
     }

@@ -8,8 +8,10 @@ use crate::keyspace::{HashedKey, Keyspace};
 use crate::value::cold::StoredEntry;
 use crate::value::hash::{self, HashView};
 use crate::value::json::{self, Elements, Found, JsonPath, JsonView, Node, NodeExt, PrintOptions};
-use crate::value::{Object, ValueType};
+use crate::value::{self, Object, PrefetchStage, ValueType};
+use aikv_collections::dict::PREFETCH_BATCH_SIZE;
 use aikv_collections::entry::Payload;
+use aikv_collections::hash::hash_bytes;
 use aikv_collections::listpack::ListpackValue;
 use aikv_search::document::{Attribute, Document, DocumentSource, Value};
 use aikv_search::schema::{KeyType, Schema};
@@ -369,5 +371,24 @@ impl<'a> KeyDocuments<'a> {
 impl DocumentSource for KeyDocuments<'_> {
     fn document(&self, key: &[u8]) -> Option<Box<dyn Document + '_>> {
         Some(Box::new(self.get(key)?))
+    }
+
+    fn prefetch(&self, keys: &[&[u8]], path: &[u8]) {
+        let hash = hash_bytes(path);
+        for keys in keys.chunks(PREFETCH_BATCH_SIZE) {
+            let mut lookups = [(self.db, 0); PREFETCH_BATCH_SIZE];
+            for (lookup, key) in lookups.iter_mut().zip(keys) {
+                lookup.1 = HashedKey::new(key).hash;
+            }
+            let tables = self.ks.prefetch(lookups[..keys.len()].iter().copied()).map(|entry| {
+                let entry = entry.filter(|entry| !entry.is_cold())?;
+                value::member_table(value::entry_type(&entry), entry.into_payload())
+            });
+            for stage in [PrefetchStage::Directory, PrefetchStage::Bucket, PrefetchStage::Member] {
+                for table in tables.iter().flatten() {
+                    table.prefetch(stage, path, hash);
+                }
+            }
+        }
     }
 }

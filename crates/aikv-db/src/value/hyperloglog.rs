@@ -365,7 +365,7 @@ impl Registers {
         }
         let groups =
             bytes[HEADER_BYTES..].as_chunks().0.try_into().expect("the dense encoding has all groups");
-        vectorized(|| self.merge_groups(groups));
+        vectorized!(_ => self.merge_groups(groups));
         Ok(())
     }
 
@@ -404,7 +404,7 @@ impl Registers {
         if index < REGISTERS {
             let groups = bytes[HEADER_BYTES..].as_chunks_mut().0;
             let groups = groups.try_into().expect("the dense encoding has all groups");
-            vectorized(|| self.pack_groups(groups));
+            vectorized!(_ => self.pack_groups(groups));
         }
         Ok(())
     }

@@ -50,7 +50,7 @@ impl QueryVector {
         let metric = vectors.index().options().metric;
         let distance = |blob: &[u8]| match &self.doubles {
             Some(doubles) => metric.precise_distance(doubles, &decode_doubles(blob)),
-            None => metric.distance(&self.floats, &vectors.decode(blob)).into(),
+            None => vectors.distance(&self.floats, blob).into(),
         };
         let blobs = read_blobs(&*document, cx.index.schema(), field, cx.work)?;
         Some(blobs.iter().map(|blob| distance(blob)).collect())
@@ -270,13 +270,18 @@ impl Source for Candidates<'_> {
         if leaf.query.doubles.is_some() {
             leaf.precise.insert(id, nearest(&distances)?);
         }
-        let (nodes, mut rounded) =
-            (self.vectors.nodes(id), distances.iter().map(|distance| *distance as f32));
-        if nodes == [node] {
-            return rounded.next();
+        if let [distance] = distances[..] {
+            return Some(distance as f32);
         }
-        leaf.rescored.extend(nodes.iter().map(|node| (id, *node)).zip(rounded));
+        let nodes = self.vectors.nodes(id).iter().map(|node| (id, *node));
+        leaf.rescored.extend(nodes.zip(distances.iter().map(|distance| *distance as f32)));
         leaf.rescored.get(&(id, node)).copied()
+    }
+
+    fn prefetch(&self, nodes: &[Neighbor]) {
+        let (index, mut keys) = (self.cx.index, Vec::with_capacity(nodes.len()));
+        keys.extend(nodes.iter().filter_map(|node| Some(index.key(self.document(node.id)?))));
+        self.cx.source.prefetch(&keys, &index.schema().field(self.leaf.field).path);
     }
 
     fn must_pause(&self) -> bool {

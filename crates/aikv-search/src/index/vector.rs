@@ -2,6 +2,7 @@
 
 use aikv_sys::budget::Budget;
 use aikv_vector::{GraphOptions, IndexOptions, Metric, MovedRow, NodeId, Quantization, Rows, VectorIndex};
+use half::slice::HalfFloatSliceExt;
 use half::{bf16, f16};
 use std::cell::Cell;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -29,13 +30,13 @@ const USUAL_READS: usize = 32;
 
 /// Converts a blob to the `f32` components from which its code is made.
 pub(crate) fn decode_blob(blob: &[u8], element_type: VectorType) -> Vec<f32> {
-    fn convert<const N: usize>(blob: &[u8], component: impl Fn([u8; N]) -> f32) -> Vec<f32> {
+    fn convert<const N: usize, T>(blob: &[u8], component: impl Fn([u8; N]) -> T) -> Vec<T> {
         blob.as_chunks::<N>().0.iter().map(|bytes| component(*bytes)).collect()
     }
     match element_type {
         VectorType::Float32 => convert(blob, f32::from_le_bytes),
         VectorType::Float64 => convert(blob, |bytes| f64::from_le_bytes(bytes) as f32),
-        VectorType::Float16 => convert(blob, |bytes| f16::from_le_bytes(bytes).to_f32()),
+        VectorType::Float16 => convert(blob, f16::from_le_bytes).to_f32_vec(),
         VectorType::BFloat16 => convert(blob, |bytes| bf16::from_le_bytes(bytes).to_f32()),
         VectorType::Int8 => convert(blob, |bytes| f32::from(i8::from_le_bytes(bytes))),
         VectorType::Uint8 => convert(blob, |[byte]| f32::from(byte)),
@@ -134,6 +135,15 @@ impl VectorField {
 
     pub(crate) fn index(&self) -> &VectorIndex {
         &self.index
+    }
+
+    /// Returns the exact distance between a query and a stored vector.
+    pub(crate) fn distance(&self, query: &[f32], blob: &[u8]) -> f32 {
+        let metric = self.index.options().metric;
+        match self.element_type {
+            VectorType::Float32 => metric.distance(query, blob.as_chunks::<4>().0),
+            _ => metric.distance(query, &self.decode(blob)),
+        }
     }
 
     pub(crate) fn decode(&self, blob: &[u8]) -> Vec<f32> {

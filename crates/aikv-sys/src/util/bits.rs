@@ -1,19 +1,20 @@
 //! Bit operations on byte strings for the bitmap commands: counting, searching, combining, and reading and
 //! writing integers at any bit offset. Bit 0 is the most significant bit of the first byte. Long inputs are
-//! processed one machine word at a time.
+//! processed in blocks.
 
-use crate::prefetch::{LINE, prefetch};
-use crate::simd::vectorized;
+use crate::prefetch::prefetch;
+use crate::simd::{self, vectorized};
+use fearless_simd::{prelude::*, u8x64, u64x8};
+use std::ops::{BitAnd, BitOr, BitXor, Not};
 
 /// Maximum width in bits of an integer for [`get`] and [`put`].
 pub const MAX_WIDTH: u32 = 64;
 
 const WORD: usize = size_of::<u64>();
+const LANE_BYTES: usize = 64;
 /// Maximum number of bytes that an unaligned integer can span.
 const MAX_SPAN_BYTES: usize = WORD + 1;
-/// A long input is read in blocks of this size, with one round of prefetches for each.
-const BLOCK_BYTES: usize = 512;
-const PREFETCH_DISTANCE_BYTES: usize = 4 * BLOCK_BYTES;
+const PREFETCH_DISTANCE_BYTES: usize = 2_048;
 
 /// Counts the set bits in `first..=last`. Both offsets must be within `bytes`.
 pub fn count_range(bytes: &[u8], first: u64, last: u64) -> u64 {
@@ -25,33 +26,27 @@ pub fn count_range(bytes: &[u8], first: u64, last: u64) -> u64 {
 
 /// Counts the set bits.
 pub(crate) fn count(bytes: &[u8]) -> u64 {
-    let (blocks, rest) = bytes.as_chunks::<BLOCK_BYTES>();
-    vectorized(|| {
-        let mut ones = 0;
+    let (blocks, rest) = bytes.as_chunks::<LANE_BYTES>();
+    let (words, rest) = rest.as_chunks::<WORD>();
+    let ones = vectorized!(simd => {
+        let mut sums = u64x8::splat(simd, 0);
         for block in blocks {
             prefetch_after(block);
-            ones += count_block(block);
+            sums += simd::load::<_, u64x8<_>>(simd, block).count_ones();
         }
-        ones + count_block(rest)
-    })
-}
-
-#[inline(always)]
-fn count_block(bytes: &[u8]) -> u64 {
-    let (words, rest) = bytes.as_chunks::<WORD>();
-    let mut ones = 0;
-    for word in words {
-        ones += u64::from(u64::from_ne_bytes(*word).count_ones());
-    }
+        let mut ones = sums.reduce_sum();
+        for word in words {
+            ones += u64::from(u64::from_ne_bytes(*word).count_ones());
+        }
+        ones
+    });
     ones + rest.iter().map(|byte| u64::from(byte.count_ones())).sum::<u64>()
 }
 
 /// Prefetches a later block. The CPU's own prefetcher stops at the end of each page.
 #[inline(always)]
-fn prefetch_after(block: &[u8; BLOCK_BYTES]) {
-    for offset in (0..BLOCK_BYTES).step_by(LINE) {
-        prefetch(block.as_ptr().wrapping_add(PREFETCH_DISTANCE_BYTES + offset));
-    }
+fn prefetch_after(block: &[u8; LANE_BYTES]) {
+    prefetch(block.as_ptr().wrapping_add(PREFETCH_DISTANCE_BYTES));
 }
 
 /// The value of a single bit.
@@ -119,56 +114,60 @@ pub enum BitOp {
     NotAnd,
 }
 
+impl BitOp {
+    #[inline(always)]
+    fn apply<T>(self, target: T, source: T) -> T
+    where
+        T: BitAnd<Output = T> + BitOr<Output = T> + BitXor<Output = T> + Not<Output = T>,
+    {
+        match self {
+            BitOp::And => target & source,
+            BitOp::Or => target | source,
+            BitOp::Xor => target ^ source,
+            BitOp::AndNot => target & !source,
+            BitOp::NotAnd => !target & source,
+        }
+    }
+}
+
 /// Combines `bytes` into `target`, which must be at least as long. `bytes` is treated as padded with zeros.
 pub fn combine(op: BitOp, target: &mut [u8], bytes: &[u8]) {
     let (head, tail) = target.split_at_mut(bytes.len());
-    // Keep these loops simple, so that the compiler vectorizes them.
-    let pairs = head.iter_mut().zip(bytes);
-    match op {
-        BitOp::And => {
-            for (to, from) in pairs {
-                *to &= from;
+    let ((to_blocks, to_rest), (blocks, rest)) = (head.as_chunks_mut(), bytes.as_chunks());
+    // Each operation gets a loop without a branch.
+    macro_rules! for_each_op {
+        ($simd:ident, $($op:ident),*) => {
+            match op {
+                $(BitOp::$op => for (to, from) in to_blocks.iter_mut().zip(blocks) {
+                    let (old, from) = (u8x64::load_array_ref($simd, to), u8x64::load_array_ref($simd, from));
+                    BitOp::$op.apply(old, from).store_array(to);
+                })*
             }
-            tail.fill(0);
-        }
-        BitOp::Or => {
-            for (to, from) in pairs {
-                *to |= from;
-            }
-        }
-        BitOp::Xor => {
-            for (to, from) in pairs {
-                *to ^= from;
-            }
-        }
-        BitOp::AndNot => {
-            for (to, from) in pairs {
-                *to &= !from;
-            }
-        }
-        BitOp::NotAnd => {
-            for (to, from) in pairs {
-                *to = !*to & from;
-            }
-            tail.fill(0);
-        }
+        };
+    }
+    vectorized!(simd => for_each_op!(simd, And, Or, Xor, AndNot, NotAnd));
+    for (to, from) in to_rest.iter_mut().zip(rest) {
+        *to = op.apply(*to, *from);
+    }
+    if matches!(op, BitOp::And | BitOp::NotAnd) {
+        tail.fill(0);
     }
 }
 
 /// Accumulates one input for BITOP ONE. `once` collects the bits that are set in at least one input. `more`
 /// collects the bits that are set in at least two inputs. Both slices must be at least as long as `bytes`.
 pub fn accumulate_repeats(once: &mut [u8], more: &mut [u8], bytes: &[u8]) {
-    for ((once, more), byte) in once.iter_mut().zip(more).zip(bytes) {
+    vectorized!(_ => for ((once, more), byte) in once.iter_mut().zip(more).zip(bytes) {
         *more |= *once & byte;
         *once |= byte;
-    }
+    });
 }
 
 /// Inverts every bit.
 pub fn invert(bytes: &mut [u8]) {
-    for byte in bytes.iter_mut() {
+    vectorized!(_ => for byte in bytes {
         *byte = !*byte;
-    }
+    });
 }
 
 /// Returns the bit at offset `at`. Bits past the end are clear.

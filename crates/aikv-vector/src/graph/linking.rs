@@ -1,6 +1,7 @@
 //! Chooses the links of a new node, and repairs the graph after a removal.
 
 use super::Graph;
+use crate::code::estimate::Probe;
 use crate::code::{Code, Codes};
 use crate::traversal::{Nearest, Traversal};
 use crate::{Neighbor, NodeId};
@@ -35,11 +36,15 @@ impl Graph {
         for level in (level + 1..self.levels(nearest.id)).rev() {
             loop {
                 let current = nearest.id;
-                codes.compare_each(query, self.links(current, level), |next| {
-                    if next.distance < nearest.distance {
-                        nearest = next;
-                    }
-                });
+                codes.probe_list(
+                    Probe::estimates(query, nearest.distance),
+                    self.links(current, level),
+                    |next| {
+                        if next.distance < nearest.distance {
+                            nearest = next;
+                        }
+                    },
+                );
                 if nearest.id == current {
                     break;
                 }
@@ -129,7 +134,8 @@ impl Graph {
             return true;
         }
         let mut longer = Vec::with_capacity(self.capacity(level));
-        codes.compare_each(codes.get(candidate.id), self.links(candidate.id, level), |link| {
+        let probe = Probe::estimates(codes.get(candidate.id), f32::INFINITY);
+        codes.probe_list(probe, self.links(candidate.id, level), |link| {
             longer.extend((link.distance > candidate.distance).then_some(link));
         });
         longer.sort_unstable();
@@ -190,9 +196,8 @@ impl Graph {
         let mut components: Vec<usize> = (0..group.len()).collect();
         let mut pairs = Vec::with_capacity(group.len() * group.len() / 2);
         for (a, id) in group.iter().enumerate() {
-            let links = self.links(*id, level);
             for (b, other) in group[..a].iter().enumerate() {
-                if links.contains(other) {
+                if self.has_link(*id, *other, level) {
                     merge(&mut components, a, b);
                 } else {
                     pairs.push(Pair { distance: codes.between(*id, *other), a, b });

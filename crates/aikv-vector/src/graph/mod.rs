@@ -157,6 +157,11 @@ impl Graph {
         (self.base_links.row_mut(id), &mut self.nodes.row_mut(id)[0].degree)
     }
 
+    /// Compares all links, which is faster than a search whose end the CPU cannot predict.
+    pub(crate) fn has_link(&self, from: NodeId, to: NodeId, level: usize) -> bool {
+        self.links(from, level).iter().fold(false, |is_found, link| is_found | (*link == to))
+    }
+
     pub(crate) fn has_room(&self, id: NodeId, level: usize) -> bool {
         self.links(id, level).len() < self.capacity(level)
     }

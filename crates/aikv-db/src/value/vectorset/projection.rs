@@ -2,7 +2,7 @@
 
 use crate::budget::{Budget, Exceeded};
 use aikv_collections::shared::{Share, SharedBytes};
-use aikv_sys::simd::dot_f32;
+use aikv_sys::simd::{Term, sum_f32, vectorized};
 
 /// Applying a matrix is charged to the request budget only for the bytes beyond this size. A matrix of this
 /// size costs about as much as linking an element into the graph.
@@ -68,6 +68,7 @@ impl Projection {
     pub fn apply(&self, vector: &[f32], budget: &Budget) -> Result<Vec<f32>, Exceeded> {
         budget.charge(self.matrix.len().saturating_sub(FREE_MATRIX_BYTES) / APPLIED_BYTES_PER_STEP)?;
         let input: Vec<u8> = vector.iter().flat_map(|x| x.to_le_bytes()).collect();
-        Ok(self.matrix.chunks_exact(input.len()).map(|row| dot_f32(row, &input)).collect())
+        let dot = |row| vectorized!(simd => sum_f32(simd, Term::Product, row, &input));
+        Ok(self.matrix.chunks_exact(input.len()).map(dot).collect())
     }
 }

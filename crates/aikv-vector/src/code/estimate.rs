@@ -1,0 +1,524 @@
+//! Distances between codes, and lower bounds on the exact distances. Each formula is written once, for one
+//! pair of codes and for the lanes of a batch.
+
+use super::{COORDINATE_ROUNDING, Code, Codes, Metric, Quantization, Scale, without_nan};
+use crate::kernels::INT8_MAX;
+use crate::{Neighbor, NodeId};
+use aikv_sys::prefetch::{LINE, prefetch, prefetch_bytes};
+use aikv_sys::simd::{self, Term, vectorized};
+use fearless_simd::{f32x8, f32x16, prelude::*};
+use std::ops::{Add, Div, Mul, Neg, Sub};
+
+/// Error bounds are widened by this fraction, to allow for the rounding of `f32` arithmetic.
+const ROUNDING: f32 = 1e-5;
+/// At most this many bytes of a code are prefetched. The hardware prefetcher loads the rest of a longer code.
+const PREFETCHED_BYTES: usize = 512;
+/// While comparing one node of a list, the code of the node this many positions ahead is prefetched.
+const PREFETCH_DISTANCE: usize = 3;
+/// A scan prefetches this far ahead. The hardware prefetcher stops at the end of each page.
+const SCAN_PREFETCH_BYTES: usize = 4_096;
+/// For 8-bit codes up to this size, the loop around a dot product costs more than its multiplications.
+const MAX_SHORT_ROW: usize = 128;
+const LANES: usize = 16;
+/// The most nodes that are compared with a query at once. Each has one bit in a `u32`.
+const BATCH: usize = 32;
+
+/// The type of the exact vectors, from which the index has received floats.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Precision {
+    Single,
+    Double,
+}
+
+/// The value that a [`Probe`] computes for each node.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Measure {
+    Estimate,
+    /// A lower bound on the exact distance.
+    LowerBound(Precision),
+}
+
+/// A comparison of one code with many nodes.
+#[derive(Clone, Copy)]
+pub(crate) struct Probe<'a> {
+    pub(crate) query: Code<'a>,
+    pub(crate) measure: Measure,
+    /// A node with a larger value is left out.
+    pub(crate) cutoff: f32,
+}
+
+impl Probe<'_> {
+    pub(crate) fn estimates(query: Code<'_>, cutoff: f32) -> Probe<'_> {
+        Probe { query, measure: Measure::Estimate, cutoff }
+    }
+}
+
+/// Up to [`BATCH`] nodes, with the parts of their codes.
+#[derive(Clone, Copy)]
+struct Batch<'a> {
+    ids: &'a [NodeId],
+    rows: &'a [&'a [u8]],
+    /// The scales after those of the nodes are arbitrary.
+    scales: &'a [Scale; BATCH],
+    layout: Layout,
+}
+
+/// Where the rows of a [`Batch`] are in memory.
+#[derive(Clone, Copy)]
+enum Layout {
+    Consecutive,
+    Scattered,
+}
+
+impl Batch<'_> {
+    /// Starts to load the rows that are due soon after `count` rows from `position` on.
+    #[inline(always)]
+    fn prefetch_after(self, position: usize, count: usize) {
+        match self.layout {
+            Layout::Consecutive => {
+                let (row, mut offset) = (self.rows[position], 0);
+                while offset < count * row.len() {
+                    prefetch(row.as_ptr().wrapping_add(SCAN_PREFETCH_BYTES + offset));
+                    offset += LINE;
+                }
+            }
+            Layout::Scattered => {
+                for later in
+                    position + PREFETCH_DISTANCE..self.rows.len().min(position + PREFETCH_DISTANCE + count)
+                {
+                    prefetch_start(self.rows[later]);
+                }
+            }
+        }
+    }
+}
+
+#[inline(always)]
+fn prefetch_start(row: &[u8]) {
+    prefetch_bytes(&row[..row.len().min(PREFETCHED_BYTES)]);
+}
+
+/// One float, or one in each lane.
+trait Floats:
+    Copy
+    + Neg<Output = Self>
+    + Add<Output = Self>
+    + Sub<Output = Self>
+    + Mul<Output = Self>
+    + Add<f32, Output = Self>
+    + Mul<f32, Output = Self>
+    + Div<f32, Output = Self>
+{
+    fn at_least_zero(self) -> Self;
+    fn root(self) -> Self;
+    /// Returns `self` if `test` is finite, and otherwise `fallback`.
+    fn if_finite(self, test: Self, fallback: f32) -> Self;
+
+    #[inline(always)]
+    fn squared(self) -> Self {
+        self * self
+    }
+
+    #[inline(always)]
+    fn magnitude(self) -> Self {
+        self.at_least_zero() + (-self).at_least_zero()
+    }
+}
+
+impl Floats for f32 {
+    #[inline(always)]
+    fn at_least_zero(self) -> f32 {
+        self.max(0.0)
+    }
+
+    #[inline(always)]
+    fn root(self) -> f32 {
+        self.sqrt()
+    }
+
+    #[inline(always)]
+    fn if_finite(self, test: f32, fallback: f32) -> f32 {
+        if test.is_finite() { self } else { fallback }
+    }
+}
+
+impl<S: Simd> Floats for f32x16<S> {
+    #[inline(always)]
+    fn at_least_zero(self) -> Self {
+        self.max_precise(0.0)
+    }
+
+    #[inline(always)]
+    fn root(self) -> Self {
+        self.sqrt()
+    }
+
+    #[inline(always)]
+    fn if_finite(self, test: Self, fallback: f32) -> Self {
+        test.is_finite().select(self, f32x16::splat(self.simd, fallback))
+    }
+}
+
+/// The numbers that accompany one code, or the codes of all lanes. See [`Scale`].
+#[derive(Clone, Copy)]
+struct Numbers<T> {
+    range: T,
+    norm: T,
+    error: T,
+    coordinate: T,
+}
+
+impl Numbers<f32> {
+    #[inline(always)]
+    fn of(code: Code<'_>) -> Self {
+        let Scale { range, norm, error } = code.scale;
+        Numbers { range, norm, error, coordinate: code.placement.coordinate }
+    }
+
+    #[inline(always)]
+    fn splat<S: Simd>(self, simd: S) -> Numbers<f32x16<S>> {
+        Numbers {
+            range: f32x16::splat(simd, self.range),
+            norm: f32x16::splat(simd, self.norm),
+            error: f32x16::splat(simd, self.error),
+            coordinate: f32x16::splat(simd, self.coordinate),
+        }
+    }
+}
+
+/// Two codes that are compared, or two in each lane.
+#[derive(Clone, Copy)]
+struct Pair<T> {
+    a: Numbers<T>,
+    b: Numbers<T>,
+    /// True if `a` refers to an axis.
+    has_axis: bool,
+}
+
+impl<T: Floats> Pair<T> {
+    /// Converts the dot product of two 8-bit codes to that of their residuals.
+    #[inline(always)]
+    fn scale(self, dot: T) -> T {
+        dot * ((self.a.range / INT8_MAX) * (self.b.range / INT8_MAX))
+    }
+
+    #[inline(always)]
+    fn squared_norms(self) -> T {
+        self.a.norm.squared() + self.b.norm.squared()
+    }
+
+    /// Estimates the distance between two 8-bit codes on one axis, from the dot product of their bytes.
+    #[inline(always)]
+    fn estimate(self, metric: Metric, dot: T) -> T {
+        let (dot, x, y) = (self.scale(dot), self.a.coordinate, self.b.coordinate);
+        let squared_distance = (x - y).squared() + self.squared_norms() - dot * 2.0;
+        match metric {
+            Metric::L2 => squared_distance,
+            // This form keeps its precision if both unit vectors are very close to the axis.
+            Metric::Cosine if self.has_axis => squared_distance / 2.0,
+            _ => -(x * y) + 1.0 - dot,
+        }
+    }
+
+    /// With a' and b' as the rounded vectors: |a.b - a'.b'| <= |a - a'| |b| + |a'| |b - b'|
+    #[inline(always)]
+    fn dot_error(self, a_norm: T, b_norm: T) -> T {
+        self.a.error * b_norm + (a_norm + self.a.error) * self.b.error + a_norm * b_norm * ROUNDING
+    }
+
+    /// Returns a lower bound on the exact distance between two 8-bit codes on one axis.
+    #[inline(always)]
+    fn lower_bound(self, metric: Metric, estimate: T) -> T {
+        let Pair { a, b, .. } = self;
+        let gap = a.coordinate - b.coordinate;
+        let bound = match metric {
+            Metric::L2 => {
+                // The triangle inequality applies to the distance before it is squared.
+                let rounding = (self.squared_norms() + gap.squared()) * ROUNDING;
+                ((estimate - rounding).at_least_zero().root() - a.error - b.error).at_least_zero().squared()
+            }
+            Metric::Cosine if self.has_axis => {
+                let rounding =
+                    (self.squared_norms() + estimate) * ROUNDING + gap.magnitude() * COORDINATE_ROUNDING;
+                estimate - self.dot_error(a.norm, b.norm) - rounding
+            }
+            // This is `dot_error` for two unit vectors.
+            Metric::Cosine => estimate - (a.error + (a.error + 1.0) * b.error + 2.0 * ROUNDING),
+            Metric::InnerProduct => {
+                let rounding = (a.coordinate * b.coordinate).magnitude() * COORDINATE_ROUNDING + ROUNDING;
+                estimate - self.dot_error(a.norm, b.norm) - rounding
+            }
+        };
+        bound.if_finite(bound + estimate + a.error + b.error, f32::NEG_INFINITY)
+    }
+
+    /// Lowers a bound, so that it also holds for all vectors of doubles that round to the vectors of floats.
+    #[inline(always)]
+    fn widen_for_doubles(self, metric: Metric, dim: usize, bound: T) -> T {
+        let a_norm = self.a.norm + self.a.coordinate.magnitude() + self.a.error;
+        let b_norm = self.b.norm + self.b.coordinate.magnitude() + self.b.error;
+        // The rounding of a sum of floats grows with the number of its terms.
+        let rounding = ROUNDING + dim as f32 * f32::EPSILON;
+        let widened = match metric {
+            Metric::L2 => {
+                let root = (bound * (1.0 - rounding)).at_least_zero().root();
+                (root - (a_norm + b_norm) * f32::EPSILON).at_least_zero().squared()
+            }
+            Metric::InnerProduct => bound - (a_norm * b_norm + 1.0) * rounding,
+            Metric::Cosine => bound + -rounding,
+        };
+        widened.if_finite(widened, f32::NEG_INFINITY)
+    }
+}
+
+impl Codes {
+    #[inline(always)]
+    fn pair(&self, a: Code<'_>, b: Code<'_>) -> Pair<f32> {
+        Pair { a: Numbers::of(a), b: Numbers::of(b), has_axis: self.axes.of(a.placement).is_set() }
+    }
+
+    /// Returns the dot product of the bytes of two 8-bit codes, or the distance between two other codes.
+    #[inline(always)]
+    fn compare_bytes<S: Simd>(&self, simd: S, quantization: Quantization, a: &[u8], b: &[u8]) -> f32 {
+        match (quantization, self.metric) {
+            (Quantization::Int8, _) => simd::dot_i8(simd, a, b) as f32,
+            (Quantization::Float, Metric::L2) => {
+                without_nan(simd::sum_f32(simd, Term::SquaredDifference, a, b))
+            }
+            (Quantization::Float, _) => without_nan(1.0 - simd::sum_f32(simd, Term::Product, a, b)),
+            (Quantization::Binary, _) => {
+                simd::hamming_distance(simd, a, b) as u32 as f32 * 2.0 / self.dim as f32
+            }
+        }
+    }
+
+    #[inline(always)]
+    fn compare_rows<S: Simd>(
+        &self,
+        simd: S,
+        quantization: Quantization,
+        query: &[u8],
+        batch: Batch<'_>,
+        out: &mut [f32],
+    ) {
+        for (position, (row, out)) in batch.rows.iter().zip(out).enumerate() {
+            batch.prefetch_after(position, 1);
+            *out = self.compare_bytes(simd, quantization, query, &row[..query.len()]);
+        }
+    }
+
+    /// Estimates the distance between the vectors that two codes stand for.
+    fn distance(&self, a: Code<'_>, b: Code<'_>) -> f32 {
+        let compared = vectorized!(simd => self.compare_bytes(simd, self.quantization, a.bytes, b.bytes));
+        if self.quantization != Quantization::Int8 {
+            compared
+        } else if a.placement.is_outdated == b.placement.is_outdated {
+            without_nan(self.pair(a, b).estimate(self.metric, compared))
+        } else {
+            without_nan(self.estimate_across_axes(a, b, compared))
+        }
+    }
+
+    #[inline(never)]
+    fn estimate_across_axes(&self, a: Code<'_>, b: Code<'_>, dot: f32) -> f32 {
+        let axis_with_residual = |a: Code<'_>, b: Code<'_>| {
+            a.placement.coordinate * self.axes.of(a.placement).dot_bytes(b.bytes) * (b.range() / INT8_MAX)
+        };
+        let (pair, x, y) = (self.pair(a, b), a.placement.coordinate, b.placement.coordinate);
+        let dot = x * y * self.axes.alignment()
+            + axis_with_residual(a, b)
+            + axis_with_residual(b, a)
+            + pair.scale(dot);
+        if self.metric == Metric::L2 { x * x + y * y + pair.squared_norms() - 2.0 * dot } else { 1.0 - dot }
+    }
+
+    pub(crate) fn neighbor(&self, query: Code<'_>, id: NodeId) -> Neighbor {
+        Neighbor { id, distance: self.distance(query, self.get(id)) }
+    }
+
+    #[inline]
+    pub(crate) fn between(&self, a: NodeId, b: NodeId) -> f32 {
+        self.distance(self.get(a), self.get(b))
+    }
+
+    #[inline(always)]
+    pub(crate) fn prefetch(&self, id: NodeId) {
+        prefetch_start(self.components.row(id));
+        prefetch(self.scales.row(id).as_ptr());
+    }
+
+    /// Returns a lower bound on the exact distance. `estimate` is the distance between the codes `a` and `b`.
+    pub(crate) fn lower_bound(&self, a: Code<'_>, b: Code<'_>, estimate: f32, precision: Precision) -> f32 {
+        let pair = self.pair(a, b);
+        let bound = if self.quantization != Quantization::Int8 {
+            estimate
+        } else if a.placement.is_outdated == b.placement.is_outdated {
+            pair.lower_bound(self.metric, estimate)
+        } else {
+            // A residual is not perpendicular to the other axis, so the errors apply to the whole vectors.
+            let norm =
+                |code: Code<'_>| self.residual_norm(code).hypot(code.placement.coordinate) + code.scale.error;
+            let square_error = |code: Code<'_>| (2.0 * code.scale.error + ROUNDING * norm(code)) * norm(code);
+            let dot_error = pair.dot_error(norm(a), norm(b));
+            let rest = if self.metric == Metric::L2 {
+                dot_error + square_error(a) + square_error(b)
+            } else {
+                ROUNDING
+            };
+            let bound = estimate - dot_error - rest;
+            bound.if_finite(bound, f32::NEG_INFINITY)
+        };
+        if precision == Precision::Double {
+            pair.widen_for_doubles(self.metric, self.dim, bound)
+        } else {
+            bound
+        }
+    }
+
+    /// Visits each of `ids` that is within the cutoff, in their order. Prefetches their codes, because in a
+    /// large index most of the time is spent waiting for memory.
+    #[inline]
+    pub(crate) fn probe_list(&self, probe: Probe<'_>, ids: &[NodeId], mut visit: impl FnMut(Neighbor)) {
+        let (mut rows, mut scales) = ([&[][..]; BATCH], [Scale::default(); BATCH]);
+        for ids in ids.chunks(BATCH) {
+            // Start by prefetching only the first cache line of every code, so that the address translations
+            // overlap. Prefetching all cache lines of all codes at once would be slower, because the CPU
+            // tracks only a few outstanding loads.
+            for (row, id) in rows.iter_mut().zip(ids) {
+                *row = self.components.row(*id);
+                prefetch(row.as_ptr());
+            }
+            for row in &rows[..ids.len().min(PREFETCH_DISTANCE)] {
+                prefetch_start(row);
+            }
+            if self.needs_scales(probe.measure) {
+                for (scale, id) in scales.iter_mut().zip(ids) {
+                    *scale = self.scales.row(*id)[0];
+                }
+            }
+            let batch = Batch { ids, rows: &rows[..ids.len()], scales: &scales, layout: Layout::Scattered };
+            self.probe_batch(probe, batch, &mut visit);
+        }
+    }
+
+    /// Like [`Codes::probe_list`], for at least one and at most `limit` rows from `first` on, including those
+    /// of removed nodes. Returns the number of these rows.
+    #[inline]
+    pub(crate) fn probe_rows(
+        &self,
+        probe: Probe<'_>,
+        first: NodeId,
+        limit: usize,
+        mut visit: impl FnMut(Neighbor),
+    ) -> usize {
+        let mut bytes = self.components.rest_of_chunk(first).chunks_exact(probe.query.bytes.len());
+        let scales = self.scales.rest_of_chunk(first);
+        let count = bytes.len().min(scales.len()).min(limit);
+        let (mut rows, mut padded) = ([&[][..]; BATCH], [Scale::default(); BATCH]);
+        for (scales, start) in scales[..count].chunks(BATCH).zip((first.0..).step_by(BATCH)) {
+            let ids: [NodeId; BATCH] = std::array::from_fn(|at| NodeId(start.wrapping_add(at as u32)));
+            for (row, bytes) in rows.iter_mut().zip(&mut bytes) {
+                *row = bytes;
+            }
+            let (ids, rows) = (&ids[..scales.len()], &rows[..scales.len()]);
+            let scales = scales.try_into().unwrap_or_else(|_| {
+                padded[..scales.len()].copy_from_slice(scales);
+                &padded
+            });
+            self.probe_batch(probe, Batch { ids, rows, scales, layout: Layout::Consecutive }, &mut visit);
+        }
+        count
+    }
+
+    #[inline]
+    fn needs_scales(&self, measure: Measure) -> bool {
+        self.quantization == Quantization::Int8 || measure == Measure::LowerBound(Precision::Double)
+    }
+
+    #[inline(always)]
+    fn probe_batch(&self, probe: Probe<'_>, batch: Batch<'_>, visit: &mut impl FnMut(Neighbor)) {
+        let mut values = [0.0; BATCH];
+        let mut within = self.measure(probe, batch, &mut values) & (u32::MAX >> (BATCH - batch.ids.len()));
+        while within != 0 {
+            let position = within.trailing_zeros() as usize;
+            visit(Neighbor { id: batch.ids[position], distance: values[position] });
+            within &= within - 1;
+        }
+    }
+
+    /// Computes the value of each node, and returns a bit for each value that is within the cutoff.
+    fn measure(&self, probe: Probe<'_>, batch: Batch<'_>, values: &mut [f32; BATCH]) -> u32 {
+        if self.axes.last_outdated().is_none() {
+            return vectorized!(simd => self.measure_on_one_axis(simd, probe, batch, values));
+        }
+        let mut within = 0;
+        for (position, (id, value)) in batch.ids.iter().zip(values).enumerate() {
+            *value = self.distance(probe.query, self.get(*id));
+            if let Measure::LowerBound(precision) = probe.measure {
+                *value = self.lower_bound(probe.query, self.get(*id), *value, precision);
+            }
+            within |= u32::from(*value <= probe.cutoff) << position;
+        }
+        within
+    }
+
+    #[inline(always)]
+    fn measure_on_one_axis<S: Simd>(
+        &self,
+        simd: S,
+        probe: Probe<'_>,
+        batch: Batch<'_>,
+        values: &mut [f32; BATCH],
+    ) -> u32 {
+        let has_axis = self.axes.current().is_set();
+        let mut coordinates = [0.0; BATCH];
+        if has_axis {
+            for (coordinate, id) in coordinates.iter_mut().zip(batch.ids) {
+                *coordinate = self.axes.placement(*id).coordinate;
+            }
+        }
+        // The constant argument gives 8-bit codes, which are the most common, a loop of their own.
+        match self.quantization {
+            Quantization::Int8 if batch.rows.len() == BATCH && self.dim <= MAX_SHORT_ROW => {
+                for (group, (rows, out)) in
+                    batch.rows.as_chunks::<8>().0.iter().zip(values.as_chunks_mut().0).enumerate()
+                {
+                    batch.prefetch_after(group * rows.len(), rows.len());
+                    simd::short_dots_i8(simd, probe.query.bytes, rows)
+                        .to_float::<f32x8<S>>()
+                        .store_array(out);
+                }
+            }
+            Quantization::Int8 => {
+                self.compare_rows(simd, Quantization::Int8, probe.query.bytes, batch, values)
+            }
+            other => self.compare_rows(simd, other, probe.query.bytes, batch, values),
+        }
+        let (a, mut within) = (Numbers::of(probe.query).splat(simd), 0);
+        for group in 0..batch.ids.len().div_ceil(LANES) {
+            let scales = &batch.scales.as_chunks::<LANES>().0[group];
+            let b = Numbers {
+                range: f32x16::from_fn(simd, |lane| scales[lane].range),
+                norm: f32x16::from_fn(simd, |lane| scales[lane].norm),
+                error: f32x16::from_fn(simd, |lane| scales[lane].error),
+                coordinate: f32x16::load_array(simd, coordinates.as_chunks().0[group]),
+            };
+            let pair = Pair { a, b, has_axis };
+            let values = &mut values[group * LANES..][..LANES];
+            let mut lanes = f32x16::from_slice(simd, values);
+            if self.quantization == Quantization::Int8 {
+                lanes = pair.estimate(self.metric, lanes);
+                lanes = match probe.measure {
+                    Measure::Estimate => lanes.is_nan().select(f32x16::splat(simd, f32::INFINITY), lanes),
+                    Measure::LowerBound(_) => pair.lower_bound(self.metric, lanes),
+                };
+            }
+            if probe.measure == Measure::LowerBound(Precision::Double) {
+                lanes = pair.widen_for_doubles(self.metric, self.dim, lanes);
+            }
+            lanes.store_slice(values);
+            within |= (lanes.simd_le(probe.cutoff).to_bitmask() as u32) << (group * LANES);
+        }
+        within
+    }
+}
