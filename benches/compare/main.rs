@@ -29,6 +29,8 @@
 //!   `docs/reference/performance.md`. Rows that were not run are kept.
 //! - `--search DIR` runs the search benchmarks instead, on the datasets in that directory. The default
 //!   baseline is `redis-8` with `redisearch.so` and `rejson.so`.
+//! - `--features` runs the benchmarks of vectors, search, JSON and the other features instead, on generated
+//!   data. The default baseline is `redis-8` with all four modules.
 //! - `--train` compares nothing and only runs a training workload for `make portable`.
 //!
 //! The exit code is 1 only if a benchmark cannot run. Two processes of the same binary can differ by 10%, so
@@ -37,6 +39,7 @@
 
 mod aof;
 mod client;
+mod features;
 mod fixed_rate;
 mod freeing;
 mod json;
@@ -77,6 +80,7 @@ struct BenchOptions {
     timeout: Duration,
     write: bool,
     train: bool,
+    features: bool,
     list: bool,
     /// The directory of the datasets, if the search benchmarks run instead of the others.
     search: Option<PathBuf>,
@@ -109,6 +113,7 @@ fn main() {
     }
     let run = match options.search.clone() {
         Some(datasets) => run_search(options, &datasets),
+        None if options.features => run_features(options),
         None => run_general(options),
     };
     println!("\n{}", run.measured.format_sections());
@@ -145,20 +150,35 @@ fn run_general(options: BenchOptions) -> Run {
 }
 
 fn run_search(options: BenchOptions, datasets: &Path) -> Run {
-    let redis = [ServerKind::RedisSearch].into_iter().filter(ServerKind::is_installed);
-    let baselines = options.baselines.clone().unwrap_or_else(|| redis.collect());
-    if options.write && baselines != [ServerKind::RedisSearch] {
-        usage_error("--write needs the references redis-8, redisearch.so and rejson.so as the baseline");
-    }
-    let (servers, recorded) = (baselines.clone(), Report::read(&baselines));
-    let mut run = Run { options, servers, measured: Report::new(&baselines), recorded, failures: Vec::new() };
+    let mut run = Run::against(ServerKind::RedisSearch, options);
+    let baselines = run.servers.clone();
     for workload in search::WORKLOADS {
         run.measure(workload.name, workload.section, || workload.compare(&baselines, datasets));
     }
     run
 }
 
+fn run_features(options: BenchOptions) -> Run {
+    let mut run = Run::against(ServerKind::RedisModules, options);
+    let (baselines, rounds) = (run.servers.clone(), run.options.rounds);
+    for family in features::FAMILIES {
+        run.measure(family.name, &report::FEATURES, || family.compare(&baselines, rounds));
+    }
+    run
+}
+
 impl Run {
+    /// Starts a run whose default baseline is Redis with modules.
+    fn against(redis: ServerKind, options: BenchOptions) -> Run {
+        let installed = [redis].into_iter().filter(ServerKind::is_installed);
+        let servers = options.baselines.clone().unwrap_or_else(|| installed.collect());
+        if options.write && servers != [redis] {
+            usage_error(&format!("--write needs the references redis-8 and {}", redis.modules().join(", ")));
+        }
+        let (measured, recorded) = (Report::new(&servers), Report::read(&servers));
+        Run { options, servers, measured, recorded, failures: Vec::new() }
+    }
+
     /// Runs a benchmark if it is selected, and records its results.
     fn measure(&mut self, name: &str, section: &Section, benchmark: impl FnOnce() -> Vec<BenchResult>) {
         if !self.options.only.is_empty() && !self.options.only.iter().any(|filter| name.contains(filter)) {
@@ -196,6 +216,7 @@ fn parse_options() -> BenchOptions {
             "--baseline" => options.baselines.get_or_insert_default().push(parse_baseline(&value())),
             "--write" => options.write = true,
             "--train" => options.train = true,
+            "--features" => options.features = true,
             "--list" => options.list = true,
             "--search" => options.search = Some(value().into()),
             // Passed by `cargo bench`.
@@ -223,6 +244,9 @@ fn parse_baseline(command: &str) -> ServerKind {
 fn benchmark_names(options: &BenchOptions) -> Vec<&'static str> {
     if options.search.is_some() {
         return search::WORKLOADS.iter().map(|workload| workload.name).collect();
+    }
+    if options.features {
+        return features::FAMILIES.iter().map(|family| family.name).collect();
     }
     let requests = load::BENCHMARKS
         .iter()

@@ -94,8 +94,26 @@ The text dataset has 117,659 hashes from WordNet, with two TEXT fields, a tag an
 the total and the 10 best documents by BM25STD. The JSON dataset has 50,000 small documents.",
 };
 
-const SECTIONS: [&Section; 10] =
-    [&SHIPPED, &SNAPSHOTS, &IO_THREADS, &CLUSTER, &MEMORY, &REQUESTS, &STALLS, &PERSISTENCE, &VECTORS, &TEXT];
+pub const FEATURES: Section = Section {
+    title: "Features on generated data",
+    configuration: "\
+One connection sends each operation with a pipeline of 8. `benches/compare/features/cases.rs` has the data and
+the requests. Approximate searches run with the same options on all servers, so their recall may differ.",
+};
+
+const SECTIONS: [&Section; 11] = [
+    &SHIPPED,
+    &SNAPSHOTS,
+    &IO_THREADS,
+    &CLUSTER,
+    &MEMORY,
+    &REQUESTS,
+    &STALLS,
+    &PERSISTENCE,
+    &VECTORS,
+    &TEXT,
+    &FEATURES,
+];
 
 const INTRODUCTION: &str = "\
 # Benchmark results

@@ -28,6 +28,8 @@ pub enum ServerKind {
     RedisJson,
     /// Redis 8 with the search and JSON modules.
     RedisSearch,
+    /// Redis 8 with all of its modules.
+    RedisModules,
 }
 
 /// Returns Redis 8 and Valkey, if they are installed as references.
@@ -67,7 +69,7 @@ impl ServerKind {
             ServerKind::Aikv => "AiKv",
             ServerKind::Baseline(baseline) => &baseline.name,
             ServerKind::RedisJson => "RedisJSON",
-            ServerKind::RedisSearch => "Redis",
+            ServerKind::RedisSearch | ServerKind::RedisModules => "Redis",
         }
     }
 
@@ -78,18 +80,22 @@ impl ServerKind {
                 vec![std::env::var("AIKV_PROGRAM").expect("`make bench` sets AIKV_PROGRAM")]
             }
             ServerKind::Baseline(baseline) => baseline.command_line.clone(),
-            ServerKind::RedisJson | ServerKind::RedisSearch => {
+            ServerKind::RedisJson | ServerKind::RedisSearch | ServerKind::RedisModules => {
                 let modules = self.modules().iter().flat_map(|name| ["--loadmodule".into(), reference(name)]);
                 [reference("redis-8")].into_iter().chain(modules).collect()
             }
         }
     }
 
-    fn modules(&self) -> &[&str] {
+    /// Returns the names of the references that the server loads.
+    pub fn modules(&self) -> &[&str] {
         match self {
             ServerKind::Aikv | ServerKind::Baseline(_) => &[],
             ServerKind::RedisJson => &["rejson.so"],
             ServerKind::RedisSearch => &["redisearch.so", "rejson.so"],
+            ServerKind::RedisModules => {
+                &["redisearch.so", "rejson.so", "redisbloom.so", "redistimeseries.so"]
+            }
         }
     }
 

@@ -1,11 +1,11 @@
 //! The training workload for profile-guided optimization (`make portable`). Runs every request benchmark on a
-//! standalone server, GET and SET on a cluster node, a few probes, scans, and short sessions with and without
-//! TLS.
+//! standalone server, every case of the features, GET and SET on a cluster node, a few probes, scans, and
+//! short sessions with and without TLS.
 
 use crate::client::{connect, open_stream};
 use crate::load::LoadedServer;
 use crate::server::{BenchServer, ServerKind};
-use crate::{json, load, probes};
+use crate::{features, json, load, probes};
 use aikv_testkit::encode_request;
 use aikv_testkit::port::free_port;
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
@@ -51,6 +51,9 @@ pub fn train() {
         (probe.run)(&[]);
     }
     crate::production::cluster::writes(&[]);
+    for family in features::FAMILIES {
+        family.exercise();
+    }
     scan_keys();
     run_sessions();
 }
