@@ -150,6 +150,8 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
 const BAD_DATA: CmdError = CmdError::new("ERR received bad data");
 /// Higher error rates are accepted, and replaced with this one.
 const MAX_ERROR_RATE: f64 = 0.25;
+/// The bits of an item are prefetched this many items ahead.
+const PREFETCH_DISTANCE: usize = 2;
 
 struct BloomInsertion {
     options: BloomOptions,
@@ -190,7 +192,13 @@ impl Insertion for BloomInsertion {
         };
         budget.check_block(bytes).and_then(|()| budget.reserve(bytes))?;
         let unlimited = Budget::unlimited();
-        Ok(items.iter().map(|item| filter.add(item, &RequestLimits::for_growth(&unlimited))).collect())
+        let add = |(index, item): (usize, &[u8])| {
+            if let Some(later) = items.try_get(index + PREFETCH_DISTANCE) {
+                filter.prefetch(later);
+            }
+            filter.add(item, &RequestLimits::for_growth(&unlimited))
+        };
+        Ok(items.iter().enumerate().map(add).collect())
     }
 }
 

@@ -113,7 +113,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
             summary: "Estimates how many observations of a t-digest are smaller than given values.",
             ..QUERY
         },
-        |ctx| rank(ctx, Distribution::rank),
+        |ctx| rank(ctx, |all, value| all.rank(value)),
     ),
     (
         Spec {
@@ -121,7 +121,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
             summary: "Estimates how many observations of a t-digest are larger than given values.",
             ..QUERY
         },
-        |ctx| rank(ctx, Distribution::reverse_rank),
+        |ctx| rank(ctx, |all, value| all.reverse_rank(value)),
     ),
     (
         Spec {
@@ -130,7 +130,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
             usage: "key rank [rank ...]",
             ..QUERY
         },
-        |ctx| by_rank(ctx, Distribution::value_at_rank),
+        |ctx| by_rank(ctx, |all, rank| all.value_at_rank(rank)),
     ),
     (
         Spec {
@@ -139,7 +139,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
             usage: "key rank [rank ...]",
             ..QUERY
         },
-        |ctx| by_rank(ctx, Distribution::value_at_reverse_rank),
+        |ctx| by_rank(ctx, |all, rank| all.value_at_reverse_rank(rank)),
     ),
     (
         Spec {
@@ -297,7 +297,7 @@ fn reply_estimate(reply: &mut Reply, estimate: Option<f64>) {
 fn query<I, E>(
     ctx: &mut Ctx<'_>,
     parse: impl Fn(&[u8]) -> Result<I, CmdError>,
-    estimate: impl Fn(&Distribution, I) -> E,
+    estimate: impl Fn(&Distribution<'_>, I) -> E,
     write_estimate: impl Fn(&mut Reply, Option<E>),
 ) -> CmdResult {
     read::<TDigest>(ctx, MISSING, |digest, call| {
@@ -305,7 +305,7 @@ fn query<I, E>(
         call.reply.array(arguments.len());
         for argument in arguments.iter() {
             let input = parse(argument)?;
-            write_estimate(call.reply, distribution.map(|distribution| estimate(distribution, input)));
+            write_estimate(call.reply, distribution.map(|distribution| estimate(&distribution, input)));
         }
         Ok(())
     })
@@ -321,20 +321,20 @@ fn quantile(ctx: &mut Ctx<'_>) -> CmdResult {
         Some(fraction) if is_fraction(fraction) => Ok(fraction),
         Some(_) => Err(CmdError::new("ERR T-Digest: quantile should be in [0,1]")),
     };
-    query(ctx, parse, Distribution::quantile, reply_estimate)
+    query(ctx, parse, |all, fraction| all.quantile(fraction), reply_estimate)
 }
 
 fn cdf(ctx: &mut Ctx<'_>) -> CmdResult {
     let parse = |bytes: &[u8]| parse_f64(bytes).ok_or(CmdError::new("ERR T-Digest: error parsing cdf"));
-    query(ctx, parse, Distribution::cdf, reply_estimate)
+    query(ctx, parse, |all, value| all.cdf(value), reply_estimate)
 }
 
-fn rank(ctx: &mut Ctx<'_>, estimate: fn(&Distribution, f64) -> i64) -> CmdResult {
+fn rank(ctx: &mut Ctx<'_>, estimate: fn(&Distribution<'_>, f64) -> i64) -> CmdResult {
     let parse = |bytes: &[u8]| parse_f64(bytes).ok_or(CmdError::new("ERR T-Digest: error parsing value"));
     query(ctx, parse, estimate, |reply, rank| reply.int(rank.unwrap_or(EMPTY_RANK)))
 }
 
-fn by_rank(ctx: &mut Ctx<'_>, estimate: fn(&Distribution, u64) -> f64) -> CmdResult {
+fn by_rank(ctx: &mut Ctx<'_>, estimate: fn(&Distribution<'_>, u64) -> f64) -> CmdResult {
     let parse = |bytes: &[u8]| {
         let rank = parse_i64(bytes).ok_or(CmdError::new("ERR T-Digest: error parsing rank"))?;
         u64::try_from(rank).map_err(|_| CmdError::new("ERR T-Digest: rank needs to be non negative"))

@@ -263,7 +263,7 @@ impl BloomFilter {
     }
 
     /// Prefetches the bits of an item in the newest sub-filter, which is the largest one.
-    pub(crate) fn prefetch(&self, item: &[u8]) {
+    pub fn prefetch(&self, item: &[u8]) {
         if let Some(newest) = self.sub_filters.last().filter(|sub| sub.array.len() >= MIN_PREFETCHED_BYTES) {
             for bit in newest.positions(self.hash(item)) {
                 prefetch(&raw const newest.array[bit / 8]);

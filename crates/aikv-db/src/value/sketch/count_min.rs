@@ -19,6 +19,9 @@ pub(crate) static TYPE: ModuleType = ModuleType {
 /// The encoding of Redis 8.12, which has the size of a counter after the total. AiKv only reads it.
 const VERSION_CELL_SIZE: u16 = 1;
 const COUNTER_BYTES: usize = size_of::<u32>();
+/// A merge adds up this many counters at a time, which never span two pages.
+const SUMMED_COUNTERS: usize = 256;
+const _: () = assert!(PagedBytes::PAGE_BYTES.is_multiple_of(SUMMED_COUNTERS * COUNTER_BYTES));
 
 /// Estimates how often each item was added, with one counter per item in each row of a grid.
 #[derive(Clone)]
@@ -95,22 +98,24 @@ impl CountMinSketch {
     /// Returns the weighted sum of sketches that all have this grid, or `None` if a counter would be negative
     /// or would overflow.
     pub fn sum(grid: Grid, sources: &[Weighted<'_>]) -> Option<CountMinSketch> {
-        let total = weighted_sum(sources, |sketch| sketch.total)?.try_into().ok()?;
-        let counters = PagedBytes::filled(0, grid.bytes(COUNTER_BYTES) as usize);
-        let mut sum = CountMinSketch { grid, total, counters };
-        for cell in 0..sum.counters.len() / COUNTER_BYTES {
-            let count = weighted_sum(sources, |sketch| sketch.counter(cell).into())?;
-            *sum.counter_mut(cell) = u32::to_le_bytes(count.try_into().ok()?);
+        let add_total = |sum: i64, source: &Weighted<'_>| {
+            sum.checked_add((i128::from(source.sketch.total) * i128::from(source.weight)).try_into().ok()?)
+        };
+        let total = sources.iter().try_fold(0, add_total)?.try_into().ok()?;
+        let mut counters = PagedBytes::filled(0, grid.bytes(COUNTER_BYTES) as usize);
+        for at in (0..counters.len()).step_by(SUMMED_COUNTERS * COUNTER_BYTES) {
+            let mut sums = [0i64; SUMMED_COUNTERS];
+            for &Weighted { sketch, weight } in sources {
+                for (sum, counter) in sums.iter_mut().zip(sketch.counters.page_from(at).as_chunks().0) {
+                    *sum = sum.checked_add(weight.checked_mul(u32::from_le_bytes(*counter).into())?)?;
+                }
+            }
+            for (counter, sum) in counters.page_from_mut(at).as_chunks_mut().0.iter_mut().zip(&sums) {
+                *counter = u32::try_from(*sum).ok()?.to_le_bytes();
+            }
         }
-        Some(sum)
+        Some(CountMinSketch { grid, total, counters })
     }
-}
-
-fn weighted_sum(sources: &[Weighted<'_>], value: impl Fn(&CountMinSketch) -> u64) -> Option<i64> {
-    sources.iter().try_fold(0i64, |sum, source| {
-        let product = i128::from(value(source.sketch)) * i128::from(source.weight);
-        sum.checked_add(product.try_into().ok()?)
-    })
 }
 
 impl Sketch for CountMinSketch {

@@ -3,8 +3,8 @@
 //! maximum are kept small.
 //!
 //! Redis merges the buffer in place whenever it reads or saves a digest. AiKv merges only in writes, so the
-//! contents depend on nothing but the sequence of writes. A read merges the centroids in a copy of the
-//! buffer, and that copy is cached until the next write. A save does not merge. It writes all centroids in
+//! contents depend on nothing but the sequence of writes. A read finds the groups that a merge would
+//! combine, and those are cached until the next write. A save does not merge. It writes all centroids in
 //! sorted order and labels them as merged. Redis accepts that form, and no precision is lost.
 //!
 //! The RDB type `TDIS-TYPE` has these fields: compression, minimum, maximum, capacity, number of merged
@@ -18,6 +18,7 @@ use aikv_collections::defrag::defrag_vec;
 use aikv_collections::shared::Share;
 use aikv_sys::defrag::Defragger;
 use std::f64::consts::TAU;
+use std::ops::Range;
 use std::sync::OnceLock;
 
 pub(crate) static TYPE: ModuleType = ModuleType {
@@ -30,6 +31,8 @@ pub(crate) static TYPE: ModuleType = ModuleType {
 /// Weights are saved as doubles, which are exact up to this number.
 const MAX_OBSERVATIONS: u64 = 1 << f64::MANTISSA_DIGITS;
 const MIN_BUFFER_GROWTH: usize = 4;
+/// Inserting up to this many centroids one by one is cheaper than sorting the buffer.
+const MAX_INSERTED: usize = 16;
 
 /// The digest would have more than [`MAX_OBSERVATIONS`] observations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,33 +55,61 @@ impl Centroid {
         }
         *self = Centroid { mean: mean.max(self.mean).min(next.mean), weight };
     }
+
+    /// Orders by mean and then by weight, as `total_cmp` would, but in one comparison without branches.
+    fn sort_key(&self) -> i128 {
+        let bits = self.mean.to_bits() as i64;
+        i128::from(bits ^ ((bits >> 63) & i64::MAX)) << 64 | i128::from(self.weight.to_bits())
+    }
 }
 
 /// Sorts by a total order, so that the result does not depend on the previous order. The stable sort is
 /// faster here, because it recognizes the sorted centroids of the last merge.
 fn sort(centroids: &mut [Centroid]) {
-    centroids.sort_by(|a, b| a.mean.total_cmp(&b.mean).then(a.weight.total_cmp(&b.weight)));
+    centroids.sort_by_key(Centroid::sort_key);
 }
 
-/// Merges neighboring centroids as long as the combined weight stays within a limit. The limit is
-/// proportional to `q * (1 - q)`, where q is a quantile. The combined centroid covers a range of quantiles,
-/// and its weight must be within the limit at both ends of that range. The limit is 0 at the quantiles 0 and
-/// 1, so the first and the last centroid never grow.
-fn merge_neighbors(centroids: &mut Vec<Centroid>, compression: f64, total: f64) {
-    sort(centroids);
-    let scale = compression / (TAU * total * total.ln());
-    let mut weight_before = 0.0;
-    centroids.dedup_by(|next, current| {
-        let weight = current.weight + next.weight;
-        let fits_at = |rank: f64| weight * scale <= rank / total * (1.0 - rank / total);
-        let fits = fits_at(weight_before) && fits_at(weight_before + weight);
-        if fits {
-            current.absorb(*next);
-        } else {
-            weight_before += current.weight;
+/// Neighboring centroids that a merge would combine.
+#[derive(Clone)]
+struct Group {
+    /// Positions in the sorted buffer.
+    members: Range<u32>,
+    ranks: Ranks,
+    /// Computed on demand, because it takes a chain of divisions, and a query needs only a few means.
+    mean: OnceLock<f64>,
+}
+
+impl Group {
+    fn combine(&self, sorted: &[Centroid]) -> Centroid {
+        let mut combined = sorted[self.members.start as usize];
+        for next in &sorted[self.members.start as usize + 1..self.members.end as usize] {
+            combined.absorb(*next);
         }
-        fits
-    });
+        combined
+    }
+}
+
+/// Groups neighboring centroids as long as the combined weight stays within a limit. The limit is
+/// proportional to `q * (1 - q)`, where q is a quantile. A group covers a range of quantiles, and its weight
+/// must be within the limit at both ends of that range. The limit is 0 at the quantiles 0 and 1, so the first
+/// and the last centroid stay alone.
+fn group_neighbors(sorted: &[Centroid], compression: f64, total: f64) -> impl Iterator<Item = Group> {
+    let scale = compression / (TAU * total * total.ln());
+    let limit_at = move |rank: f64| rank / total * (1.0 - rank / total);
+    let (mut at, mut rank) = (0, 0.0);
+    std::iter::from_fn(move || {
+        let (first, start, start_limit) = (at, rank, limit_at(rank));
+        rank += sorted.get(at)?.weight;
+        at += 1;
+        while let Some(end) = sorted.get(at).map(|next| rank + next.weight)
+            && (end - start) * scale <= start_limit
+            && (end - start) * scale <= limit_at(end)
+        {
+            (at, rank) = (at + 1, end);
+        }
+        let (members, ranks) = (first as u32..at as u32, Ranks { start, end: rank });
+        Some(Group { members, ranks, mean: OnceLock::new() })
+    })
 }
 
 /// The numbers of centroids and observations in a part of a digest.
@@ -104,8 +135,10 @@ pub struct TDigest {
     merged: Totals,
     /// Grows on demand, up to [`TDigest::capacity`].
     centroids: Vec<Centroid>,
-    /// Set by the first query after a change.
-    distribution: OnceLock<Distribution>,
+    /// This many centroids at the start are known to be sorted.
+    sorted_len: usize,
+    /// Set by the first query after a change. Unless all centroids are sorted, each group has its mean.
+    groups: OnceLock<Box<[Group]>>,
 }
 
 impl TDigest {
@@ -129,7 +162,8 @@ impl TDigest {
             merges: 0,
             merged: Totals::default(),
             centroids: Vec::new(),
-            distribution: OnceLock::new(),
+            sorted_len: 0,
+            groups: OnceLock::new(),
         }
     }
 
@@ -179,11 +213,28 @@ impl TDigest {
     /// Fails if the digest would have too many observations.
     pub fn add(&mut self, values: &[f64]) -> Result<(), Overflow> {
         self.check_room(values.len() as u64)?;
-        self.distribution.take();
+        let was_queried = self.groups.take().is_some();
         for value in values {
             self.push(Centroid { mean: *value, weight: 1.0 });
         }
+        // Another query is likely to follow, and would have to sort a copy.
+        if was_queried {
+            self.sort_buffer();
+        }
         Ok(())
+    }
+
+    fn sort_buffer(&mut self) {
+        let unsorted = self.sorted_len..self.centroids.len();
+        self.sorted_len = unsorted.end;
+        if unsorted.len() > MAX_INSERTED {
+            return sort(&mut self.centroids);
+        }
+        for at in unsorted {
+            let key = self.centroids[at].sort_key();
+            let place = self.centroids[..at].partition_point(|other| other.sort_key() <= key);
+            self.centroids[place..=at].rotate_right(1);
+        }
     }
 
     /// Adds the observations of another digest. `self` must have been created by the current command, because
@@ -193,12 +244,13 @@ impl TDigest {
     /// Fails if the digest would have too many observations.
     pub fn add_digest(&mut self, other: &TDigest) -> Result<(), Overflow> {
         self.check_room(other.observations)?;
-        self.distribution.take();
+        self.groups.take();
         if self.centroids.len() > self.merged.centroids {
             self.merge();
         }
-        for centroid in other.merged_copy() {
-            self.push(centroid);
+        let Some(source) = other.distribution() else { return Ok(()) };
+        for group in source.groups {
+            self.push(Centroid { mean: source.mean(group), weight: group.ranks.end - group.ranks.start });
         }
         self.extend_range(other.min, other.max);
         Ok(())
@@ -239,7 +291,13 @@ impl TDigest {
     fn merge(&mut self) {
         let mut compression = f64::from(self.compression);
         loop {
-            merge_neighbors(&mut self.centroids, compression, self.observations as f64);
+            self.sort_buffer();
+            let groups = group_neighbors(&self.centroids, compression, self.observations as f64);
+            let merged = Vec::from_iter(groups.map(|group| group.combine(&self.centroids)));
+            self.centroids.clear();
+            self.centroids.extend(merged);
+            // Neighbors with equal means may now have descending weights.
+            self.sorted_len = 0;
             if !self.is_full() {
                 break;
             }
@@ -251,42 +309,40 @@ impl TDigest {
         self.merges = self.merges.saturating_add(1);
     }
 
-    fn merged_copy(&self) -> Vec<Centroid> {
-        let mut centroids = self.centroids.clone();
-        merge_neighbors(&mut centroids, self.compression.into(), self.observations as f64);
-        centroids
+    fn find_groups(&self) -> Box<[Group]> {
+        let (compression, total) = (self.compression.into(), self.observations as f64);
+        if self.sorted_len == self.centroids.len() {
+            return group_neighbors(&self.centroids, compression, total).collect();
+        }
+        let mut sorted = self.centroids.clone();
+        sort(&mut sorted);
+        let with_mean = |group: Group| Group { mean: group.combine(&sorted).mean.into(), ..group };
+        group_neighbors(&sorted, compression, total).map(with_mean).collect()
     }
 
     /// Prepares the digest for queries. Returns `None` if it is empty.
-    pub fn distribution(&self) -> Option<&Distribution> {
+    pub fn distribution(&self) -> Option<Distribution<'_>> {
         let (min, max) = (self.min()?, self.max()?);
-        Some(self.distribution.get_or_init(|| {
-            let mut start = 0.0;
-            let spans = self.merged_copy().into_iter().map(|Centroid { mean, weight }| {
-                start += weight;
-                Span { mean, start: start - weight, end: start }
-            });
-            Distribution { spans: spans.collect(), min, max, total: self.observations as f64 }
-        }))
+        let groups = self.groups.get_or_init(|| self.find_groups());
+        Some(Distribution { groups, centroids: &self.centroids, min, max, total: self.observations as f64 })
     }
 }
 
-/// A centroid with the ranks that it covers.
+/// The ranks that a group covers.
 #[derive(Clone, Copy)]
-struct Span {
-    mean: f64,
+struct Ranks {
     start: f64,
     end: f64,
 }
 
-impl Span {
+impl Ranks {
     fn center(self) -> f64 {
         self.start + (self.end - self.start) / 2.0
     }
 
-    /// Returns the lowest rank whose value is exactly this centroid's mean. Values at lower ranks are
-    /// interpolated from the previous centroid. For a single observation, the mean applies to the whole span.
-    /// For several observations, it applies only at the center of the span.
+    /// Returns the lowest rank whose value is exactly this group's mean. Values at lower ranks are
+    /// interpolated from the previous group. For a single observation, the mean applies to the whole range.
+    /// For several observations, it applies only at the center of the range.
     fn first_exact_rank(self) -> f64 {
         if self.end - self.start == 1.0 { self.start } else { self.center() }
     }
@@ -297,34 +353,40 @@ impl Span {
 }
 
 /// The estimated distribution of at least one observation. Each query is a binary search.
-#[derive(Clone)]
-pub struct Distribution {
-    spans: Box<[Span]>,
+#[derive(Clone, Copy)]
+pub struct Distribution<'a> {
+    groups: &'a [Group],
+    centroids: &'a [Centroid],
     min: f64,
     max: f64,
     total: f64,
 }
 
-impl Distribution {
+impl Distribution<'_> {
+    fn mean(&self, group: &Group) -> f64 {
+        *group.mean.get_or_init(|| group.combine(self.centroids).mean)
+    }
+
     /// Returns the value below which this fraction of the observations lies.
     pub fn quantile(&self, fraction: f64) -> f64 {
         let rank = fraction * self.total;
         if rank < 1.0 {
             return self.min;
         }
-        let next = self.spans.partition_point(|span| span.center() <= rank);
-        if rank > self.total - 1.0 || next == self.spans.len() {
+        let next = self.groups.partition_point(|group| group.ranks.center() <= rank);
+        if rank > self.total - 1.0 || next == self.groups.len() {
             return self.max;
         }
-        let (left, right) = (self.spans[next.saturating_sub(1)], self.spans[next]);
-        let (from_left, to_right) = (rank - left.last_exact_rank(), right.first_exact_rank() - rank);
+        let (left, right) = (&self.groups[next.saturating_sub(1)], &self.groups[next]);
+        let (from_left, to_right) =
+            (rank - left.ranks.last_exact_rank(), right.ranks.first_exact_rank() - rank);
+        let (left, right) = (self.mean(left), self.mean(right));
         if from_left < 0.0 {
-            left.mean
+            left
         } else if to_right <= 0.0 {
-            right.mean
+            right
         } else {
-            let value = (left.mean * to_right + right.mean * from_left) / (from_left + to_right);
-            value.min(right.mean).max(left.mean)
+            ((left * to_right + right * from_left) / (from_left + to_right)).min(right).max(left)
         }
     }
 
@@ -336,20 +398,20 @@ impl Distribution {
         if value > self.max {
             return 1.0;
         }
-        let below = self.spans.partition_point(|span| span.mean < value);
-        let not_above = self.spans.partition_point(|span| span.mean <= value);
-        if not_above == self.spans.len() && below + 1 >= not_above {
+        let below = self.groups.partition_point(|group| self.mean(group) < value);
+        let not_above = self.groups.partition_point(|group| self.mean(group) <= value);
+        if not_above == self.groups.len() && below + 1 >= not_above {
             return 1.0 - 0.5 / self.total;
         }
-        let Some(last) = not_above.checked_sub(1).map(|index| self.spans[index]) else {
+        let Some(last) = not_above.checked_sub(1).map(|index| &self.groups[index]) else {
             return 0.5 / self.total;
         };
         if below < not_above {
-            return Span { start: self.spans[below].start, ..last }.center() / self.total;
+            return Ranks { start: self.groups[below].ranks.start, ..last.ranks }.center() / self.total;
         }
-        let next = self.spans[not_above];
-        let (from, to) = (last.last_exact_rank(), next.first_exact_rank());
-        let rank = from + (to - from) * (value - last.mean) / (next.mean - last.mean);
+        let next = &self.groups[not_above];
+        let (from, to) = (last.ranks.last_exact_rank(), next.ranks.first_exact_rank());
+        let rank = from + (to - from) * (value - self.mean(last)) / (self.mean(next) - self.mean(last));
         // Clamp the rank, because the difference between two huge means can overflow in the line above.
         rank.max(from).min(to) / self.total
     }
@@ -387,8 +449,9 @@ impl Distribution {
     /// Returns the mean of the observations between two quantiles.
     pub fn trimmed_mean(&self, low: f64, high: f64) -> f64 {
         let (start, end) = ((low * self.total).floor(), (high * self.total).ceil());
-        let overlap = |span: &Span| (span.end.min(end) - span.start.max(start)).max(0.0);
-        self.spans.iter().fold(0.0, |sum, span| sum + span.mean * overlap(span)) / (end - start)
+        let overlap = |ranks: Ranks| (ranks.end.min(end) - ranks.start.max(start)).max(0.0);
+        self.groups.iter().fold(0.0, |sum, group| sum + self.mean(group) * overlap(group.ranks))
+            / (end - start)
     }
 }
 
@@ -442,8 +505,7 @@ impl Sketch for TDigest {
     }
 
     fn heap_bytes(&self) -> usize {
-        let cached_bytes =
-            self.distribution.get().map_or(0, |distribution| size_of_val(&*distribution.spans));
+        let cached_bytes = self.groups.get().map_or(0, |groups| size_of_val(&**groups));
         self.centroids.capacity() * size_of::<Centroid>() + cached_bytes
     }
 
@@ -453,6 +515,6 @@ impl Sketch for TDigest {
 
     fn defrag_part(&mut self, _index: usize, defragger: &mut Defragger) {
         defrag_vec(&mut self.centroids, defragger);
-        self.distribution.take();
+        self.groups.take();
     }
 }

@@ -1,7 +1,7 @@
 //! Model tests of the sketches. Transcripts and the differential test compare them with RedisBloom.
 
 use super::bloom::{BloomFilter, BloomOptions};
-use super::count_min::CountMinSketch;
+use super::count_min::{CountMinSketch, Weighted};
 use super::cuckoo::{Compaction, CuckooFilter, CuckooOptions};
 use super::filter::{Filter, HEADER_CURSOR};
 use super::t_digest::{Overflow, TDigest};
@@ -268,6 +268,44 @@ fn t_digest_has_small_rank_errors() {
     digest.add(&[2.0]).unwrap();
     assert!(digest.heap_bytes() <= 16 * digest.capacity());
     assert_eq!(digest.distribution().unwrap().quantile(1.0), 2.0);
+}
+
+#[test]
+fn t_digest_queries_change_neither_centroids_nor_later_answers() {
+    let mut rng = Rng::from_seed(test_seed());
+    let [mut queried, mut untouched] = [(); 2].map(|()| TDigest::new(20, UNLIMITED).unwrap());
+    for _ in 0..300 {
+        let count = [1, 1, 3, 40][rng.below(4) as usize];
+        let values = Vec::from_iter((0..count).map(|_| rng.below(60) as f64 / 7.0 - 4.0));
+        let fraction = rng.next_f64();
+        let answers = |digest: &TDigest| {
+            let all = digest.distribution().unwrap();
+            [all.quantile(fraction), all.cdf(values[0]), all.trimmed_mean(0.1, 0.8)].map(f64::to_bits)
+        };
+        queried.add(&values).unwrap();
+        untouched.add(&values).unwrap();
+        assert_eq!(answers(&queried), answers(&untouched.clone()));
+    }
+    assert_eq!(encode(&queried), encode(&untouched));
+}
+
+#[test]
+fn count_min_sum_covers_all_pages_and_rejects_overflow() {
+    for width in [3, 300, 30_001] {
+        let grid = Grid::new(width, 2).unwrap();
+        let [mut a, mut b, mut expected] = [(); 3].map(|()| CountMinSketch::new(grid, UNLIMITED).unwrap());
+        for item in (0..width).map(u64::to_le_bytes) {
+            a.add(&item, 5);
+            b.add(&item, 2);
+            expected.add(&item, 3 * 5 - 2);
+        }
+        let sum = |of_b, of_a| {
+            let sources = [Weighted { sketch: &b, weight: of_b }, Weighted { sketch: &a, weight: of_a }];
+            CountMinSketch::sum(grid, &sources).as_ref().map(encode)
+        };
+        assert_eq!(sum(-1, 3), Some(encode(&expected)));
+        assert_eq!([sum(-3, 1), sum(1, 1 << 30), sum(1, i64::MAX)], [None, None, None]);
+    }
 }
 
 #[test]
