@@ -160,9 +160,11 @@ const RUN_MAX: usize = 4;
 const SPARSE_VALUE_MAX: u8 = 32;
 /// Number of runs checked for merging after an update. The check starts at the run before the updated one.
 const MERGE_WINDOW: usize = 5;
+/// The size of the blocks in which a search skips runs.
+const SKIPPED_BYTES: usize = 16;
 
 impl SparseRun {
-    fn len(self) -> usize {
+    const fn len(self) -> usize {
         match self {
             SparseRun::Zeros(len) | SparseRun::Repeated(_, len) => len,
         }
@@ -180,15 +182,15 @@ impl SparseRun {
     /// Decodes the run at offset `at` and returns it with its size. If the string ends after the first byte
     /// of an XZERO run, the second byte is taken to be 0. Redis gets the same result, because it reads the
     /// NUL terminator of the string.
-    fn read(bytes: &[u8], at: usize) -> (SparseRun, usize) {
+    const fn read(bytes: &[u8], at: usize) -> (SparseRun, usize) {
         let first = bytes[at];
         match first >> 6 {
-            0 => (SparseRun::Zeros(usize::from(first) + 1), 1),
+            0 => (SparseRun::Zeros(first as usize + 1), 1),
             1 => {
-                let second = bytes.get(at + 1).copied().unwrap_or(0);
-                (SparseRun::Zeros((usize::from(first & 0x3f) << 8 | usize::from(second)) + 1), 2)
+                let second = if at + 1 < bytes.len() { bytes[at + 1] } else { 0 };
+                (SparseRun::Zeros(u16::from_be_bytes([first & 0x3f, second]) as usize + 1), 2)
             }
-            _ => (SparseRun::Repeated((first >> 2 & 0x1f) + 1, usize::from(first & 3) + 1), 1),
+            _ => (SparseRun::Repeated((first >> 2 & 0x1f) + 1, (first & 3) as usize + 1), 1),
         }
     }
 }
@@ -244,11 +246,22 @@ fn for_each_sparse_register(bytes: &[u8], mut each: impl FnMut(usize, u8)) -> Re
 /// # Errors
 /// Fails if the sparse encoding is found to be corrupt.
 pub fn raise(bytes: &mut Vec<u8>, sparse_max: usize, index: usize, value: u8) -> Result<bool, CorruptHll> {
+    raise_from(bytes, &mut RunCursor::default(), sparse_max, index, value)
+}
+
+/// Like [`raise`], but searches from `cursor`, and moves it to where a search for a higher index can start.
+fn raise_from(
+    bytes: &mut Vec<u8>,
+    cursor: &mut RunCursor,
+    sparse_max: usize,
+    index: usize,
+    value: u8,
+) -> Result<bool, CorruptHll> {
     if encoding(bytes) == Some(HllEncoding::Dense) {
         return Ok(raise_dense(bytes, index, value));
     }
     if value <= SPARSE_VALUE_MAX {
-        match raise_sparse(bytes, sparse_max, index, value)? {
+        match raise_sparse(bytes, cursor, sparse_max, index, value)? {
             SparseUpdate::Unchanged => return Ok(false),
             SparseUpdate::Updated => return Ok(true),
             SparseUpdate::TooLarge => {}
@@ -267,26 +280,82 @@ enum SparseUpdate {
     TooLarge,
 }
 
+/// The position of a run in the sparse encoding.
+#[derive(Clone, Copy)]
+struct RunCursor {
+    at: usize,
+    /// The index of the run's first register.
+    first: usize,
+    /// The offset of the previous run, or `at` for the first run.
+    previous_at: usize,
+}
+
+impl Default for RunCursor {
+    fn default() -> RunCursor {
+        RunCursor { at: HEADER_BYTES, first: 0, previous_at: HEADER_BYTES }
+    }
+}
+
+impl RunCursor {
+    /// Returns the position of the run that contains a register. Moves `self` to an earlier run, whose
+    /// position survives a change of that register.
+    fn seek(&mut self, bytes: &[u8], index: usize) -> Result<RunCursor, CorruptHll> {
+        let mut here = std::mem::take(self);
+        // Stay one block behind, so that the loop below passes several runs and corrects `previous_at`.
+        let mut ahead = here;
+        while let Some(next) = ahead.after_block(bytes).filter(|next| next.first <= index) {
+            here = std::mem::replace(&mut ahead, next);
+        }
+        while here.at < bytes.len() {
+            let (run, size) = SparseRun::read(bytes, here.at);
+            if index < here.first + run.len() {
+                return Ok(here);
+            }
+            *self = here;
+            here = RunCursor { at: here.at + size, first: here.first + run.len(), previous_at: here.at };
+        }
+        Err(CorruptHll)
+    }
+
+    /// Skips the runs that start in the next few bytes, without updating `previous_at`. Does not branch on
+    /// the kinds of the runs, which the CPU cannot predict.
+    fn after_block(self, bytes: &[u8]) -> Option<RunCursor> {
+        let [block @ .., following] = bytes.get(self.at..)?.first_chunk::<{ SKIPPED_BYTES + 1 }>()?;
+        let (mut first, mut is_second_byte) = (self.first, false);
+        for &byte in block {
+            let lengths = &REGISTERS_BY_BYTE[usize::from(is_second_byte)];
+            first += usize::from(lengths[usize::from(byte)]);
+            is_second_byte = !is_second_byte & (byte >> 6 == 1);
+        }
+        let rest = usize::from(is_second_byte);
+        Some(RunCursor {
+            at: self.at + SKIPPED_BYTES + rest,
+            first: first + rest * usize::from(*following),
+            ..self
+        })
+    }
+}
+
+/// What a byte adds to the length of its run, as the first and as the second byte of that run.
+static REGISTERS_BY_BYTE: [[u16; 256]; 2] = {
+    let (mut table, mut byte) = ([[0; 256]; 2], 0);
+    while byte < 256 {
+        table[0][byte] = SparseRun::read(&[byte as u8, 0], 0).0.len() as u16;
+        table[1][byte] = byte as u16;
+        byte += 1;
+    }
+    table
+};
+
 fn raise_sparse(
     bytes: &mut Vec<u8>,
+    cursor: &mut RunCursor,
     max: usize,
     index: usize,
     value: u8,
 ) -> Result<SparseUpdate, CorruptHll> {
-    // Find the run that contains the register, and the offset of the previous run.
-    let (mut at, mut before, mut first) = (HEADER_BYTES, None, 0);
-    let (run, size) = loop {
-        if at >= bytes.len() {
-            return Err(CorruptHll);
-        }
-        let (run, size) = SparseRun::read(bytes, at);
-        if index < first + run.len() {
-            break (run, size);
-        }
-        before = Some(at);
-        first += run.len();
-        at += size;
-    };
+    let RunCursor { at, first, previous_at } = cursor.seek(bytes, index)?;
+    let (run, size) = SparseRun::read(bytes, at);
     let (left, right) = (index - first, first + run.len() - index - 1);
     let mut new = Vec::with_capacity(5);
     match run {
@@ -307,7 +376,7 @@ fn raise_sparse(
         return Ok(SparseUpdate::TooLarge);
     }
     bytes.splice(at..old_end, new);
-    merge_runs(bytes, before.unwrap_or(HEADER_BYTES));
+    merge_runs(bytes, previous_at);
     invalidate(bytes);
     Ok(SparseUpdate::Updated)
 }
@@ -394,11 +463,11 @@ impl Registers {
     /// # Errors
     /// Fails if the sparse encoding is found to be corrupt.
     pub fn store(&self, bytes: &mut Vec<u8>, sparse_max: usize) -> Result<(), CorruptHll> {
-        let mut index = 0;
+        let (mut index, mut cursor) = (0, RunCursor::default());
         while index < REGISTERS && encoding(bytes) != Some(HllEncoding::Dense) {
             let mut values = (index..REGISTERS).map(|at| (at, self.get(at)));
             let Some((at, value)) = values.find(|(_, value)| *value > 0) else { return Ok(()) };
-            raise(bytes, sparse_max, at, value)?;
+            raise_from(bytes, &mut cursor, sparse_max, at, value)?;
             index = at + 1;
         }
         if index < REGISTERS {
@@ -615,6 +684,32 @@ mod tests {
         }
         assert_eq!(encoding(b"HYLL"), None);
         assert_eq!(encoding(&[0; 20]), None);
+    }
+
+    #[test]
+    fn search_finds_the_same_run_as_a_walk_from_the_start() {
+        let mut rng = Rng::from_seed(aikv_sys::util::rng::test_seed());
+        for range in [300, 3000, REGISTERS] {
+            let (mut bytes, mut cursor) = (empty(), RunCursor::default());
+            for _ in 0..400 {
+                raise(&mut bytes, 3000, rng.below(range as u64) as usize, 1 + rng.below(2) as u8).unwrap();
+            }
+            let mut index = 0;
+            while index < range {
+                let (mut at, mut first, mut previous_at) = (HEADER_BYTES, 0, HEADER_BYTES);
+                while let (run, size) = SparseRun::read(&bytes, at)
+                    && first + run.len() <= index
+                {
+                    (previous_at, at, first) = (at, at + size, first + run.len());
+                }
+                for mut start in [cursor, RunCursor::default()] {
+                    let found = start.seek(&bytes, index).unwrap();
+                    assert_eq!((found.at, found.first, found.previous_at), (at, first, previous_at));
+                }
+                raise_from(&mut bytes, &mut cursor, usize::MAX, index, 1 + rng.below(2) as u8).unwrap();
+                index += 1 + rng.below(range as u64 / 200) as usize;
+            }
+        }
     }
 
     #[test]
