@@ -162,20 +162,14 @@ pub const MIN_PACKED_LEN: usize = 32;
 /// the same double.
 const POWERS: [f64; 10] = [1e0, 1e1, 1e2, 1e3, 1e4, 1e5, 1e6, 1e7, 1e8, 1e9];
 
-/// Encodes `value` as an integer and a power of ten. Returns `None` if no such pair is exact.
+/// Encodes `value` as an integer and a power of ten. Returns `None` if no such pair is exact. Only the
+/// highest power that fits is tried, because a pair with a lower power would stay exact with trailing zeros.
 fn encode_decimal(value: f64) -> Option<usize> {
     const MAX: f64 = (1u64 << 47) as f64;
-    for (power, factor) in POWERS.iter().enumerate() {
-        let digits = (value * factor).round();
-        if digits.abs() >= MAX {
-            return None;
-        }
-        let digits = digits as i64;
-        if (digits as f64 / factor).to_bits() == value.to_bits() {
-            return Some(((digits as usize) << 8 | power) & ADDRESS_MASK);
-        }
-    }
-    None
+    let power = POWERS.iter().rposition(|factor| value.abs() * factor + 0.5 < MAX)?;
+    let digits = (value * POWERS[power] + 0.5f64.copysign(value)) as i64;
+    let is_exact = (digits as f64 / POWERS[power]).to_bits() == value.to_bits();
+    is_exact.then_some(((digits as usize) << 8 | power) & ADDRESS_MASK)
 }
 
 impl<K> JsonNode<K> {

@@ -3,6 +3,7 @@
 use crate::defrag::defrag_slice;
 use crate::size_class;
 use aikv_sys::defrag::Defragger;
+use std::ops::Range;
 
 /// How the elements of a packed array are stored. All formats are little-endian and lose nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -74,6 +75,23 @@ impl PackedFloats {
         }
     }
 
+    /// Returns the index of the first element in `range` that equals `value`.
+    ///
+    /// # Panics
+    /// Panics if `range` extends beyond the elements.
+    pub fn position(&self, range: Range<usize>, value: f64) -> Option<usize> {
+        let start = range.start;
+        let offset = if self.format == FloatFormat::Double {
+            self.bytes.as_chunks().0[range].iter().position(|bytes| f64::from_le_bytes(*bytes) == value)
+        } else {
+            self.bytes.as_chunks().0[range]
+                .iter()
+                .position(|bytes| f32::from_le_bytes(*bytes) == value as f32)
+        };
+        // Many doubles round to one `f32`, but all elements that are stored as that `f32` are equal.
+        offset.map(|offset| start + offset).filter(|at| self.get(*at) == value)
+    }
+
     /// Iterates over the elements.
     pub fn iter(&self) -> impl ExactSizeIterator<Item = f64> {
         (0..self.count()).map(|at| self.get(at))
@@ -86,5 +104,24 @@ impl PackedFloats {
 
     pub(crate) fn defrag(&mut self, defragger: &mut Defragger) {
         defrag_slice(&mut self.bytes, defragger);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn position_finds_only_equal_doubles_in_every_format() {
+        let values = [0.1, f64::from(0.1f32), 0.1 + 1e-12];
+        let formats = [FloatFormat::ShortSingle, FloatFormat::Single, FloatFormat::Double];
+        for (stored, format) in values.into_iter().zip(formats) {
+            let floats = PackedFloats::new(&[stored, 0.0, stored, 2.5]);
+            assert_eq!(floats.format(), format);
+            for wanted in values {
+                assert_eq!(floats.position(1..4, wanted), (wanted == stored).then_some(2));
+            }
+            assert_eq!((floats.position(0..4, -0.0), floats.position(0..3, 2.5)), (Some(1), None));
+        }
     }
 }

@@ -14,7 +14,7 @@ use aikv_db::resp::{Args, Proto, Reply};
 use aikv_db::value::Entry;
 use aikv_db::value::json::cost::{NODE_STEPS, charge_traversal, lookup_steps};
 use aikv_db::value::json::print::{print_key, print_list, to_json_text};
-use aikv_db::value::json::{Found, JsonView, Node, PrintOptions, parse, print};
+use aikv_db::value::json::{Elements, Found, JsonView, Node, PrintOptions, parse, print};
 use aikv_db::value::json::{NodeExt, ObjectExt};
 use aikv_db::value::module_type::ModuleValue;
 use std::collections::HashSet;
@@ -433,6 +433,12 @@ fn index_of(node: &Node, value: &Node, start: i64, end: i64, budget: &Budget) ->
         end if end < 0 => (len + end).max(0),
         end => end.min(len),
     };
+    if let (Elements::Packed(floats), JsonView::Float(wanted)) = (elements, value.view()) {
+        let range = from.min(to) as usize..to as usize;
+        let found = floats.position(range.clone(), wanted);
+        let is_paid = budget.charge(found.unwrap_or(range.end) - range.start).is_ok();
+        return Some(found.filter(|_| is_paid).map_or(-1, |at| at as i64));
+    }
     let mut range = (from.max(0)..to).take_while(|_| budget.status().is_ok());
     let is_match =
         |at: &i64| elements.get(*at as usize).is_some_and(|it| is_strictly_equal(&it, value, budget));

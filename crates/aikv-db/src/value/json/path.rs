@@ -430,6 +430,13 @@ impl<'d> Evaluator<'_, 'd> {
             (JsonView::Array(Elements::Packed(floats)), Some(Selector::Key(_))) => {
                 self.budget.charge(floats.count() * VISIT_STEPS)
             }
+            (value, Some(Selector::Key(_))) => for_each_child(value, stack, &mut |child, stack| {
+                if child.is_container() {
+                    self.descend(rest, child, stack)
+                } else {
+                    self.budget.charge(VISIT_STEPS)
+                }
+            }),
             (value, _) => for_each_child(value, stack, &mut |child, stack| self.descend(rest, child, stack)),
         }
     }
@@ -549,7 +556,7 @@ impl<'d> Evaluator<'_, 'd> {
 fn for_each_child<'d>(
     value: JsonView<'d>,
     stack: &PathStack<'_, 'd>,
-    visit: &mut dyn FnMut(Found<'d>, &PathStack<'_, 'd>) -> Result<(), Exceeded>,
+    visit: &mut impl FnMut(Found<'d>, &PathStack<'_, 'd>) -> Result<(), Exceeded>,
 ) -> Result<(), Exceeded> {
     match value {
         JsonView::Array(elements) => {

@@ -31,10 +31,14 @@ pub struct PrintOptions<'a> {
 }
 
 impl PrintOptions<'_> {
+    #[inline]
     fn start_line(&self, level: usize, out: &mut Vec<u8>) {
-        if self.newline.is_empty() && self.indent.is_empty() {
-            return;
+        if !self.newline.is_empty() || !self.indent.is_empty() {
+            self.push_line_start(level, out);
         }
+    }
+
+    fn push_line_start(&self, level: usize, out: &mut Vec<u8>) {
         let levels = if self.indent.is_empty() { 0 } else { level };
         if self.admit(levels / 2, self.newline.len() + levels * self.indent.len(), out) {
             out.extend_from_slice(self.newline);
@@ -47,24 +51,38 @@ impl PrintOptions<'_> {
     /// Charges for `steps` and for appending `bytes`. Returns false if they do not fit in the budget.
     #[inline]
     fn admit(&self, steps: usize, bytes: usize, out: &Vec<u8>) -> bool {
-        let Some(budget) = self.budget else { return true };
-        let must_grow = out.capacity() - out.len() < bytes + NUMBER_BYTES_MAX;
-        let can_grow = || {
-            budget.reserve(out.capacity().max(bytes)).and_then(|()| budget.check_output(out.len() + bytes))
-        };
-        budget.status().is_ok()
-            && budget.charge(steps + bytes / TEXT_BYTES_PER_STEP).is_ok()
-            && (!must_grow || can_grow().is_ok())
+        self.charge(steps + bytes / TEXT_BYTES_PER_STEP) && self.has_room(bytes, out)
+    }
+
+    #[inline]
+    fn charge(&self, steps: usize) -> bool {
+        steps == 0 || self.budget.is_none_or(|budget| budget.status().is_ok() && budget.charge(steps).is_ok())
+    }
+
+    /// Returns true if the budget has the memory for appending `bytes` and a number.
+    #[inline]
+    fn has_room(&self, bytes: usize, out: &Vec<u8>) -> bool {
+        out.capacity() - out.len() >= bytes + NUMBER_BYTES_MAX || self.can_grow(bytes, out)
+    }
+
+    #[cold]
+    fn can_grow(&self, bytes: usize, out: &Vec<u8>) -> bool {
+        self.budget.is_none_or(|budget| {
+            budget.status().is_ok()
+                && budget.reserve(out.capacity().max(bytes)).is_ok()
+                && budget.check_output(out.len() + bytes).is_ok()
+        })
     }
 
     /// Appends a quoted and escaped JSON string.
+    #[inline]
     fn quote(&self, text: &[u8], out: &mut Vec<u8>) {
         if !self.admit(0, text.len(), out) {
             return;
         }
         out.push(b'"');
         let mut rest = text;
-        while let Some(at) = rest.iter().position(|byte| ESCAPES[usize::from(*byte)] != 0) {
+        while let Some(at) = find_escape(rest) {
             if !self.admit(1, at, out) {
                 return;
             }
@@ -75,6 +93,17 @@ impl PrintOptions<'_> {
         out.extend_from_slice(rest);
         out.push(b'"');
     }
+}
+
+/// Returns the position of the first byte that needs an escape sequence.
+#[inline]
+fn find_escape(text: &[u8]) -> Option<usize> {
+    // Without a table or an early exit, the compiler tests a whole block at once.
+    let is_plain = |block: &&[u8; 16]| {
+        !block.iter().fold(false, |any, byte| any | (*byte < 0x20) | (*byte == b'"') | (*byte == b'\\'))
+    };
+    let skipped = 16 * text.as_chunks().0.iter().take_while(is_plain).count();
+    text[skipped..].iter().position(|byte| ESCAPES[usize::from(*byte)] != 0).map(|at| skipped + at)
 }
 
 /// Appends the JSON text of a node at nesting depth `level`.
@@ -128,8 +157,11 @@ pub fn print_list<T>(
 ) {
     out.push(open);
     let any = elements.len() > 0;
+    if !layout.charge(elements.len() * (NODE_STEPS + layout.space.len() / TEXT_BYTES_PER_STEP)) {
+        return;
+    }
     for (at, element) in elements.enumerate() {
-        if !layout.admit(NODE_STEPS, layout.space.len(), out) {
+        if !layout.has_room(layout.space.len(), out) {
             return;
         }
         if at > 0 {
@@ -148,13 +180,18 @@ pub fn print_list<T>(
 pub fn print_key(key: &[u8], layout: &PrintOptions<'_>, out: &mut Vec<u8>) {
     layout.quote(key, out);
     out.push(b':');
-    out.extend_from_slice(layout.space);
+    if !layout.space.is_empty() {
+        out.extend_from_slice(layout.space);
+    }
 }
 
 /// Appends the shortest decimal form that round-trips.
 pub(crate) fn push_double(value: f64, out: &mut Vec<u8>) {
     let mut buffer = zmij::Buffer::new();
     let text = buffer.format_finite(value).as_bytes();
+    if value.abs() < f64::from(POSITIONAL.end) {
+        return out.extend_from_slice(text);
+    }
     // Other servers omit the plus sign in exponents.
     let plus = text.iter().position(|byte| *byte == b'+').unwrap_or(text.len());
     out.extend_from_slice(&text[..plus]);
