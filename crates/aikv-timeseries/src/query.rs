@@ -3,7 +3,7 @@
 //! aggregate. Every number takes eight bytes, in little-endian order.
 
 use crate::aggregate::{Accumulator, interpolate};
-use crate::reader::{Neighbors, Reader, Summation};
+use crate::reader::{Neighbors, Reader, Summation, Window};
 use crate::{Aggregator, Buckets, Direction, MAX_TIMESTAMP, Sample, SampleFilter, Series, Span};
 use aikv_sys::budget::{Budget, Exceeded};
 
@@ -175,15 +175,19 @@ impl RangeQuery {
         let averages = aggregation.aggregators.iter().filter(|it| **it == Aggregator::Twa).count();
         let searches = self.width() - 1 + 2 * averages;
         let row_steps = (1 + self.width()) * STEPS_PER_CELL + searches * STEPS_PER_SEARCH;
+        let mut window = Window::new(self.direction);
         while rows < self.max_rows && rest.from <= rest.to {
             let next = if aggregation.reports_empty {
                 Some(if is_forward { rest.from } else { rest.to })
             } else {
-                reader.find(rest, self.direction, |_| true).map(|sample| sample.timestamp)
+                if window.peek().is_none() {
+                    reader.fill(&mut window, rest);
+                }
+                window.peek()
             };
             let Some(bucket) = next.map(|timestamp| aggregation.buckets.containing(timestamp)) else { break };
             budget.charge(row_steps)?;
-            rows += usize::from(self.push_bucket(aggregation, reader, bucket, out));
+            rows += usize::from(self.push_bucket(aggregation, reader, bucket, window.take(bucket), out));
             match bucket.from.checked_sub(1) {
                 _ if is_forward => rest.from = bucket.to + 1,
                 Some(to) => rest.to = to,
@@ -194,12 +198,14 @@ impl RangeQuery {
     }
 
     /// Appends the row of a bucket. Returns false and appends nothing if no aggregator accepted a sample (for
-    /// example, because all values are NaN) and the query omits empty buckets.
+    /// example, because all values are NaN) and the query omits empty buckets. `samples` are those of the
+    /// bucket, if they are known.
     fn push_bucket(
         &self,
         aggregation: &Aggregation,
         reader: &mut Reader<'_>,
         bucket: Span,
+        samples: Option<&[Sample]>,
         out: &mut Vec<u8>,
     ) -> bool {
         let offset = match aggregation.timestamp {
@@ -211,7 +217,13 @@ impl RangeQuery {
         out.extend((bucket.from + offset).min(MAX_TIMESTAMP).to_le_bytes());
         let (span, end) = (bucket.intersection(self.span), self.span.to.min(bucket.to + 1));
         for &aggregator in &aggregation.aggregators {
-            let value = reader.aggregate(aggregator, span, end, Summation::Fast).value();
+            let value = if let Some(samples) = samples.filter(|_| aggregator != Aggregator::Twa) {
+                let mut accumulator = Accumulator::new(aggregator);
+                accumulator.add_all(samples);
+                accumulator.value()
+            } else {
+                reader.aggregate(aggregator, span, end, Summation::Fast).value()
+            };
             has_row |= value.is_some();
             out.extend(
                 value.unwrap_or_else(|| empty_value(aggregator, reader, span.from, end)).to_le_bytes(),

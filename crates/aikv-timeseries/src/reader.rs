@@ -4,7 +4,7 @@ use crate::aggregate::Accumulator;
 use crate::block::Block;
 use crate::samples::Samples;
 use crate::{Aggregator, Direction, Sample, Span};
-use std::ops::RangeInclusive;
+use std::ops::{Range, RangeInclusive};
 
 /// The conditions of `FILTER_BY_TS` and `FILTER_BY_VALUE`. `None` accepts all samples.
 #[derive(Clone, Debug, Default)]
@@ -67,6 +67,42 @@ struct Decoded {
     /// The first timestamp of the block, or [`TAIL`].
     segment: Option<u64>,
     samples: Vec<Sample>,
+}
+
+/// Consecutive samples of one segment, from which small buckets are taken without a search.
+pub(crate) struct Window {
+    direction: Direction,
+    samples: Vec<Sample>,
+    unread: Range<usize>,
+}
+
+impl Window {
+    pub(crate) fn new(direction: Direction) -> Window {
+        Window { direction, samples: Vec::new(), unread: 0..0 }
+    }
+
+    /// Returns the timestamp of the next sample.
+    pub(crate) fn peek(&self) -> Option<u64> {
+        let unread = &self.samples[self.unread.clone()];
+        let next = if self.direction == Direction::Forward { unread.first() } else { unread.last() };
+        next.map(|sample| sample.timestamp)
+    }
+
+    /// Takes the samples of the next bucket. Returns `None`, and empties the window, if the bucket may
+    /// continue in another segment.
+    pub(crate) fn take(&mut self, bucket: Span) -> Option<&[Sample]> {
+        let Range { start, end } = std::mem::take(&mut self.unread);
+        let (unread, is_outside) = (&self.samples[start..end], |it: &Sample| !bucket.contains(it.timestamp));
+        if self.direction == Direction::Forward {
+            unread.last().filter(|last| is_outside(last))?;
+            self.unread = start + unread.iter().position(is_outside)?..end;
+            Some(&self.samples[start..self.unread.start])
+        } else {
+            unread.first().filter(|first| is_outside(first))?;
+            self.unread = start..start + unread.iter().rposition(is_outside)? + 1;
+            Some(&self.samples[self.unread.end..end])
+        }
+    }
 }
 
 /// Reads a series in segments. Each block is a segment. The last segment is the tail, which holds the newest
@@ -170,6 +206,19 @@ impl<'a> Reader<'a> {
         } else {
             segments.rev().find_map(|segment| self.read(segment, span).iter().copied().rfind(&mut is_wanted))
         }
+    }
+
+    /// Fills `window` from the first segment in this direction that has samples in `span`.
+    pub(crate) fn fill(&mut self, window: &mut Window, span: Span) {
+        let (mut segments, direction) = (self.segments(span), window.direction);
+        window.samples.clear();
+        while window.samples.is_empty()
+            && let Some(segment) =
+                if direction == Direction::Forward { segments.next() } else { segments.next_back() }
+        {
+            window.samples.extend_from_slice(self.read(segment, span));
+        }
+        window.unread = 0..window.samples.len();
     }
 
     /// Visits all samples, oldest first.
