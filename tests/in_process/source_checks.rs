@@ -10,7 +10,7 @@ use std::path::Path;
 const LAYERS: &[(&str, &str)] = &[
     ("crates/aikv-db/src/", "handle client_id budget resp value keyspace search command stats propagation"),
     ("crates/aikv-persistence/src/", "history progress_bar rdb aof replication manager"),
-    ("crates/aikv-clients/src/", "tracking pubsub acl client"),
+    ("crates/aikv-clients/src/", "pattern_index tracking pubsub acl client"),
     ("src/", "scripting memory rejection lifecycle environment cluster server relay net startup testing"),
 ];
 

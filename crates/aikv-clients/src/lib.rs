@@ -9,5 +9,6 @@
 
 pub mod acl;
 pub mod client;
+mod pattern_index;
 pub mod pubsub;
 pub mod tracking;

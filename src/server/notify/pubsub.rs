@@ -34,12 +34,12 @@ impl Notifier<'_> {
             receivers += subscribers.len();
         }
         if kind == SubscriptionKind::Channel {
-            for (pattern, subscribers) in pubsub.matching(channel) {
-                let pattern = Some(&**pattern);
+            pubsub.for_each_matching(channel, |pattern, subscribers| {
+                let pattern = Some(pattern);
                 let mut message = EncodedPush::new(Push::Message { kind, pattern, channel, text });
                 self.push_to_all(subscribers.indexes(), &mut message);
                 receivers += subscribers.len();
-            }
+            });
         }
         *self.pubsub = pubsub;
         receivers

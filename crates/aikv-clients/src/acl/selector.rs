@@ -5,7 +5,8 @@ use super::catalog::{CommandCatalog, CommandId};
 use super::databases::Databases;
 use super::foreign::is_foreign;
 use super::{AclRequest, Denial, DenialReason, RuleContext, RuleError};
-use aikv_db::command::key_specs::find_keys;
+use crate::pattern_index::PatternIndex;
+use aikv_db::command::key_specs::{KeyRef, find_keys};
 use aikv_db::command::spec::{ChannelArgs, Flags, Spec, access};
 use aikv_db::resp::Args;
 use aikv_sys::util::glob::{self, Case};
@@ -40,8 +41,12 @@ pub struct Selector {
     first_args: HashMap<CommandId, Vec<Vec<u8>>>,
     all_keys: bool,
     keys: Vec<KeyPattern>,
+    /// Positions in `keys`.
+    key_index: PatternIndex<usize>,
     all_channels: bool,
     channels: Vec<Vec<u8>>,
+    /// Positions in `channels`.
+    channel_index: PatternIndex<usize>,
     databases: Databases,
 }
 
@@ -116,11 +121,13 @@ impl Selector {
     fn set_all_keys(&mut self, on: bool) {
         self.all_keys = on;
         self.keys.clear();
+        self.key_index = PatternIndex::default();
     }
 
     fn set_all_channels(&mut self, on: bool) {
         self.all_channels = on;
         self.channels.clear();
+        self.channel_index = PatternIndex::default();
     }
 
     fn set_all_commands(&mut self, on: bool, catalog: &CommandCatalog) {
@@ -135,9 +142,11 @@ impl Selector {
         if super::has_spaces(pattern) {
             return Err(RuleError::Syntax);
         }
-        match self.keys.iter_mut().find(|known| known.pattern == pattern) {
-            Some(known) => known.permissions |= permissions,
-            None => self.keys.push(KeyPattern { permissions, pattern: pattern.to_vec() }),
+        if let Some(known) = self.keys.iter_mut().find(|known| known.pattern == pattern) {
+            known.permissions |= permissions;
+        } else {
+            self.key_index.insert(pattern, self.keys.len());
+            self.keys.push(KeyPattern { permissions, pattern: pattern.to_vec() });
         }
         Ok(())
     }
@@ -150,6 +159,7 @@ impl Selector {
             return Err(RuleError::Syntax);
         }
         if !self.channels.iter().any(|known| known == pattern) {
+            self.channel_index.insert(pattern, self.channels.len());
             self.channels.push(pattern.to_vec());
         }
         Ok(())
@@ -228,20 +238,27 @@ impl Selector {
 
     // ---- Permission checks ----
 
-    /// Checks the databases, then the command, then its keys, then its channels.
-    pub(crate) fn check(&self, request: &AclRequest<'_>) -> Result<(), Denial> {
+    /// Checks the databases, then the command, then its keys, then its channels. `keys` keeps the keys of
+    /// `request` for the next selector, and must be `None` for the first.
+    pub(crate) fn check(
+        &self,
+        request: &AclRequest<'_>,
+        keys: &mut Option<Vec<KeyRef>>,
+    ) -> Result<(), Denial> {
         self.databases.check(request)?;
         let (id, spec, args) = (request.id, request.spec, &request.args);
         if !self.all_commands && !spec.flags.has(Flags::NO_AUTH) && !self.allows_command(id, spec, args) {
             return Err(Denial { reason: DenialReason::Command, index: 0 });
         }
         if !self.all_keys && (!spec.keys.is_empty() || spec.get_keys.is_some()) {
-            let mut found = Vec::new();
-            // If `numkeys` is invalid, `find_keys` stops early, and the command reports the error when it
-            // runs. The keys found up to that point are still checked.
-            find_keys(spec, args, &mut found);
-            let keys = found.into_iter().filter(|(_, flags)| flags & access::NOT_KEY == 0);
-            for (index, flags) in keys {
+            let keys = keys.get_or_insert_with(|| {
+                let mut found = Vec::new();
+                // If `numkeys` is invalid, `find_keys` stops early, and the command reports the error when it
+                // runs. The keys found up to that point are still checked.
+                find_keys(spec, args, &mut found);
+                found
+            });
+            for &(index, flags) in keys.iter().filter(|(_, flags)| flags & access::NOT_KEY == 0) {
                 if !self.allows_key(args.get(index), flags) {
                     return Err(Denial { reason: DenialReason::Key, index });
                 }
@@ -291,9 +308,10 @@ impl Selector {
         if flags & writes != 0 {
             needed |= WRITE;
         }
-        let has_permission = |p: &KeyPattern| p.permissions & needed == needed;
-        self.all_keys
-            || self.keys.iter().any(|p| has_permission(p) && glob::matches(&p.pattern, key, Case::Sensitive))
+        let allows = |p: &KeyPattern| {
+            p.permissions & needed == needed && glob::matches(&p.pattern, key, Case::Sensitive)
+        };
+        self.all_keys || any_candidate(&self.keys, &self.key_index, key, allows)
     }
 
     /// Returns true if the channel or channel pattern is allowed.
@@ -302,7 +320,8 @@ impl Selector {
             ChannelMatch::Pattern => allowed == name,
             ChannelMatch::Literal => glob::matches(allowed, name, Case::Sensitive),
         };
-        self.all_channels || self.channels.iter().any(matches)
+        // A pattern starts with its own literal prefix, so the index also finds an equal pattern.
+        self.all_channels || any_candidate(&self.channels, &self.channel_index, name, matches)
     }
 
     /// Returns true if the value of this key may be read.
@@ -413,6 +432,20 @@ pub(crate) enum ChannelMatch {
     Literal,
     /// The argument is a PSUBSCRIBE pattern, which must be equal to an allowed pattern.
     Pattern,
+}
+
+/// Returns true if `is_match` accepts one of the patterns that can match `text`.
+#[inline]
+fn any_candidate<T>(
+    patterns: &[T],
+    index: &PatternIndex<usize>,
+    text: &[u8],
+    is_match: impl Fn(&T) -> bool,
+) -> bool {
+    match index.candidates(text) {
+        Some(mut positions) => positions.any(|at| is_match(&patterns[*at])),
+        None => patterns.iter().any(is_match),
+    }
 }
 
 /// Splits `RW~pattern` into permission bits and pattern. As in Redis, `RW` alone has an empty pattern.

@@ -54,6 +54,20 @@ fn key_patterns_distinguish_read_and_write() {
 }
 
 #[test]
+fn indexed_patterns_deny_near_misses_and_are_reset() {
+    let rules = String::from_iter((0..100).map(|n| format!(" %R~k{n}:* &c{n}:?")));
+    let u = user(&format!("+@all{rules} ~*:shared"));
+    for allowed in ["get k7:a", "get k99:", "set k7:shared x", "publish c70:a m", "psubscribe c7:?"] {
+        assert_eq!(denial(&u, allowed), None, "{allowed}");
+    }
+    for denied in ["get k7", "get k100:a", "set k7:a x", "publish c7:ab m", "psubscribe c7:a"] {
+        assert!(denial(&u, denied).is_some(), "{denied}");
+    }
+    let reset = user(&format!("+@all{rules} resetkeys resetchannels ~a &b"));
+    assert_eq!(reset, user("+@all ~a &b"));
+}
+
+#[test]
 fn selectors_do_not_combine_and_closest_match_is_reported() {
     let u = user("+get ~a (+set ~b) (+@all %W~c)");
     assert_eq!(denial(&u, "get a"), None);

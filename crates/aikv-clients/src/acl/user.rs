@@ -107,8 +107,9 @@ impl User {
     /// If no selector does, returns the denial of the selector that passed the most checks.
     pub fn check(&self, request: &AclRequest<'_>) -> Result<(), Denial> {
         let mut closest: Option<Denial> = None;
+        let mut keys = None;
         for selector in &self.selectors {
-            let Err(denied) = selector.check(request) else { return Ok(()) };
+            let Err(denied) = selector.check(request, &mut keys) else { return Ok(()) };
             if closest.is_none_or(|old| (denied.reason, denied.index) > (old.reason, old.index)) {
                 closest = Some(denied);
             }
@@ -135,7 +136,7 @@ impl User {
     pub fn can_use_index(&self, request: &AclRequest<'_>, prefixes: &[Vec<u8>], may_delete: bool) -> bool {
         let permissions = if may_delete { READ | WRITE } else { READ };
         let covers = |s: &Selector| prefixes.iter().all(|prefix| s.covers_prefix(prefix, permissions));
-        self.selectors.iter().any(|s| covers(s) && s.check(request).is_ok())
+        self.selectors.iter().any(|s| covers(s) && s.check(request, &mut None).is_ok())
     }
 
     /// Returns false if `entry` is a time series with a compaction rule whose keys the user could not pass to
@@ -166,7 +167,7 @@ impl User {
     /// Returns true if a single selector allows the command and also allows reading every key. SORT with BY
     /// or GET requires this permission.
     pub fn can_read_all_keys_in(&self, request: &AclRequest<'_>) -> bool {
-        self.selectors.iter().any(|s| s.can_read_all_keys() && s.check(request).is_ok())
+        self.selectors.iter().any(|s| s.can_read_all_keys() && s.check(request, &mut None).is_ok())
     }
 
     /// Returns true if replacing this user with `new` revokes one of `subscriptions`. The client with that

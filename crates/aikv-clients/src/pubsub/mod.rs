@@ -1,6 +1,7 @@
 //! The pub/sub registry: which clients are subscribed to which channels, patterns and shard channels.
 //! Subscribers are identified by client index. Delivery is in `server::notify`.
 
+use crate::pattern_index::PatternIndex;
 use aikv_collections::defrag::{defrag_vec, rebuild_set};
 use aikv_db::client_id::ClientIndex;
 use aikv_sys::defrag::Defragger;
@@ -166,6 +167,8 @@ impl Subscribers {
 #[derive(Default)]
 pub struct Pubsub {
     names: [HashMap<ChannelName, Subscribers>; 3],
+    /// `None` until a client subscribes to a pattern.
+    pattern_index: Option<Box<PatternIndex<ChannelName>>>,
     clients: usize,
 }
 
@@ -197,13 +200,19 @@ impl Pubsub {
         self.names[kind as usize].get(name)
     }
 
-    /// Returns the patterns that match a channel, each with its subscribers.
-    pub fn matching<'a>(
-        &'a self,
-        channel: &'a [u8],
-    ) -> impl Iterator<Item = (&'a ChannelName, &'a Subscribers)> {
-        let patterns = self.names[SubscriptionKind::Pattern as usize].iter();
-        patterns.filter(move |(pattern, _)| glob::matches(pattern, channel, Case::Sensitive))
+    /// Visits the patterns that match a channel, each with its subscribers.
+    pub fn for_each_matching(&self, channel: &[u8], mut visit: impl FnMut(&[u8], &Subscribers)) {
+        let patterns = &self.names[SubscriptionKind::Pattern as usize];
+        let is_match = |pattern: &[u8]| glob::matches(pattern, channel, Case::Sensitive);
+        if let Some(candidates) = self.pattern_index.as_ref().and_then(|index| index.candidates(channel)) {
+            for pattern in candidates.filter(|pattern| is_match(pattern)) {
+                visit(pattern, &patterns[pattern]);
+            }
+        } else {
+            for (pattern, subscribers) in patterns.iter().filter(|(pattern, _)| is_match(pattern)) {
+                visit(pattern, subscribers);
+            }
+        }
     }
 
     /// Returns the names that have subscribers and satisfy `is_wanted`, sorted.
@@ -235,6 +244,9 @@ impl Pubsub {
             Some((shared, _)) => shared.clone(),
             None => ChannelName::from(name),
         };
+        if kind == SubscriptionKind::Pattern {
+            self.pattern_index.get_or_insert_default().insert(name, shared.clone());
+        }
         subscriptions.names[kind as usize].insert(shared.clone());
         subscriptions.bytes += name.len() + SUBSCRIPTION_BYTES;
         let is_new = by_name.entry(shared).or_default().insert(index);
@@ -258,8 +270,12 @@ impl Pubsub {
         let subscribers = by_name.get_mut(name).expect("a subscribed name is registered");
         let was_present = subscribers.remove(index);
         assert!(was_present, "a client's subscriptions and the registry agree");
-        if subscribers.is_empty() {
-            by_name.remove(name);
+        if subscribers.is_empty()
+            && let Some((shared, _)) = by_name.remove_entry(name)
+        {
+            if kind == SubscriptionKind::Pattern {
+                self.pattern_index.get_or_insert_default().remove(name, shared);
+            }
             shrink_if_sparse(by_name);
         }
         self.clients -= usize::from(subscriptions.is_empty());
@@ -286,6 +302,9 @@ impl Pubsub {
         let (old, subscribers) = by_name.remove_entry(name)?;
         let new = ChannelName::from(&*old);
         by_name.insert(new.clone(), subscribers);
+        if kind == SubscriptionKind::Pattern {
+            self.pattern_index.get_or_insert_default().insert(name, new.clone());
+        }
         defragger.record_rebuild();
         Some((new, indexes))
     }
@@ -336,7 +355,7 @@ mod tests {
                             }
                             assert_eq!(
                                 Arc::strong_count(&new),
-                                indexes.len() + 2,
+                                indexes.len() + 2 + usize::from(kind == SubscriptionKind::Pattern),
                                 "the old name is unreferenced"
                             );
                         }
@@ -398,10 +417,16 @@ mod tests {
         for pattern in ["news.*", "news.??", "other"] {
             registry.subscribe(&mut subscriptions, index, SubscriptionKind::Pattern, pattern.as_bytes());
         }
-        let mut matching: Vec<&[u8]> = registry.matching(b"news.it").map(|(name, _)| &**name).collect();
-        matching.sort_unstable();
-        assert_eq!(matching, [&b"news.*"[..], b"news.??"]);
-        assert_eq!(subscriptions.reply_count(SubscriptionKind::Channel), 3);
+        // The later rounds have enough patterns to use the index.
+        for others in 0..100 {
+            let mut matching = Vec::new();
+            registry.for_each_matching(b"news.it", |pattern, _| matching.push(pattern.to_vec()));
+            matching.sort_unstable();
+            assert_eq!(matching, [&b"news.*"[..], b"news.??"]);
+            assert_eq!(subscriptions.reply_count(SubscriptionKind::Channel), 3 + others);
+            let other = format!("news.{others}*");
+            registry.subscribe(&mut subscriptions, index, SubscriptionKind::Pattern, other.as_bytes());
+        }
         assert_eq!(subscriptions.reply_count(SubscriptionKind::Shard), 0);
         assert!(!registry.has_no_event_subscribers());
         registry.unsubscribe_all(&mut subscriptions, index);

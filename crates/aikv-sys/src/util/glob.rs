@@ -92,6 +92,11 @@ fn is_literal(byte: u8) -> bool {
     !matches!(byte, b'*' | b'?' | b'[' | b'\\')
 }
 
+/// Returns the pattern up to its first special character. Every case-sensitive match starts with these bytes.
+pub fn literal_prefix(pattern: &[u8]) -> &[u8] {
+    &pattern[..pattern.iter().take_while(|byte| is_literal(**byte)).count()]
+}
+
 /// Returns true if the pattern ends with a `*` that is neither escaped nor part of a character class.
 pub fn ends_with_wildcard(mut pattern: &[u8]) -> bool {
     while pattern.len() > 1 {
