@@ -56,6 +56,7 @@ impl Server {
             clients: Clients::default(),
             table,
             handlers,
+            command_listings: super::commands::command::CommandListings::default(),
             unit: ExecutionUnit::default(),
             budget,
             blocked: BlockedClients::default(),

@@ -110,6 +110,7 @@ pub struct Server {
     /// Handlers of server commands. The command table refers to them by index, because the table is defined
     /// in a lower layer that cannot use [`ServerCtx`].
     handlers: Vec<ServerFn>,
+    command_listings: commands::command::CommandListings,
     /// The current execution unit.
     pub unit: ExecutionUnit,
     /// The memory and work that the current execution unit may still use.

@@ -11,9 +11,11 @@ use aikv_db::command::spec::{
 };
 use aikv_db::command::table::{Command, CommandTable, subcommand};
 use aikv_db::command::usage::{self, ArgKind, UsageArg};
-use aikv_db::resp::Reply;
+use aikv_db::resp::{Proto, Reply};
 use aikv_db::value::MODULES;
 use aikv_sys::util::glob;
+use bytes::Bytes;
+use std::cell::OnceCell;
 
 const UNORDERED: &[&str] = &["nondeterministic_output_order"];
 const LOOKUP: &str = "O(N) where N is the number of commands to look up";
@@ -128,13 +130,35 @@ fn all(ctx: &ServerCtx<'_>) -> Vec<&'static Command> {
     ctx.server.table.named().into_iter().map(|(_, command)| command).collect()
 }
 
+/// The replies about all commands, which clients request when they connect. The command table never changes.
+#[derive(Default)]
+pub(crate) struct CommandListings {
+    info: Listing,
+    docs: Listing,
+}
+
+/// The number of commands and their encoded entries, for RESP2 and RESP3. Each is built on first use.
+#[derive(Default)]
+struct Listing([OnceCell<(usize, Bytes)>; 2]);
+
+impl Listing {
+    fn get(&self, table: &CommandTable, proto: Proto, write: fn(&mut Reply, &Command)) -> &(usize, Bytes) {
+        self.0[usize::from(proto == Proto::Resp3)].get_or_init(|| {
+            let (commands, mut entries) = (table.named(), Reply::new(proto));
+            for (_, command) in &commands {
+                write(&mut entries, command);
+            }
+            (commands.len(), entries.take().into())
+        })
+    }
+}
+
 /// COMMAND without a subcommand is COMMAND INFO for all commands.
 fn command(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    let commands = all(ctx);
-    ctx.client.reply.array(commands.len());
-    for command in commands {
-        write_info(&mut ctx.client.reply, command);
-    }
+    let reply = &mut ctx.client.reply;
+    let (count, entries) = ctx.server.command_listings.info.get(&ctx.server.table, reply.proto, write_info);
+    reply.array(*count);
+    reply.encoded(entries);
     Ok(Outcome::Done)
 }
 
@@ -147,10 +171,10 @@ fn count(ctx: &mut ServerCtx<'_>) -> CmdResult {
 // ---- INFO ----
 
 fn info(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    let commands: Vec<Option<&Command>> = match ctx.args.len() {
-        2 => all(ctx).into_iter().map(Some).collect(),
-        _ => ctx.args.iter().skip(2).map(|name| by_name(&ctx.server.table, name)).collect(),
-    };
+    if ctx.args.len() == 2 {
+        return command(ctx);
+    }
+    let commands = Vec::from_iter(ctx.args.iter().skip(2).map(|name| by_name(&ctx.server.table, name)));
     let reply = &mut ctx.client.reply;
     reply.array(commands.len());
     for command in commands {
@@ -261,24 +285,28 @@ fn write_number(reply: &mut Reply, name: &str, number: i32) {
 // ---- DOCS ----
 
 fn docs(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    let commands: Vec<&Command> = match ctx.args.len() {
-        2 => all(ctx),
-        _ => ctx.args.iter().skip(2).filter_map(|name| by_name(&ctx.server.table, name)).collect(),
-    };
-    let reply = &mut ctx.client.reply;
+    let (table, reply) = (&ctx.server.table, &mut ctx.client.reply);
+    if ctx.args.len() == 2 {
+        let (count, entries) = ctx.server.command_listings.docs.get(table, reply.proto, write_docs);
+        reply.map(*count);
+        reply.encoded(entries);
+        return Ok(Outcome::Done);
+    }
+    let commands = Vec::from_iter(ctx.args.iter().skip(2).filter_map(|name| by_name(table, name)));
     reply.map(commands.len());
     for command in commands {
         if reply.is_full() {
             break;
         }
-        reply.bulk_str(command.spec.name);
         write_docs(reply, command);
     }
     Ok(Outcome::Done)
 }
 
+/// Writes a map entry with the name and the documentation of a command.
 fn write_docs(reply: &mut Reply, command: &Command) {
     let spec = command.spec;
+    reply.bulk_str(spec.name);
     // Empty text fields are omitted.
     let deprecated = spec.deprecated.as_ref();
     let head = [("summary", spec.summary), ("since", spec.origin().1), ("group", spec.group)];
@@ -317,7 +345,6 @@ fn write_docs(reply: &mut Reply, command: &Command) {
         reply.bulk_str("subcommands");
         reply.map(command.subcommands.len());
         for (_, sub) in &command.subcommands {
-            reply.bulk_str(sub.spec.name);
             write_docs(reply, sub);
         }
     }
