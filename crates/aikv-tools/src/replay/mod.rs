@@ -304,7 +304,12 @@ fn copy_as_aof(dataset: &Dataset, aof_dir: &AofDir, config: &mut Config, loss: L
     match dataset {
         Dataset::SingleFile(path) | Dataset::Rdb(path) | Dataset::Shards { first: path, .. } => {
             let name = base_name(dataset);
-            copy(path, &aof_dir.file(name))?;
+            if matches!(dataset, Dataset::Shards { .. }) {
+                // The file is already a copy in the scratch directory.
+                file::rename(path, &aof_dir.file(name))?;
+            } else {
+                copy(path, &aof_dir.file(name))?;
+            }
             if fs::metadata(aof_dir.file(name))?.len() == 0 {
                 return Err(io::Error::other("the file is empty"));
             }
