@@ -160,11 +160,9 @@ const RUN_MAX: usize = 4;
 const SPARSE_VALUE_MAX: u8 = 32;
 /// Number of runs checked for merging after an update. The check starts at the run before the updated one.
 const MERGE_WINDOW: usize = 5;
-/// The size of the blocks in which a search skips runs.
-const SKIPPED_BYTES: usize = 16;
 
 impl SparseRun {
-    const fn len(self) -> usize {
+    fn len(self) -> usize {
         match self {
             SparseRun::Zeros(len) | SparseRun::Repeated(_, len) => len,
         }
@@ -182,15 +180,15 @@ impl SparseRun {
     /// Decodes the run at offset `at` and returns it with its size. If the string ends after the first byte
     /// of an XZERO run, the second byte is taken to be 0. Redis gets the same result, because it reads the
     /// NUL terminator of the string.
-    const fn read(bytes: &[u8], at: usize) -> (SparseRun, usize) {
+    fn read(bytes: &[u8], at: usize) -> (SparseRun, usize) {
         let first = bytes[at];
         match first >> 6 {
-            0 => (SparseRun::Zeros(first as usize + 1), 1),
+            0 => (SparseRun::Zeros(usize::from(first) + 1), 1),
             1 => {
-                let second = if at + 1 < bytes.len() { bytes[at + 1] } else { 0 };
-                (SparseRun::Zeros(u16::from_be_bytes([first & 0x3f, second]) as usize + 1), 2)
+                let second = bytes.get(at + 1).copied().unwrap_or(0);
+                (SparseRun::Zeros((usize::from(first & 0x3f) << 8 | usize::from(second)) + 1), 2)
             }
-            _ => (SparseRun::Repeated((first >> 2 & 0x1f) + 1, (first & 3) as usize + 1), 1),
+            _ => (SparseRun::Repeated((first >> 2 & 0x1f) + 1, usize::from(first & 3) + 1), 1),
         }
     }
 }
@@ -300,52 +298,19 @@ impl RunCursor {
     /// Returns the position of the run that contains a register. Moves `self` to an earlier run, whose
     /// position survives a change of that register.
     fn seek(&mut self, bytes: &[u8], index: usize) -> Result<RunCursor, CorruptHll> {
-        let mut here = std::mem::take(self);
-        // Stay one block behind, so that the loop below passes several runs and corrects `previous_at`.
-        let mut ahead = here;
-        while let Some(next) = ahead.after_block(bytes).filter(|next| next.first <= index) {
-            here = std::mem::replace(&mut ahead, next);
-        }
+        let (mut here, mut earlier) = (*self, RunCursor::default());
         while here.at < bytes.len() {
             let (run, size) = SparseRun::read(bytes, here.at);
             if index < here.first + run.len() {
+                *self = earlier;
                 return Ok(here);
             }
-            *self = here;
+            earlier = here;
             here = RunCursor { at: here.at + size, first: here.first + run.len(), previous_at: here.at };
         }
         Err(CorruptHll)
     }
-
-    /// Skips the runs that start in the next few bytes, without updating `previous_at`. Does not branch on
-    /// the kinds of the runs, which the CPU cannot predict.
-    fn after_block(self, bytes: &[u8]) -> Option<RunCursor> {
-        let [block @ .., following] = bytes.get(self.at..)?.first_chunk::<{ SKIPPED_BYTES + 1 }>()?;
-        let (mut first, mut is_second_byte) = (self.first, false);
-        for &byte in block {
-            let lengths = &REGISTERS_BY_BYTE[usize::from(is_second_byte)];
-            first += usize::from(lengths[usize::from(byte)]);
-            is_second_byte = !is_second_byte & (byte >> 6 == 1);
-        }
-        let rest = usize::from(is_second_byte);
-        Some(RunCursor {
-            at: self.at + SKIPPED_BYTES + rest,
-            first: first + rest * usize::from(*following),
-            ..self
-        })
-    }
 }
-
-/// What a byte adds to the length of its run, as the first and as the second byte of that run.
-static REGISTERS_BY_BYTE: [[u16; 256]; 2] = {
-    let (mut table, mut byte) = ([[0; 256]; 2], 0);
-    while byte < 256 {
-        table[0][byte] = SparseRun::read(&[byte as u8, 0], 0).0.len() as u16;
-        table[1][byte] = byte as u16;
-        byte += 1;
-    }
-    table
-};
 
 fn raise_sparse(
     bytes: &mut Vec<u8>,
