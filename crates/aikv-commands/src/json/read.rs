@@ -143,6 +143,9 @@ impl<'a> GetArgs<'a> {
     /// Returns true if the read costs about as much as a copy of the document. A write makes that copy while
     /// another thread reads the document, so a cheaper read is not deferred.
     fn costs_a_copy(&self, document: &Node) -> bool {
+        if self.paths.iter().any(PathArg::is_root) {
+            return true;
+        }
         let document_bytes = document.memory_bytes();
         let (budget, mut bytes) = (Budget::with_steps(document_bytes / COPIED_BYTES_PER_SEARCH_STEP), 0);
         self.paths.iter().any(|path_arg| match select(path_arg, document, &budget) {
