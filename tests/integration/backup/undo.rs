@@ -9,9 +9,10 @@ use aikv_cluster::ids::{GroupId, MemberId};
 use aikv_cluster::raft_group::{MemberKind, MemberLog, WalBatch};
 use aikv_cluster::wal::Wal;
 use aikv_db::command::spec::Flags;
-use aikv_testkit::{Client, Reply, ServerProcess, wait_until};
+use aikv_testkit::{Client, Reply, ServerProcess, free_port, wait_until};
 use regex::Regex;
 use std::path::Path;
+use std::process::Command;
 
 const HISTORY: &str = "--engine aidb --history-max-size 1gb";
 
@@ -49,7 +50,13 @@ fn flush_is_undone_standalone_and_in_ha_mode() {
 #[test]
 fn flush_is_undone_in_a_directory_that_servers_share() {
     let dir = tempfile::TempDir::new().unwrap();
-    let servers = [(); 2].map(|()| ServerProcess::aikv(dir.path(), &[]));
+    // Only a server with the shipped defaults takes an AOF directory of its own.
+    let servers = [1, 2].map(|count| {
+        let (mut command, port) = (Command::new(crate::AIKV), free_port());
+        let server = ServerProcess::spawn(command.args(["--port", &port.to_string()]), dir.path(), port);
+        wait_until("the server to start", || server.log().matches("Ready to accept").count() == count);
+        server
+    });
     for (index, server) in servers.iter().enumerate() {
         run_all(&mut server.connect(), &format!("SET own{index} 1,FLUSHALL"));
     }
