@@ -17,12 +17,14 @@ pub(crate) static TYPE: ModuleType =
 /// The encoding version that added payloads.
 const VERSION: u16 = 1;
 /// The approximate cost of one string in the tree, in addition to its text.
-const OVERHEAD_BYTES: usize = 96;
+const OVERHEAD_BYTES: usize = 104;
 /// A string that equals the prefix gets this weight, so that it ranks first.
 const EXACT_MATCH_WEIGHT: f32 = i32::MAX as f32;
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Key {
+    /// The first bytes of `lowercase`, which decide most comparisons without a cache miss.
+    head: u64,
     lowercase: Box<str>,
     text: Box<[u8]>,
 }
@@ -35,12 +37,14 @@ impl Share for Key {
 
 impl Key {
     fn new(text: &[u8]) -> Key {
-        Key { lowercase: lowercase(text).into(), text: text.into() }
+        Key { text: text.into(), ..Key::lower_bound(lowercase(text)) }
     }
 
     /// Returns a key that sorts before all strings with this lowercase prefix.
-    fn lower_bound(prefix: &str) -> Key {
-        Key { lowercase: prefix.into(), text: Box::default() }
+    fn lower_bound(prefix: String) -> Key {
+        let head =
+            u64::from_be_bytes(std::array::from_fn(|at| prefix.as_bytes().get(at).copied().unwrap_or(0)));
+        Key { head, lowercase: prefix.into(), text: Box::default() }
     }
 
     fn memory_bytes(&self) -> usize {
@@ -163,14 +167,14 @@ impl Suggestions {
     }
 
     fn with_prefix<'a>(&'a self, prefix: &str) -> impl Iterator<Item = (&'a Key, &'a Details)> {
-        let later = self.strings.range(Key::lower_bound(prefix)..);
+        let later = self.strings.range(Key::lower_bound(prefix.to_owned())..);
         later.take_while(move |(key, _)| key.lowercase.starts_with(prefix))
     }
 
     /// Returns the distinct characters that follow `prefix` in any string.
     fn next_characters(&self, prefix: &str) -> Vec<char> {
         let first_from = |lowest: char| {
-            let (key, _) = self.strings.range(Key::lower_bound(&format!("{prefix}{lowest}"))..).next()?;
+            let (key, _) = self.strings.range(Key::lower_bound(format!("{prefix}{lowest}"))..).next()?;
             key.lowercase.strip_prefix(prefix)?.chars().next()
         };
         std::iter::successors(first_from('\0'), |last| first_from((*last..=char::MAX).nth(1)?)).collect()
