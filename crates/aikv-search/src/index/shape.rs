@@ -3,7 +3,7 @@
 //! FLAT shapes have straight edges. [`sphere`](super::sphere) relates the shapes of a SPHERICAL field.
 
 use aikv_sys::budget::{Budget, Exceeded};
-use geo::{Coord, Geometry, LineString, Point, Polygon, Relate, Validation};
+use geo::{Coord, Geometry, Intersects, LineString, Point, Polygon, Rect, Relate, Validation};
 use rstar::primitives::{GeomWithData, Rectangle};
 use rstar::{AABB, Envelope, RTree, SelectionFunction};
 
@@ -149,6 +149,17 @@ impl Shape {
         pairs.take(MAX_DOCUMENT_STEPS / CROSSING_WORK).count() * CROSSING_WORK
     }
 
+    /// Returns `None` unless `other` is a polygon whose edges all miss the bounding box of this flat shape.
+    /// The whole box is then on one side of them, so one corner decides.
+    fn is_clear_inside(&self, other: &Shape) -> Option<bool> {
+        let (Geometry::Polygon(polygon), CoordinateSystem::Flat) = (&other.geometry, self.system) else {
+            return None;
+        };
+        let bounds = Rect::new(self.bounds.lower(), self.bounds.upper());
+        let is_touched = other.rings().flat_map(LineString::lines).any(|edge| bounds.intersects(&edge));
+        (!is_touched).then(|| polygon.intersects(&bounds.min()))
+    }
+
     /// Tests whether this shape has `relation` to `other`, unless that takes more than `max_steps`.
     pub(crate) fn relates(
         &self,
@@ -166,6 +177,14 @@ impl Shape {
             let result = figure.relates(relation, &Figure::new(&other.geometry), &limit);
             work.spend(20 * (self.point_count + other.point_count) + max_steps - limit.steps_left());
             return result;
+        }
+        work.spend(4 * other.point_count);
+        if let Some(is_inside) = self.is_clear_inside(other) {
+            return Ok(match relation {
+                ShapeRelation::Within | ShapeRelation::Intersects => is_inside,
+                ShapeRelation::Contains => false,
+                ShapeRelation::Disjoint => !is_inside,
+            });
         }
         let steps =
             300 + 50 * (self.point_count + other.point_count) + self.crossing_steps(other, |_, _| true);
