@@ -1,6 +1,6 @@
 //! Spelling correction for FT.SPELLCHECK, and the custom dictionaries of FT.DICTADD.
 
-use crate::analysis::{fold_case, is_within_distance};
+use crate::analysis::{FuzzyMatch, FuzzyMatcher, Matcher, fold_case};
 use crate::exec::KeyFilter;
 use crate::index::{Index, Vocabulary};
 use crate::query::Query;
@@ -9,11 +9,10 @@ use crate::text_clauses::{TextClause, text_clauses};
 use crate::work::Progress;
 use aikv_sys::budget::Budget;
 use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
 use std::ops::Bound;
 use std::rc::Rc;
 
-/// The work units charged for comparing a misspelled word with a candidate, per byte of the misspelled word.
-const COMPARISON_WORK_PER_BYTE: usize = 2;
 /// The work of finding a word in a dictionary.
 const LOOKUP_WORK: usize = 20;
 
@@ -118,8 +117,8 @@ pub struct SpellCheck {
     misspellings: Vec<Misspelling>,
     /// The number of finished scans.
     scans: usize,
-    /// The last word that the current scan has compared.
-    last_word: Option<Vec<u8>>,
+    /// The position of the current scan.
+    from: Vec<u8>,
 }
 
 impl SpellCheck {
@@ -145,7 +144,7 @@ impl SpellCheck {
             unchecked: words.into_iter(),
             misspellings: Vec::new(),
             scans: 0,
-            last_word: None,
+            from: Vec::new(),
         }
     }
 
@@ -176,33 +175,42 @@ impl SpellCheck {
         }
         let scans_per_word = 1 + self.options.include.len();
         while let Some(misspelling) = self.misspellings.get_mut(self.scans / scans_per_word) {
-            let resume_after = self.last_word.take();
-            let from = resume_after.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
+            let matcher = Matcher::Fuzzy(FuzzyMatcher::new(&misspelling.word, self.options.distance));
             let dictionary = (self.scans % scans_per_word).checked_sub(1).map(|i| &self.options.include[i]);
-            let candidates: Box<dyn Iterator<Item = &[u8]>> = match dictionary {
-                None => Box::new(index.terms(from)),
-                Some(name) => {
-                    let words =
-                        dictionaries.get(name).map(|all| all.range::<[u8], _>((from, Bound::Unbounded)));
-                    Box::new(words.into_iter().flatten().map(Vec::as_slice))
-                }
-            };
-            for candidate in candidates {
-                work.spend(COMPARISON_WORK_PER_BYTE * misspelling.word.len() + candidate.len());
-                if is_within_distance(&misspelling.word, &fold_case(candidate), self.options.distance) {
+            let mut check = |candidate: &[u8], folded: &[u8]| {
+                work.spend(matcher.steps(candidate));
+                let verdict = matcher.check(folded);
+                if verdict == FuzzyMatch::Yes {
                     let fields = self.fields[misspelling.position].as_deref();
                     let count = index.term_document_count(candidate, fields, &self.vocabulary, work);
                     if count > 0 || dictionary.is_some() {
                         misspelling.document_counts.insert(candidate.to_vec(), count);
                     }
                 }
-                if work.is_exhausted() {
-                    self.last_word = Some(candidate.to_vec());
+                verdict
+            };
+            if let Some(name) = dictionary {
+                // The words keep their case, so their order allows no skipping.
+                let rest = (Bound::Excluded(&self.from[..]), Bound::Unbounded);
+                for word in dictionaries.get(name).map(|all| all.range::<[u8], _>(rest)).into_iter().flatten()
+                {
+                    check(word, &fold_case(word));
+                    if work.is_exhausted() {
+                        self.from.clone_from(word);
+                        return Progress::Pending;
+                    }
+                }
+            } else {
+                let check = |word: &[u8]| Ok::<_, Infallible>(check(word, word));
+                if index.text().dictionary().scan(&matcher, &mut self.from, work, check)
+                    == Ok(Progress::Pending)
+                {
                     return Progress::Pending;
                 }
             }
+            self.from.clear();
             self.scans += 1;
-            work.spend(LOOKUP_WORK);
+            work.spend(LOOKUP_WORK + misspelling.word.len());
             if work.is_exhausted() {
                 return Progress::Pending;
             }

@@ -7,7 +7,7 @@ use aikv_db::resp::Proto;
 use aikv_db::search::JsonFormat;
 use aikv_search::args::{ArgError, Arguments, Problem, parse_count, quoted};
 use aikv_search::exec::ExecError;
-use aikv_search::exec::{Limits, Request, Scorer};
+use aikv_search::exec::{Counting, Limits, Request, Scorer};
 use aikv_search::index::Index;
 use aikv_search::query::{self, Dialect, Params, ParseOptions, Query};
 use aikv_search::schema::{FieldId, KeyType, Language, Schema};
@@ -47,6 +47,8 @@ pub(crate) struct QueryOptions {
     pub(crate) slop: Option<u32>,
     pub(crate) in_order: bool,
     pub(crate) format: ValueFormat,
+    /// Only FT.SEARCH uses this option.
+    pub(crate) counting: Counting,
     tanh_factor: Option<u32>,
     in_keys: Option<Vec<Vec<u8>>>,
     /// An empty list allows all text fields.
@@ -114,9 +116,10 @@ impl QueryOptions {
         } else if cursor.take_keyword("FORMAT") {
             let missing = CmdError::new("SEARCH_VALUE_BAD Need an argument for FORMAT");
             self.format = parse_format(cursor.take().ok_or(missing)?)?;
+        } else if let Some(option) = cursor.take_one_of(&["WITHCOUNT", "WITHOUTCOUNT"]) {
+            self.counting = if option == "WITHCOUNT" { Counting::All } else { Counting::UntilLimit };
         } else {
-            // Ignore both options, because the total is always exact.
-            return Ok(cursor.take_one_of(&["WITHCOUNT", "WITHOUTCOUNT"]).is_some());
+            return Ok(false);
         }
         Ok(true)
     }

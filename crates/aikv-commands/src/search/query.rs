@@ -21,7 +21,7 @@ use aikv_db::search::{
 };
 use aikv_search::aggregate::format_number;
 use aikv_search::args::quoted;
-use aikv_search::exec::{Execution, Explanation, Hit, Order, Request, Results, SortKey};
+use aikv_search::exec::{Counting, Execution, Explanation, Hit, Order, Request, Results, SortKey};
 use aikv_search::highlight::Highlighter;
 use aikv_search::query::{Node, NodeKind, Query};
 use aikv_search::schema::{KeyType, Schema};
@@ -40,7 +40,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[(
             [SUMMARIZE [FIELDS count field [field ...]] [FRAGS count] [LEN count] [SEPARATOR separator]] \
             [HIGHLIGHT [FIELDS count field [field ...]] [TAGS open close]] \
             [SLOP slop] [TIMEOUT milliseconds] [INORDER] [LANGUAGE language] [SCORER scorer] [EXPLAINSCORE] \
-            [PAYLOAD payload] [SORTBY field [ASC | DESC]] [LIMIT offset count] \
+            [PAYLOAD payload] [SORTBY field [ASC | DESC]] [LIMIT offset count] [WITHCOUNT | WITHOUTCOUNT] \
             [PARAMS count name value [name value ...]] [DIALECT dialect] [FORMAT <STRING | EXPAND>]",
         cluster_scope: ClusterScope::Shards(&super::distributed::SEARCH),
         ..READS_INDEX
@@ -221,6 +221,7 @@ impl SearchTask {
         Ok(Request {
             order: self.order(&query, schema)?,
             limit: if request.limit == 0 { 0 } else { request.offset + request.limit },
+            counting: request.options.counting,
             with_scores: request.with_scores,
             explain_scores: request.explains_scores,
             in_fields: request.options.in_fields(schema),
@@ -229,7 +230,15 @@ impl SearchTask {
     }
 
     fn order(&self, query: &Query, schema: &Schema) -> Result<Order, CmdError> {
-        let Some(sort_by) = &self.request.sort_by else { return Ok(Order::Score) };
+        let SearchRequest { options, with_scores, .. } = &self.request;
+        let Some(sort_by) = &self.request.sort_by else {
+            // As in Redis, WITHOUTCOUNT does not rank the matches of a mere filter.
+            let is_ranked = options.counting == Counting::All
+                || *with_scores
+                || options.scorer.is_some()
+                || query.has_text_clause();
+            return Ok(if is_ranked { Order::Score } else { Order::Unordered });
+        };
         let (name, direction) = (&sort_by.name, sort_by.direction);
         if let Some(field) = schema.field_id(name) {
             Ok(Order::Field { field, direction })

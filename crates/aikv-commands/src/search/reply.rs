@@ -11,7 +11,7 @@ use aikv_db::command::{CmdError, Ctx};
 use aikv_db::resp::{Proto, Reply};
 use aikv_db::search::ReturnedField;
 use aikv_db::value::json;
-use aikv_search::exec::{Explanation, SortKey};
+use aikv_search::exec::{Counting, Explanation, SortKey};
 use aikv_sys::util::num;
 
 /// One element of a row.
@@ -128,16 +128,18 @@ fn write_row(reply: &mut Reply, request: &SearchRequest, row: &SearchRow) {
 }
 
 fn write_page(reply: &mut Reply, request: &SearchRequest, page: &SearchPage, rows: &EncodedRows) {
+    // As in Redis, WITHOUTCOUNT reports the size of the page, wherever the query has stopped.
+    let total = if request.options.counting == Counting::All { page.total as usize } else { rows.len() };
     if reply.proto != Proto::Resp3 {
         reply.array(1 + rows.len() * row_parts(request).count());
-        reply.len_int(page.total as usize);
+        reply.len_int(total);
         return rows.write(reply);
     }
     reply.map(5);
     reply.simple("attributes");
     reply.array(0);
     reply.simple("total_results");
-    reply.len_int(page.total as usize);
+    reply.len_int(total);
     reply.simple("format");
     reply.simple(if request.options.format == ValueFormat::Expand { "EXPAND" } else { "STRING" });
     reply.simple("results");

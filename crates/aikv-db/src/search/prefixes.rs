@@ -19,7 +19,10 @@ impl PrefixTable {
         prefixes.sort();
         prefixes.dedup_by(|longer, shorter| longer.starts_with(shorter));
         for prefix in prefixes {
-            let ids = self.indexes.entry(prefix.clone()).or_default();
+            // With AVX-512, `memcmp` takes about 100 ns on the dangling pointer of an unallocated vector.
+            let mut allocated = Vec::with_capacity(prefix.len().max(1));
+            allocated.extend_from_slice(prefix);
+            let ids = self.indexes.entry(allocated).or_default();
             if ids.is_empty() {
                 *self.lengths.entry(prefix.len()).or_default() += 1;
             }

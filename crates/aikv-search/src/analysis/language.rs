@@ -63,6 +63,17 @@ keyword_enum! {
 }
 
 impl Language {
+    /// Returns true if the stem of a word of ASCII letters always starts with the first letter of that word.
+    pub(crate) fn keeps_initial(self) -> bool {
+        use Language::{
+            Danish, Dutch, English, French, German, Italian, Norwegian, Portuguese, Spanish, Swedish,
+        };
+        matches!(
+            self,
+            Danish | Dutch | English | French | German | Italian | Norwegian | Portuguese | Spanish | Swedish
+        )
+    }
+
     fn algorithm(self) -> Option<Algorithm> {
         Some(match self {
             Language::Arabic => Algorithm::Arabic,
@@ -159,7 +170,12 @@ mod tests {
             let word: String = (0..len).map(|_| letters[rng.below(letters.len() as u64) as usize]).collect();
             phonetic_code(word.as_bytes());
             for language in Language::ALL {
-                stem(word.as_bytes(), *language);
+                let stem = stem(word.as_bytes(), *language);
+                if let Some(stem) =
+                    stem.filter(|_| language.keeps_initial() && word.is_ascii() && !word.contains('\''))
+                {
+                    assert_eq!(stem.first(), word.as_bytes().first(), "{word} {language:?}");
+                }
             }
         }
     }

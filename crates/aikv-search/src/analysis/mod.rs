@@ -6,7 +6,6 @@ mod pieces;
 mod tokenizer;
 
 pub use language::{Language, phonetic_code, stem};
-pub(crate) use patterns::is_within_distance;
 pub(crate) use patterns::{FuzzyMatch, FuzzyMatcher, Matcher};
 pub(crate) use pieces::{Piece, Splitter};
 pub(crate) use tokenizer::{CjkRuns, fold_case, is_cjk, is_cjk_phrase};
@@ -64,6 +63,9 @@ impl Synonyms {
 
     /// Returns the work of copying or comparing the groups of `word`.
     pub fn expansion_steps(&self, word: &[u8]) -> usize {
+        if self.groups_by_word.is_empty() {
+            return 0;
+        }
         self.groups_of(&fold_case(word)).iter().map(|group| 10 + group.len()).sum()
     }
 

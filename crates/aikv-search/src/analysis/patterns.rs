@@ -5,8 +5,8 @@ use crate::query::PatternKind;
 
 /// The largest supported edit distance. Queries allow 3 and FT.SPELLCHECK allows 4.
 const MAX_DISTANCE: usize = 4;
-/// Stands for an infinite distance. The value exceeds every limit, but adding to it does not overflow.
-const FAR: usize = usize::MAX / 2;
+/// The bytes of a wildcard pattern that do not stand for themselves.
+const WILDCARD_SYNTAX: &[u8] = b"*?\\";
 
 /// Selects the terms or tags that match a pattern.
 pub(crate) enum Matcher {
@@ -15,15 +15,43 @@ pub(crate) enum Matcher {
 }
 
 impl Matcher {
+    /// Returns runs of bytes that every match contains.
+    pub(crate) fn literals(&self) -> impl DoubleEndedIterator<Item = &[u8]> {
+        let (text, syntax): (&[u8], &[u8]) = match self {
+            Matcher::Pattern { kind: PatternKind::Wildcard, text } => (text, WILDCARD_SYNTAX),
+            Matcher::Pattern { text, .. } => (text, &[]),
+            Matcher::Fuzzy(_) => (&[], &[]),
+        };
+        text.split(move |byte| syntax.contains(byte))
+    }
+
     /// Returns the bytes with which every match starts.
     pub(crate) fn prefix(&self) -> &[u8] {
         match self {
             Matcher::Pattern { kind: PatternKind::Prefix, text } => text,
-            Matcher::Pattern { kind: PatternKind::Wildcard, text } => {
-                text.split(|byte| b"*?\\".contains(byte)).next().unwrap_or_default()
+            Matcher::Pattern { kind: PatternKind::Wildcard, .. } => {
+                self.literals().next().unwrap_or_default()
             }
             _ => &[],
         }
+    }
+
+    /// Returns the bytes with which every match ends.
+    pub(crate) fn suffix(&self) -> &[u8] {
+        match self {
+            Matcher::Pattern { kind: PatternKind::Suffix | PatternKind::Wildcard, .. } => {
+                self.literals().next_back().unwrap_or_default()
+            }
+            _ => &[],
+        }
+    }
+
+    /// Returns true if `term` starts with [`Matcher::prefix`].
+    #[inline]
+    pub(crate) fn has_prefix_of(&self, term: &[u8]) -> bool {
+        // With AVX-512, `memcmp` takes about 100 ns on the dangling pointer of an empty slice.
+        let prefix = self.prefix();
+        prefix.is_empty() || term.starts_with(prefix)
     }
 
     /// Returns an upper bound for the work of [`Matcher::check`] and of copying the term.
@@ -32,7 +60,7 @@ impl Matcher {
             Matcher::Pattern { kind: PatternKind::Wildcard, text } => text.len().min(term.len()),
             Matcher::Pattern { kind: PatternKind::Infix, text } => 1 + text.len() / 64,
             Matcher::Pattern { .. } => 1,
-            Matcher::Fuzzy(matcher) => return 2 + matcher.word.len().min(term.len()) + term.len() / 16,
+            Matcher::Fuzzy(matcher) => return 2 + matcher.len().min(term.len()) + term.len() / 16,
         };
         2 + term.len() * comparisons_per_byte / 4
     }
@@ -42,8 +70,10 @@ impl Matcher {
             Matcher::Fuzzy(matcher) => return matcher.check(term),
             Matcher::Pattern { kind, text } => match kind {
                 PatternKind::Prefix => term.starts_with(text),
-                PatternKind::Suffix => term.ends_with(text),
-                PatternKind::Infix => text.is_empty() || term.windows(text.len()).any(|part| part == text),
+                PatternKind::Suffix => {
+                    text.last().is_none_or(|last| term.last() == Some(last) && term.ends_with(text))
+                }
+                PatternKind::Infix => memchr::memmem::find(term, text).is_some(),
                 PatternKind::Wildcard => matches_wildcard(text, term),
             },
         };
@@ -84,11 +114,6 @@ pub(crate) fn matches_wildcard(pattern: &[u8], text: &[u8]) -> bool {
     pattern[pattern_at..].iter().all(|byte| *byte == b'*')
 }
 
-/// Returns true if the Levenshtein distance in characters is at most `max`. A `max` above 4 is treated as 4.
-pub(crate) fn is_within_distance(a: &[u8], b: &[u8], max: usize) -> bool {
-    FuzzyMatcher::new(a, max).check(b) == FuzzyMatch::Yes
-}
-
 /// The result of comparing a term with a fuzzy word or a pattern.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FuzzyMatch {
@@ -103,56 +128,53 @@ pub(crate) enum FuzzyMatch {
     },
 }
 
-/// Compares terms with one word. Only a diagonal band of the Levenshtein matrix is computed, so a comparison
-/// takes linear time.
+/// Compares terms with one word. Only a diagonal band of the Levenshtein matrix is computed, with one bit for
+/// each cell, so a comparison takes linear time.
 pub(crate) struct FuzzyMatcher {
-    word: Vec<char>,
+    /// `max` times `None`, and then the characters of the word.
+    padded: Vec<Option<char>>,
     max: usize,
 }
 
 impl FuzzyMatcher {
+    /// A `max` above 4 is treated as 4.
     pub(crate) fn new(word: &[u8], max: usize) -> FuzzyMatcher {
-        FuzzyMatcher { word: String::from_utf8_lossy(word).chars().collect(), max: max.min(MAX_DISTANCE) }
+        let (word, max) = (String::from_utf8_lossy(word), max.min(MAX_DISTANCE));
+        FuzzyMatcher { padded: std::iter::repeat_n(None, max).chain(word.chars().map(Some)).collect(), max }
+    }
+
+    fn len(&self) -> usize {
+        self.padded.len() - self.max
     }
 
     pub(crate) fn check(&self, term: &[u8]) -> FuzzyMatch {
         let width = 2 * self.max + 1;
-        // After `row` characters of the term, `band[k]` is the distance between those characters and the
-        // first `row + k - max` characters of the word.
-        let column = |row: usize, k: usize| (row + k).checked_sub(self.max).filter(|j| *j <= self.word.len());
-        let mut band = [FAR; 2 * MAX_DISTANCE + 2];
-        for (k, cell) in band[..width].iter_mut().enumerate() {
-            *cell = column(0, k).unwrap_or(FAR);
-        }
+        // After `row` characters of the term, bit `k` of `within[edits]` is set if at most that many edits
+        // turn those characters into the first `row + k - max` characters of the word.
+        let in_word = |row: usize| (1u32 << (self.padded.len() + 1).saturating_sub(row).min(width)) - 1;
+        let mut within: [u32; MAX_DISTANCE + 1] =
+            std::array::from_fn(|edits| (((2 << edits) - 1) << self.max) & in_word(0));
         let (mut row, mut at) = (0, 0);
         while let Some((c, len)) = first_char(&term[at..]) {
+            let band = self.padded[row..].iter().take(width).enumerate();
+            let equal = band.clone().fold(0, |bits, (k, wanted)| bits | u32::from(*wanted == Some(c)) << k);
             row += 1;
-            let (mut left, mut best, mut next) = (FAR, FAR, None::<char>);
-            for k in 0..width {
-                left = match column(row, k) {
-                    None => FAR,
-                    Some(0) => row,
-                    Some(j) => {
-                        // If `c` rules out a match, a later term with the same prefix can match only if it
-                        // has a character of the word in place of `c`. Record the smallest such character
-                        // that is greater than `c`.
-                        let wanted = self.word[j - 1];
-                        if band[k] <= self.max && wanted > c {
-                            next = Some(next.map_or(wanted, |next| next.min(wanted)));
-                        }
-                        (band[k] + usize::from(wanted != c)).min(band[k + 1].min(left) + 1)
-                    }
-                };
-                band[k] = left;
-                best = best.min(left);
+            let (reachable, mut edited) = (within[self.max], 0);
+            for cells in &mut within[..=self.max] {
+                let before = *cells;
+                *cells = (before & equal | edited) & in_word(row);
+                // One more edit replaces `c`, drops `c`, or skips a character of the word.
+                edited = before | before >> 1 | *cells << 1;
             }
-            if best > self.max {
-                return FuzzyMatch::NoneBefore { prefix_len: at, next };
+            if within[self.max] == 0 {
+                // A later term with the same prefix can match only with a character of the word in place of `c`.
+                let wanted = band.filter(|(k, _)| reachable >> k & 1 == 1).filter_map(|(_, wanted)| *wanted);
+                return FuzzyMatch::NoneBefore { prefix_len: at, next: wanted.filter(|it| *it > c).min() };
             }
             at += len;
         }
-        let distance = (self.word.len() + self.max).checked_sub(row).and_then(|k| band.get(k));
-        if distance.is_some_and(|distance| *distance <= self.max) { FuzzyMatch::Yes } else { FuzzyMatch::No }
+        let end = self.padded.len() - row;
+        if end < width && within[self.max] >> end & 1 == 1 { FuzzyMatch::Yes } else { FuzzyMatch::No }
     }
 }
 
@@ -179,7 +201,8 @@ mod tests {
         for round in 0..5_000 {
             let (a, b, max) = (word(), word(), round % 5);
             let expected = edit_distance(&a, &b, Transposition::TwoEdits) <= max;
-            assert_eq!(is_within_distance(a.as_bytes(), b.as_bytes(), max), expected, "{a} {b} {max}");
+            let verdict = FuzzyMatcher::new(a.as_bytes(), max).check(b.as_bytes());
+            assert_eq!(verdict == FuzzyMatch::Yes, expected, "{a} {b} {max}");
         }
     }
 }

@@ -108,7 +108,7 @@ pub(crate) fn whole_words(text: &[u8]) -> impl Iterator<Item = Cow<'_, [u8]>> {
 }
 
 fn word_len(text: &[u8]) -> usize {
-    let mut at = 0;
+    let mut at = text.iter().take_while(|byte| byte.is_ascii_alphanumeric()).count();
     while let Some((c, len)) = first_char(&text[at..]) {
         match classify(c) {
             Class::Word => at += len,

@@ -10,6 +10,7 @@ use super::ExecError;
 use crate::analysis::{self, FuzzyMatch, Matcher};
 use crate::document::{Attribute, DocumentSource};
 use crate::index::documents::Snapshot;
+use crate::index::value_index::IdSet;
 use crate::index::{DocId, Index, record};
 use crate::schema::{FieldId, FieldKind};
 use crate::work::Progress;
@@ -99,7 +100,7 @@ pub(super) struct Filter {
 
 impl Filter {
     /// Adds an ID to `out` if `test` returns true for that ID. This function does not charge `work`, so
-    /// `test` must do that.
+    /// `test` must do that. `out` must be empty at the first call.
     pub(super) fn run(
         &mut self,
         ids: &RoaringBitmap,
@@ -107,15 +108,56 @@ impl Filter {
         work: &Budget,
         mut test: impl FnMut(u32, &Budget) -> bool,
     ) -> Progress {
-        for id in ids.range(self.next_id..) {
+        let (remaining, mut progress) = (ids.range(self.next_id..), Progress::Done);
+        let has_time = |id: &u32| {
             if work.is_exhausted() {
-                self.next_id = id;
-                return Progress::Pending;
+                (self.next_id, progress) = (*id, Progress::Pending);
             }
-            if test(id, work) && out.try_push(id).is_err() {
-                out.insert(id);
+            progress == Progress::Done
+        };
+        // `append` searches for the largest ID of `out` once, where `try_push` would for each ID.
+        let appended = out.append(remaining.take_while(has_time).filter(|id| test(*id, work)));
+        debug_assert!(appended.is_ok(), "`out` has only IDs that this filter has passed");
+        progress
+    }
+}
+
+/// Builds a set from IDs in any order. Inserting such an ID into a roaring bitmap moves up to 8 KB, so all but
+/// the first few go to a plain array of bits.
+#[derive(Default)]
+pub(super) struct Collector {
+    count: usize,
+    bits: Vec<u8>,
+}
+
+impl Collector {
+    /// Adds those of `ids` that are in `within`, now or in `finish`. Returns the work done.
+    #[inline]
+    pub(super) fn add(
+        &mut self,
+        cx: &Context<'_>,
+        ids: &IdSet,
+        within: &RoaringBitmap,
+        out: &mut RoaringBitmap,
+    ) -> usize {
+        let Some(few) = ids.as_slice() else { return ids.add_to(out, within) };
+        if self.bits.is_empty() {
+            self.count += few.len();
+            // By then, the insertions have cost about as much as the array will.
+            if self.count > 64 + cx.index.documents().id_count() as usize / 512 {
+                self.bits = vec![0; within.max().unwrap_or(0) as usize / 8 + 1];
+            }
+            return ids.add_to(out, within);
+        }
+        for id in few {
+            if let Some(byte) = self.bits.get_mut(*id as usize / 8) {
+                *byte |= 1 << (id % 8);
             }
         }
-        Progress::Done
+        few.len()
+    }
+
+    pub(super) fn finish(&mut self, within: &RoaringBitmap, out: &mut RoaringBitmap) {
+        *out |= RoaringBitmap::from_lsb0_bytes(0, &std::mem::take(&mut self.bits)) & within;
     }
 }

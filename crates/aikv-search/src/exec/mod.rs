@@ -5,6 +5,7 @@
 //! old versions of changed documents, except for their vectors, which the execution reads from its source.
 
 mod context;
+mod front;
 mod node;
 mod plan;
 mod proximity;
@@ -20,7 +21,7 @@ mod values;
 mod vector;
 
 pub use rank::{SortKey, compare_sort_keys};
-pub use request::{Direction, ExecError, KeyFilter, Limits, Order, Request, Scorer};
+pub use request::{Counting, Direction, ExecError, KeyFilter, Limits, Order, Request, Scorer};
 pub use retest::Retest;
 pub use score::Explanation;
 
@@ -30,6 +31,7 @@ use std::cell::OnceCell;
 use roaring::RoaringBitmap;
 
 use self::context::{Context, Filter, Needs, Step};
+use self::front::Front;
 use self::node::Kind;
 use self::plan::Plan;
 use self::rank::{Criterion, Ranked, Ranking};
@@ -39,6 +41,11 @@ use crate::index::documents::{Expiry, Snapshot};
 use crate::index::text::display_term;
 use crate::index::{DocId, Index};
 use crate::work::Progress;
+
+/// The first sample is expected to have this many matches for each hit.
+const SAMPLE_MARGIN: u64 = 4;
+/// A sample with too few matches grows by this factor.
+const SAMPLE_GROWTH: u64 = 8;
 
 /// A matching document that was selected for the result.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -54,10 +61,14 @@ enum Phase {
     /// Removes the expired documents from the candidates. Holds the last expiry that was processed, so that
     /// the next slice can resume after it.
     Expire(Option<Expiry>),
+    /// Fills [`State::sample`].
+    Sample,
     Match,
     /// Applies the key filter. The bitmap holds the documents that have passed the filter so far.
     FilterKeys(Filter, RoaringBitmap),
     Neighbors,
+    /// Fills [`State::shortlist`].
+    Shortlist,
     Rank,
     Done,
 }
@@ -83,8 +94,12 @@ struct State {
     phase: Phase,
     /// The documents that can match. `None` means the whole snapshot.
     candidates: Option<RoaringBitmap>,
+    /// The first candidates. A query that need not count tries these before all others.
+    sample: Option<Front>,
     /// The matches of the query without its KNN clause.
     matches: RoaringBitmap,
+    /// The first matches, which are the only ones that need ranking.
+    shortlist: Option<Front>,
     neighbors: RoaringBitmap,
     ranking: Ranking,
 }
@@ -102,6 +117,8 @@ impl Execution {
         let ids =
             |keys: &Vec<Vec<u8>>| keys.iter().filter_map(|key| index.doc_id(key)).map(|id| id.0).collect();
         let state = State {
+            sample: first_sample(index, &plan, criterion, &request),
+            shortlist: None,
             plan,
             scoring,
             criterion,
@@ -178,8 +195,11 @@ impl Execution {
     /// ranked so far.
     pub fn finish(self) -> Results {
         let Execution { snapshot, needs, mut state, .. } = self;
-        let total =
-            if matches!(state.phase, Phase::Rank | Phase::Done) { state.result_set().len() } else { 0 };
+        let total = if matches!(state.phase, Phase::Shortlist | Phase::Rank | Phase::Done) {
+            state.result_set().len()
+        } else {
+            0
+        };
         let mut ranked = state.ranking.take();
         if matches!(state.criterion, Criterion::Score) {
             ranked.keys.clear();
@@ -206,7 +226,13 @@ impl State {
             Phase::Expire(last) => {
                 remove_expired(cx, &mut self.candidates, last, self.request.expiry_cutoff_ms)
             }
-            Phase::Match => self.plan.root.run(cx, self.candidates.as_ref().unwrap_or(&cx.snapshot.live))?,
+            Phase::Sample => {
+                fill(&mut self.sample, cx, self.candidates.as_ref().unwrap_or(&cx.snapshot.live))
+            }
+            Phase::Match => {
+                let candidates = self.sample.as_ref().map(Front::ids).or(self.candidates.as_ref());
+                self.plan.root.run(cx, candidates.unwrap_or(&cx.snapshot.live))?
+            }
             Phase::FilterKeys(filter, passed) => filter.run(&self.matches, passed, cx.work, |id, work| {
                 work.spend(4);
                 self.request.key_filter.as_ref().is_none_or(|accepts| accepts(cx.index.key(DocId(id))))
@@ -215,36 +241,78 @@ impl State {
                 Some(knn) => knn.run(cx, &self.matches, &mut self.neighbors)?,
                 None => Progress::Done,
             },
+            Phase::Shortlist => fill(&mut self.shortlist, cx, &self.matches),
             Phase::Rank => {
                 let matches = if self.plan.knn.is_some() { &self.neighbors } else { &self.matches };
+                let matches = self.shortlist.as_ref().map_or(matches, Front::ids);
                 self.ranking.run(cx, &self.plan, &self.scoring, matches)?
             }
             Phase::Done => Progress::Done,
         };
         if progress == Progress::Done {
-            self.phase = self.next_phase();
+            self.phase = self.next_phase(cx)?;
         }
         Ok(progress)
     }
 
-    fn next_phase(&mut self) -> Phase {
-        match &mut self.phase {
-            Phase::Expire(_) => Phase::Match,
+    fn next_phase(&mut self, cx: &Context<'_>) -> Result<Phase, ExecError> {
+        Ok(match &mut self.phase {
+            Phase::Expire(_) => Phase::Sample,
+            Phase::Sample => Phase::Match,
             Phase::Match => {
                 self.matches = std::mem::take(&mut self.plan.root.matches);
                 if self.request.key_filter.is_none() {
-                    return Phase::Neighbors;
+                    return self.phase_after_matching(cx);
                 }
                 Phase::FilterKeys(Filter::default(), RoaringBitmap::new())
             }
             Phase::FilterKeys(_, passed) => {
                 self.matches = std::mem::take(passed);
-                Phase::Neighbors
+                self.phase_after_matching(cx)?
             }
-            Phase::Neighbors => Phase::Rank,
+            Phase::Neighbors | Phase::Shortlist => Phase::Rank,
             Phase::Rank | Phase::Done => Phase::Done,
-        }
+        })
     }
+
+    fn phase_after_matching(&mut self, cx: &Context<'_>) -> Result<Phase, ExecError> {
+        let (count, limit) = (self.matches.len(), self.request.limit as u64);
+        if let Some(sample) = self.sample.as_mut().filter(|_| count < limit) {
+            sample.grow(SAMPLE_GROWTH);
+            // Matches that are too rare for a sample are cheap to find in full.
+            self.sample.take_if(|_| count == 0);
+            self.plan = Plan::new(cx.index, &self.request)?;
+            cx.work.spend(std::mem::take(&mut self.plan.unspent_steps));
+            return Ok(Phase::Sample);
+        }
+        if self.plan.knn.is_some() {
+            return Ok(Phase::Neighbors);
+        }
+        // A score can depend on the highest score of all matches.
+        if !cx.needs.scores && matches!(self.criterion, Criterion::Column(..)) {
+            self.shortlist = Front::new(cx.index, &self.plan, self.criterion, limit, count);
+        }
+        Ok(Phase::Shortlist)
+    }
+}
+
+/// Returns `None` if the query must visit all matches, or would gain little from a sample.
+fn first_sample(index: &Index, plan: &Plan, criterion: Criterion, request: &Request) -> Option<Front> {
+    let needs_all = request.counting == Counting::All || request.needs_scores() || plan.knn.is_some();
+    if needs_all || plan.has_fixed_cost || request.in_keys.is_some() {
+        return None;
+    }
+    let documents = index.len() as u64;
+    let matches = plan.root.estimate.min(documents);
+    let wanted = (request.limit as u64).saturating_mul(SAMPLE_MARGIN * documents).checked_div(matches)?;
+    Front::new(index, plan, criterion, wanted, matches)
+}
+
+/// Continues to fill a front, and drops it if it cannot be filled.
+fn fill(front: &mut Option<Front>, cx: &Context<'_>, within: &RoaringBitmap) -> Progress {
+    let progress = front.as_mut().map_or(Progress::Done, |front| front.fill(cx, within));
+    front.take_if(|front| progress == Progress::Done && !front.is_full());
+    progress
 }
 
 fn remove_expired(
@@ -279,7 +347,7 @@ pub struct Results {
 }
 
 impl Results {
-    /// Returns the exact number of matches, which is at most k with KNN.
+    /// Returns the number of matches, which is at most k with KNN, and exact with [`Counting::All`].
     pub fn total(&self) -> u64 {
         self.total
     }

@@ -4,6 +4,8 @@
 //! cheap. Each node holds its own cursor, and a time slice resumes by descending the tree again. A cursor is
 //! a document ID or a term, so it stays valid when the index changes between slices.
 
+use std::ops::RangeInclusive;
+
 use roaring::RoaringBitmap;
 
 use super::ExecError;
@@ -62,6 +64,15 @@ impl Node {
         visitor(self);
         for child in self.children() {
             child.visit(visitor);
+        }
+    }
+
+    /// Returns a range of encoded numbers in which every match has a value of `field`.
+    pub(super) fn required_keys(&self, field: FieldId) -> Option<RangeInclusive<u64>> {
+        match &self.kind {
+            Kind::Range(leaf) => leaf.keys_of(field),
+            Kind::And(_) => self.children().iter().find_map(|child| child.required_keys(field)),
+            _ => None,
         }
     }
 

@@ -45,6 +45,8 @@ pub(super) struct Plan {
     pub(super) knn: Option<VectorLeaf>,
     pub(super) distance_names: Vec<Vec<u8>>,
     pub(super) has_proximity: bool,
+    /// True if a clause has work that does not shrink with its candidates, such as expanding a pattern.
+    pub(super) has_fixed_cost: bool,
     /// The work of planning, until the first time slice has counted it.
     pub(super) unspent_steps: usize,
 }
@@ -88,11 +90,14 @@ impl Plan {
                 root = nothing();
             }
         }
+        let mut has_fixed_cost = false;
+        root.visit(&mut |node| has_fixed_cost |= matches!(node.estimate, PATTERN_ESTIMATE | COSTLY_ESTIMATE));
         let has_proximity = planner.has_proximity;
         let unspent_steps = request.limits.max_pause_work - planner.budget.steps_left();
         Ok(Plan {
             root,
             knn,
+            has_fixed_cost,
             distance_names: names.into_iter().map(String::into_bytes).collect(),
             has_proximity,
             unspent_steps,
@@ -484,12 +489,12 @@ impl<'a> Planner<'a> {
                 }
                 TagValue::Pattern(pattern) => {
                     let matcher = self.matcher(pattern.kind, &normalize(pattern.text.as_bytes()))?;
-                    estimate = estimate.max(PATTERN_ESTIMATE);
-                    queries.extend(
-                        matcher.map(|it| TagQuery::Pattern { from: it.prefix().to_vec(), matcher: it }),
-                    );
+                    queries.extend(matcher.map(TagQuery::Pattern));
                 }
             }
+        }
+        if values.iter().any(|value| matches!(value, TagValue::Pattern(_))) {
+            estimate = PATTERN_ESTIMATE;
         }
         Ok(Node::new(Kind::Tags(Box::new(TagsLeaf::new(id, queries))), estimate))
     }

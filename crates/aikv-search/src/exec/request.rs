@@ -68,6 +68,16 @@ pub enum Order {
     Unordered,
 }
 
+/// Whether a query counts all its matches.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Counting {
+    /// The total is exact.
+    #[default]
+    All,
+    /// WITHOUTCOUNT: the query may stop once it has its hits, which are the same as with `All`.
+    UntilLimit,
+}
+
 /// The resource limits of a query. A query that exceeds one fails instead of returning a truncated result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
@@ -109,6 +119,8 @@ pub struct Request {
     /// The number of hits to return, including those that the caller skips. With a limit of zero, the query
     /// only counts the matches.
     pub limit: usize,
+    /// Determines whether the total is exact or a lower bound.
+    pub counting: Counting,
     /// The function that computes the scores.
     pub scorer: Scorer,
     /// The divisor that BM25STD.TANH applies before `tanh`.
@@ -147,6 +159,7 @@ impl Request {
             dialect: Dialect::V1,
             order: Order::Score,
             limit: 10,
+            counting: Counting::All,
             scorer: Scorer::Bm25Std,
             tanh_factor: 4.0,
             with_scores: false,

@@ -2,17 +2,16 @@
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
-use std::ops::Bound;
 
 use roaring::RoaringBitmap;
 
+use super::ExecError;
 use super::context::{Context, Needs, Step};
 use super::score::Idf;
 use crate::analysis::{FuzzyMatch, Matcher};
 use crate::index::DocId;
 use crate::index::postings::{Entries, Entry, FieldMask, Posting, Postings};
 use crate::index::small_bytes::SmallBytes;
-use crate::index::text::DERIVED_MARK;
 use crate::work::Progress;
 
 /// The occurrences are grouped into windows of this many document IDs, so that each window can be sorted in
@@ -51,11 +50,20 @@ pub(super) struct Occurrence {
     body_offset: u32,
 }
 
-/// A scan of the dictionary for the terms that match a pattern.
+/// A search for the terms that match a pattern.
 struct Expansion {
     matcher: Matcher,
     fields: FieldMask,
-    from: Vec<u8>,
+    /// `None` until the search starts.
+    source: Option<WordSource>,
+}
+
+/// The words that an [`Expansion`] has yet to compare.
+enum WordSource {
+    /// The dictionary from this word on.
+    Scan(Vec<u8>),
+    /// Candidates from the suffix index. They come in no order, and scores depend on the order of the terms.
+    Candidates { numbers: Box<roaring::bitmap::IntoIter>, found: BTreeSet<SmallBytes> },
 }
 
 /// The position in the posting list of one term.
@@ -94,7 +102,7 @@ impl TermsLeaf {
     }
 
     pub(super) fn with_pattern(matcher: Matcher, fields: FieldMask) -> TermsLeaf {
-        let expansion = Expansion { from: matcher.prefix().to_vec(), matcher, fields };
+        let expansion = Expansion { matcher, fields, source: None };
         TermsLeaf { expansion: Some(expansion), is_pattern: true, ..TermsLeaf::default() }
     }
 
@@ -168,36 +176,53 @@ impl TermsLeaf {
     }
 
     fn expand(&mut self, cx: &mut Context<'_>, within: &RoaringBitmap) -> Step {
-        let Some(Expansion { matcher, fields, from }) = &mut self.expansion else {
+        let Some(Expansion { matcher, fields, source }) = &mut self.expansion else {
             return Ok(Progress::Done);
         };
-        let dictionary = cx.index.text();
-        if cx.would_stall(matcher) && dictionary.has_more_words_than(within) {
+        let (text, work) = (cx.index.text(), cx.work);
+        if cx.would_stall(matcher) && text.has_more_words_than(within) {
             return self.expand_from_documents(cx, within);
         }
-        let mut words = dictionary.words(Bound::Included(from));
-        while let Some(word) = words.next().filter(|word| word.starts_with(matcher.prefix())) {
-            if cx.work.is_exhausted() {
-                *from = word.to_vec();
-                return Ok(Progress::Pending);
+        let source = source.get_or_insert_with(|| {
+            match text.has_suffixes_of(*fields).then(|| text.suffixes().candidates(matcher, work)).flatten() {
+                Some(numbers) => {
+                    WordSource::Candidates { numbers: Box::new(numbers), found: BTreeSet::new() }
+                }
+                None => WordSource::Scan(matcher.prefix().to_vec()),
             }
-            match cx.check(matcher, word)? {
-                FuzzyMatch::Yes => {
-                    cx.add_expansion()?;
-                    cx.budget.allocate(size_of::<Term>() + word.len())?;
-                    self.terms.push(Term::new(SmallBytes::new(word), *fields));
+        });
+        let mut check = |word: &[u8]| -> Result<FuzzyMatch, ExecError> {
+            let verdict = cx.check(matcher, word)?;
+            if verdict == FuzzyMatch::Yes {
+                cx.add_expansion()?;
+                cx.budget.allocate(size_of::<Term>() + word.len())?;
+            }
+            Ok(verdict)
+        };
+        match source {
+            WordSource::Scan(from) => {
+                let progress = text.dictionary().scan(matcher, from, work, |word| {
+                    check(word).inspect(|verdict| {
+                        if *verdict == FuzzyMatch::Yes {
+                            self.terms.push(Term::new(SmallBytes::new(word), *fields));
+                        }
+                    })
+                });
+                if progress? == Progress::Pending {
+                    return Ok(Progress::Pending);
                 }
-                FuzzyMatch::No => {}
-                FuzzyMatch::NoneBefore { prefix_len, next } => {
-                    cx.work.spend(LOOKUP_WORK);
-                    from.clear();
-                    from.extend_from_slice(&word[..prefix_len]);
-                    match next {
-                        Some(next) => from.extend_from_slice(next.encode_utf8(&mut [0; 4]).as_bytes()),
-                        None => from.push(DERIVED_MARK),
+            }
+            WordSource::Candidates { numbers, found } => {
+                for word in numbers.map(|number| text.suffixes().string(number)) {
+                    if check(word)? == FuzzyMatch::Yes {
+                        work.spend(LOOKUP_WORK);
+                        found.insert(SmallBytes::new(word));
                     }
-                    words = dictionary.words(Bound::Included(from));
+                    if work.is_exhausted() {
+                        return Ok(Progress::Pending);
+                    }
                 }
+                self.terms.extend(std::mem::take(found).into_iter().map(|word| Term::new(word, *fields)));
             }
         }
         self.expansion = None;
@@ -213,10 +238,8 @@ impl TermsLeaf {
         for id in ids {
             cx.collect_words(DocId(id), &mut words)?;
         }
-        let dictionary = cx.index.text();
-        let is_indexed = |word: &[u8]| dictionary.words(Bound::Included(word)).next() == Some(word);
         for word in &words {
-            if cx.check(&matcher, word)? == FuzzyMatch::Yes && is_indexed(word) {
+            if cx.check(&matcher, word)? == FuzzyMatch::Yes && cx.index.text().dictionary().has_word(word) {
                 cx.add_expansion()?;
                 self.terms.push(Term::new(SmallBytes::new(word), fields));
             }
@@ -321,18 +344,18 @@ enum Selection<'a> {
 
 impl Selection<'_> {
     /// Replaces the contents of `out` with the selected entries of `block`. Skips entries with an ID below
-    /// `from`. The set must contain `from`. Returns the last ID of the block, or `None` if that ID is below
-    /// `from`.
+    /// `from`. The set must contain `from`. Returns the last ID that was read, after which the block has
+    /// no member of the set. Returns `None` if that ID is below `from`.
     fn read_block<'a>(self, block: Entries<'a>, from: u32, out: &mut Vec<Entry<'a>>) -> Option<u32> {
         out.clear();
-        let mut last_id = None;
+        let (mut last_id, max_id) = (None, block.max_id);
         let entries = block.inspect(|entry| last_id = Some(entry.id)).filter(|entry| entry.id >= from);
         match self {
             Selection::All => out.extend(entries),
             Selection::Lookup(ids) => out.extend(entries.filter(|entry| ids.contains(entry.id))),
             Selection::Merge(ids) => {
                 let (mut member, mut later) = (from, ids.range(from + 1..));
-                out.extend(entries.filter(|entry| {
+                for entry in entries {
                     if member < entry.id {
                         member = later.next().unwrap_or(u32::MAX);
                     }
@@ -340,8 +363,14 @@ impl Selection<'_> {
                         later.advance_to(entry.id);
                         member = later.next().unwrap_or(u32::MAX);
                     }
-                    member == entry.id
-                }));
+                    if member == entry.id {
+                        out.push(entry);
+                        member = later.next().unwrap_or(u32::MAX);
+                    }
+                    if member > max_id {
+                        break;
+                    }
+                }
             }
         }
         last_id.filter(|id| *id >= from)

@@ -7,7 +7,7 @@ use aikv_sys::util::geohash::{self, Point};
 use roaring::RoaringBitmap;
 
 use super::ExecError;
-use super::context::{Context, Filter, Step};
+use super::context::{Collector, Context, Filter, Step};
 use super::score::Idf;
 use super::terms::LOOKUP_WORK;
 use crate::analysis::{FuzzyMatch, Matcher};
@@ -29,10 +29,17 @@ const MAX_TREE_CANDIDATES: usize = 10_000;
 /// An alternative of a tag clause that has yet to be looked up.
 pub(super) enum TagQuery {
     Exact(Vec<u8>),
+    /// A pattern whose search has not started.
+    Pattern(Matcher),
     /// `from` is the next tag to examine.
-    Pattern {
+    Scan {
         matcher: Matcher,
         from: Vec<u8>,
+    },
+    /// `numbers` has the remaining candidates from the field's suffix index.
+    Candidates {
+        matcher: Matcher,
+        numbers: Box<roaring::bitmap::IntoIter>,
     },
 }
 
@@ -95,35 +102,59 @@ impl TagsLeaf {
             }
             Ok(())
         };
-        while let Some(query) = self.pending.last_mut() {
-            if cx.work.is_exhausted() {
-                return Ok(Progress::Pending);
-            }
+        while !cx.work.is_exhausted()
+            && let Some(query) = self.pending.pop()
+        {
             match query {
                 TagQuery::Exact(tag) => {
                     if let Some((tag, ids)) = tags.sets().get_key_value(&tag[..]) {
                         add(cx, tag, ids)?;
                     }
                 }
-                TagQuery::Pattern { matcher, .. }
-                    if cx.would_stall(matcher) && within.len() < tags.sets().len() as u64 =>
+                TagQuery::Pattern(matcher)
+                    if cx.would_stall(&matcher) && within.len() < tags.sets().len() as u64 =>
                 {
                     for tag in BTreeSet::from_iter(within.iter().flat_map(|id| tags.values(DocId(id)))) {
-                        if cx.check(matcher, tag)? == FuzzyMatch::Yes
+                        if cx.check(&matcher, tag)? == FuzzyMatch::Yes
                             && let Some(ids) = tags.sets().get(tag)
                         {
                             add(cx, tag, ids)?;
                         }
                     }
                 }
-                TagQuery::Pattern { matcher, from } => {
+                TagQuery::Pattern(matcher) => {
+                    self.pending.push(
+                        match tags.suffixes().and_then(|it| it.candidates(&matcher, cx.work)) {
+                            Some(numbers) => TagQuery::Candidates { matcher, numbers: Box::new(numbers) },
+                            None => TagQuery::Scan { from: matcher.prefix().to_vec(), matcher },
+                        },
+                    );
+                    continue;
+                }
+                TagQuery::Candidates { matcher, mut numbers } => {
+                    let Some(tag) = numbers.next().zip(tags.suffixes()).map(|(at, all)| all.string(at))
+                    else {
+                        continue;
+                    };
+                    if cx.check(&matcher, tag)? == FuzzyMatch::Yes
+                        && let Some((tag, ids)) = tags.sets().get_key_value(tag)
+                    {
+                        cx.add_expansion()?;
+                        add(cx, tag, ids)?;
+                    }
+                    self.pending.push(TagQuery::Candidates { matcher, numbers });
+                }
+                TagQuery::Scan { matcher, from } => {
                     let rest = tags.sets().range::<[u8], _>((Bound::Included(&from[..]), Bound::Unbounded));
-                    for (tag, ids) in rest.take_while(|(tag, _)| tag.starts_with(matcher.prefix())) {
+                    for (tag, ids) in rest {
+                        if !matcher.has_prefix_of(tag) {
+                            break;
+                        }
                         if cx.work.is_exhausted() {
-                            *from = tag.to_vec();
+                            self.pending.push(TagQuery::Scan { matcher, from: tag.to_vec() });
                             return Ok(Progress::Pending);
                         }
-                        if cx.check(matcher, tag)? == FuzzyMatch::Yes {
+                        if cx.check(&matcher, tag)? == FuzzyMatch::Yes {
                             cx.add_expansion()?;
                             add(cx, tag, ids)?;
                         }
@@ -131,9 +162,8 @@ impl TagsLeaf {
                 }
             }
             cx.work.spend(LOOKUP_WORK);
-            self.pending.pop();
         }
-        Ok(Progress::Done)
+        Ok(if self.pending.is_empty() { Progress::Done } else { Progress::Pending })
     }
 }
 
@@ -172,6 +202,7 @@ pub(super) struct RangeLeaf {
     /// The parts of the tree that remain to be walked.
     ranges: Vec<RangeInclusive<u64>>,
     tree_work: usize,
+    collector: Collector,
     column_scan: Option<Filter>,
 }
 
@@ -200,7 +231,15 @@ impl RangeLeaf {
 
     fn new(field: FieldId, test: KeyTest, ranges: impl Iterator<Item = RangeInclusive<u64>>) -> RangeLeaf {
         let ranges = ranges.filter(|range| !range.is_empty()).collect();
-        RangeLeaf { field, test, ranges, tree_work: 0, column_scan: None }
+        RangeLeaf { field, test, ranges, tree_work: 0, collector: Collector::default(), column_scan: None }
+    }
+
+    /// Returns the encoded numbers that the clause accepts, if it is a numeric range of `field`.
+    pub(super) fn keys_of(&self, field: FieldId) -> Option<RangeInclusive<u64>> {
+        match self.test {
+            KeyTest::Number { min, max } if self.field == field => Some(min..=max),
+            _ => None,
+        }
     }
 
     pub(super) fn run(
@@ -216,6 +255,7 @@ impl RangeLeaf {
             for (key, ids) in keys.sets().range(range.clone()) {
                 if self.tree_work > scan_work {
                     self.column_scan = Some(Filter::default());
+                    self.collector = Collector::default();
                     out.clear();
                     break;
                 }
@@ -223,13 +263,17 @@ impl RangeLeaf {
                     *range = *key..=*range.end();
                     return Progress::Pending;
                 }
-                let work = test.work() + if test.accepts(*key) { ids.add_to(out, within) } else { 0 };
+                let work = test.work()
+                    + if test.accepts(*key) { self.collector.add(cx, ids, within, out) } else { 0 };
                 cx.work.spend(work);
                 self.tree_work += work;
             }
             self.ranges.pop();
         }
-        let Some(scan) = &mut self.column_scan else { return Progress::Done };
+        let Some(scan) = &mut self.column_scan else {
+            self.collector.finish(within, out);
+            return Progress::Done;
+        };
         scan.run(within, out, cx.work, |id, work| {
             let values = keys.values(DocId(id));
             work.spend(test.work() * values.len().max(1));

@@ -29,12 +29,19 @@ enum Form {
     Sound(Vec<u8>),
 }
 
+fn initial_bit(word: &[u8]) -> u128 {
+    word.first().and_then(|byte| 1u128.checked_shl((*byte).into())).unwrap_or(0)
+}
+
 /// The clauses of a query for one field.
 pub(super) struct FieldMatcher {
     options: TextOptions,
     /// `None` disables matching by stem, synonym and sound.
     language: Option<Language>,
     forms: HashSet<Form>,
+    /// A word of ASCII letters can have one of `forms` only if the bit of its first letter is set. The test
+    /// saves stemming most words of a text.
+    initials: u128,
     /// The query words that contain CJK characters, and the patterns and fuzzy terms that are split. Each
     /// piece matches one token, and no sequence is empty.
     sequences: Vec<Vec<Piece>>,
@@ -52,10 +59,17 @@ impl FieldMatcher {
         clauses: impl Iterator<Item = ClauseKind<'a>>,
     ) -> FieldMatcher {
         let (forms, sequences, inexact) = Default::default();
-        let mut matcher = FieldMatcher { options, language, forms, sequences, inexact, compared_bytes: 0 };
+        let mut matcher =
+            FieldMatcher { options, language, forms, initials: 0, sequences, inexact, compared_bytes: 0 };
         for clause in clauses {
             matcher.add(index, clause);
         }
+        let initials = matcher.forms.iter().map(|form| match form {
+            Form::Word(word) => initial_bit(word),
+            Form::Stem(stem) if language.is_some_and(Language::keeps_initial) => initial_bit(stem),
+            _ => u128::MAX,
+        });
+        matcher.initials = initials.fold(0, |all, bits| all | bits);
         matcher
     }
 
@@ -110,8 +124,13 @@ impl FieldMatcher {
     }
 
     fn matches_word(&self, index: &Index, word: &[u8]) -> bool {
-        self.forms.contains(&Form::Word(word.to_vec()))
-            || self.expansions(index, word).iter().any(|form| self.forms.contains(form))
+        let can_have_form =
+            self.initials & initial_bit(word) != 0 || !word.iter().all(u8::is_ascii_lowercase);
+        let has_form = || {
+            self.forms.contains(&Form::Word(word.to_vec()))
+                || self.expansions(index, word).iter().any(|form| self.forms.contains(form))
+        };
+        (can_have_form && has_form())
             || self.inexact.iter().any(|matcher| matcher.check(word) == FuzzyMatch::Yes)
     }
 

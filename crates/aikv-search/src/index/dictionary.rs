@@ -4,8 +4,8 @@
 //! searches need the B-tree, which changes only when a word appears or disappears.
 
 use std::collections::BTreeSet;
-use std::ops::Bound;
 
+use aikv_sys::budget::Budget;
 use aikv_sys::prefetch::prefetch;
 
 use super::column::btree_bytes;
@@ -13,9 +13,13 @@ use super::id_table::IdTable;
 use super::postings::Postings;
 use super::small_bytes::SmallBytes;
 use super::text::DERIVED_MARK;
+use crate::analysis::{FuzzyMatch, Matcher};
+use crate::work::Progress;
 
 /// The array of slots grows in chunks, so that no write has to copy the whole array.
 const CHUNK_LEN: usize = 1024;
+/// Stepping over this many words costs about as much as a search from the root of the B-tree.
+const NEAR_WORDS: usize = 24;
 
 /// The position of a term in the dictionary. A removal moves the last term into the gap.
 #[derive(Clone, Copy, Default)]
@@ -70,7 +74,7 @@ impl Slots {
 }
 
 /// Maps each term to its posting list, and keeps the words sorted for pattern searches.
-pub(super) struct Dictionary {
+pub(crate) struct Dictionary {
     slots: Slots,
     ids: IdTable,
     /// All terms except the empty word and the derived terms (stems, phonetic codes and synonym groups).
@@ -78,7 +82,7 @@ pub(super) struct Dictionary {
     term_heap_bytes: usize,
 }
 
-fn is_word(term: &[u8]) -> bool {
+pub(super) fn is_word(term: &[u8]) -> bool {
     term.first().is_some_and(|byte| *byte != DERIVED_MARK)
 }
 
@@ -151,6 +155,10 @@ impl Dictionary {
         id.0 < self.slots.len
     }
 
+    pub(super) fn term(&self, id: TermId) -> &[u8] {
+        &self.slots.get(id.0).term
+    }
+
     pub(super) fn postings(&self, id: TermId) -> &Postings {
         &self.slots.get(id.0).postings
     }
@@ -159,10 +167,46 @@ impl Dictionary {
         &mut self.slots.get_mut(id.0).postings
     }
 
-    /// Returns the words from `from` on, in byte order.
-    pub(super) fn words<'a>(&'a self, from: Bound<&[u8]>) -> impl Iterator<Item = &'a [u8]> + use<'a> {
+    pub(crate) fn has_word(&self, word: &[u8]) -> bool {
+        is_word(word) && self.find(word).is_some()
+    }
+
+    /// Passes the words from `from` on to `check` in byte order, as far as they have the prefix of `matcher`.
+    /// Skips the words that a verdict rules out. At a pause, `from` becomes the next word.
+    pub(crate) fn scan<E>(
+        &self,
+        matcher: &Matcher,
+        from: &mut Vec<u8>,
+        work: &Budget,
+        mut check: impl FnMut(&[u8]) -> Result<FuzzyMatch, E>,
+    ) -> Result<Progress, E> {
         // `SmallBytes` compares faster than a slice does.
-        self.words.range::<SmallBytes, _>((from.map(SmallBytes::new), Bound::Unbounded)).map(|word| &**word)
+        let mut words = self.words.range(SmallBytes::new(from)..);
+        let mut current = words.next();
+        while let Some(word) = current.filter(|word| matcher.has_prefix_of(word)) {
+            if work.is_exhausted() {
+                *from = word.to_vec();
+                return Ok(Progress::Pending);
+            }
+            let FuzzyMatch::NoneBefore { prefix_len, next } = check(word)? else {
+                current = words.next();
+                continue;
+            };
+            from.clear();
+            from.extend_from_slice(&word[..prefix_len]);
+            match next {
+                Some(next) => from.extend_from_slice(next.encode_utf8(&mut [0; 4]).as_bytes()),
+                None => from.push(DERIVED_MARK),
+            }
+            let target = SmallBytes::new(from);
+            work.spend(NEAR_WORDS);
+            current = words.by_ref().take(NEAR_WORDS).find(|word| **word >= target);
+            if current.is_none() {
+                words = self.words.range(target..);
+                current = words.next();
+            }
+        }
+        Ok(Progress::Done)
     }
 
     /// Excludes the heap memory of the posting lists.

@@ -282,7 +282,7 @@ impl Documents {
     }
 
     /// Returns the total number of live, retired, purged and free IDs.
-    pub(super) fn id_count(&self) -> u32 {
+    pub(crate) fn id_count(&self) -> u32 {
         self.next_id
     }
 

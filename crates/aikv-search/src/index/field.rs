@@ -71,6 +71,9 @@ impl FieldIndex {
         let store = match &field.kind {
             _ if !field.is_indexed() && !field.is_sortable() => Store::Ignored,
             FieldKind::Text(_) => Store::Text(if field.is_indexed() { text_mask } else { 0 }),
+            FieldKind::Tag(_) if field.flags.contains(FieldFlags::WITH_SUFFIX_TRIE) => {
+                Store::Tags(ValueIndex::with_suffixes(seed))
+            }
             FieldKind::Tag(_) => Store::Tags(ValueIndex::new()),
             FieldKind::Numeric => Store::Numbers(ValueIndex::new()),
             FieldKind::Geo => Store::Points(ValueIndex::new()),
@@ -219,7 +222,9 @@ impl FieldIndex {
     pub(super) fn has_record(&self, id: DocId, record: &FieldRecord<'_>) -> bool {
         let has_content = match (&self.store, &record.content) {
             (Store::Tags(store), Content::Tags(tags)) => store.values(id) == tags,
-            (Store::Numbers(store) | Store::Points(store), Content::Keys(keys)) => store.values(id) == keys,
+            (Store::Numbers(store) | Store::Points(store), Content::Keys(keys)) => {
+                store.values(id).iter().eq(keys)
+            }
             (Store::Shapes(store), Content::Shape(shape)) => store.get(id) == Some(shape),
             (Store::Shapes(store), _) => store.get(id).is_none(),
             (Store::Vectors(store), Content::Vectors(vectors)) => store.has_vectors(id, vectors),

@@ -4,7 +4,7 @@
 //! The index stores keys and IDs but no pointers into the keyspace, and no second copy of the documents.
 
 mod column;
-mod dictionary;
+pub(crate) mod dictionary;
 pub(crate) mod documents;
 mod field;
 mod id_table;
@@ -15,6 +15,7 @@ pub(crate) mod shape;
 pub(crate) mod small_bytes;
 mod sphere;
 mod stats;
+pub(crate) mod suffixes;
 pub(crate) mod text;
 mod update;
 pub(crate) mod value_index;
@@ -179,7 +180,9 @@ impl Index {
     /// Appends a field. For an existing document, the field is indexed at the document's next update.
     pub fn add_field(&mut self, field: Field) {
         let used_bits = self.fields.iter().fold(0, |mask, field| mask | field.text_mask());
-        self.fields.push(FieldIndex::new(&field, used_bits.wrapping_add(1), self.settings.seed));
+        let index = FieldIndex::new(&field, used_bits.wrapping_add(1), self.settings.seed);
+        self.text.add_field(index.text_mask(), field.flags);
+        self.fields.push(index);
         self.schema.fields.push(field);
     }
 
@@ -303,12 +306,6 @@ impl Index {
     #[inline]
     pub fn value(&self, id: DocId, field: FieldId) -> Option<ColumnValue<'_>> {
         self.field(field).value(id)
-    }
-
-    /// Returns the indexed words in byte order. A word whose documents were all deleted is still returned
-    /// until a sweep removes its postings.
-    pub(crate) fn terms<'a>(&'a self, from: Bound<&[u8]>) -> impl Iterator<Item = &'a [u8]> + use<'a> {
-        self.text.words(from)
     }
 
     /// Returns the number of live documents that have the word in any field, or 0 if no document has the word

@@ -139,11 +139,13 @@ pub(crate) struct Entry<'a> {
 pub(crate) struct Entries<'a> {
     rest: &'a [u8],
     id: u32,
+    /// No entry has a higher ID.
+    pub(crate) max_id: u32,
 }
 
 impl<'a> Entries<'a> {
     fn new(block: &'a [u8]) -> Entries<'a> {
-        Entries { rest: block, id: 0 }
+        Entries { rest: block, id: 0, max_id: u32::MAX }
     }
 }
 
@@ -337,11 +339,13 @@ impl Postings {
     /// Returns all entries of the first block that can contain `id` or a higher ID. The lookup is by ID
     /// because block positions shift when the list changes, while an ID remains a valid cursor.
     pub(crate) fn block_at(&self, id: u32) -> Entries<'_> {
-        let bytes: &[u8] = match self {
-            Postings::Short(bytes) => bytes,
-            Postings::Long(list) => list.blocks.get(list.position(id)).map_or(&[], |block| &block.bytes),
-        };
-        Entries::new(bytes)
+        match self {
+            Postings::Short(bytes) => Entries::new(bytes),
+            Postings::Long(list) => match list.blocks.get(list.position(id)) {
+                Some(block) => Entries { max_id: block.last_id, ..Entries::new(&block.bytes) },
+                None => Entries::new(&[]),
+            },
+        }
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = Entry<'_>> {

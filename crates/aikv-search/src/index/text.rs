@@ -5,16 +5,16 @@
 //! words and never collide with a word.
 
 use aikv_sys::budget::{Budget, Exceeded};
-use std::ops::Bound;
 
 use hashbrown::HashMap;
 use roaring::RoaringBitmap;
 
 use super::column::Column;
-use super::dictionary::{Dictionary, TermId};
+use super::dictionary::{Dictionary, TermId, is_word};
 use super::documents::Norms;
 use super::postings::{Draft, Entry, FieldMask, Postings};
 use super::small_bytes::SmallBytes;
+use super::suffixes::SuffixIndex;
 use super::{DocId, IndexSettings};
 use crate::analysis::{self, CjkRuns, Language, StopWords, Synonyms};
 use crate::schema::{Field, FieldFlags, IndexFlags, TextOptions};
@@ -213,6 +213,10 @@ impl TextCounters {
 /// The inverted index that all TEXT fields share.
 pub(crate) struct TextIndex {
     dictionary: Dictionary,
+    /// The words that have occurred in one of `suffix_fields`, which are the fields with WITHSUFFIXTRIE.
+    suffixes: SuffixIndex,
+    suffix_fields: FieldMask,
+    other_fields: FieldMask,
     counters: TextCounters,
     /// The size of the terms and postings of each document that has not been purged, and their sum.
     sizes: Column<u32>,
@@ -224,16 +228,42 @@ pub(crate) struct TextIndex {
 impl TextIndex {
     pub(super) fn new(seed: u64) -> TextIndex {
         let (counters, sizes) = Default::default();
-        TextIndex { dictionary: Dictionary::new(seed), counters, sizes, live_bytes: 0, dead_bytes: 0 }
+        let (dictionary, suffixes) = (Dictionary::new(seed), SuffixIndex::new(seed));
+        TextIndex {
+            dictionary,
+            suffixes,
+            suffix_fields: 0,
+            other_fields: 0,
+            counters,
+            sizes,
+            live_bytes: 0,
+            dead_bytes: 0,
+        }
+    }
+
+    pub(super) fn add_field(&mut self, mask: FieldMask, flags: FieldFlags) {
+        if flags.contains(FieldFlags::WITH_SUFFIX_TRIE) {
+            self.suffix_fields |= mask;
+        } else {
+            self.other_fields |= mask;
+        }
+    }
+
+    pub(crate) fn suffixes(&self) -> &SuffixIndex {
+        &self.suffixes
+    }
+
+    /// Returns true if [`TextIndex::suffixes`] has all words of `fields`.
+    pub(crate) fn has_suffixes_of(&self, fields: FieldMask) -> bool {
+        fields & self.other_fields == 0
     }
 
     pub(crate) fn postings(&self, term: &[u8]) -> Option<&Postings> {
         self.dictionary.find(term).map(|id| self.dictionary.postings(id))
     }
 
-    /// Returns the words from `from` on. Leaves out the derived terms and the empty word.
-    pub(crate) fn words<'a>(&'a self, from: Bound<&[u8]>) -> impl Iterator<Item = &'a [u8]> + use<'a> {
-        self.dictionary.words(from)
+    pub(crate) fn dictionary(&self) -> &Dictionary {
+        &self.dictionary
     }
 
     pub(super) fn insert(&mut self, id: DocId, document: DocumentTerms, flags: IndexFlags) -> Norms {
@@ -243,8 +273,11 @@ impl TextIndex {
         self.live_bytes += size;
         // Most of the time goes to cache misses. Running each stage as a separate short loop lets the CPU
         // overlap those misses.
-        for term in drafts.keys() {
+        for (term, draft) in &drafts {
             self.dictionary.prefetch(term);
+            if draft.fields & self.suffix_fields != 0 && is_word(term) {
+                self.suffixes.insert(term);
+            }
         }
         let drafts: Vec<_> =
             drafts.iter_mut().map(|(term, draft)| (self.dictionary.find_or_add(term), draft)).collect();
@@ -309,6 +342,7 @@ impl TextIndex {
         self.counters.positions -= swept.removed_positions;
         if swept.removed > 0 && postings.block_count() == 0 {
             work.spend(TERM_WORK);
+            self.suffixes.remove(self.dictionary.term(cursor.term));
             self.dictionary.swap_remove(cursor.term);
             return SweepCursor { id: 0, ..cursor };
         }
@@ -339,6 +373,6 @@ impl TextIndex {
     }
 
     pub(super) fn memory_bytes(&self) -> usize {
-        self.dictionary.memory_bytes() + self.counters.heap_bytes
+        self.dictionary.memory_bytes() + self.suffixes.memory_bytes() + self.counters.heap_bytes
     }
 }

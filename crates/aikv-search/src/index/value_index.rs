@@ -9,6 +9,7 @@ use roaring::RoaringBitmap;
 
 use super::DocId;
 use super::column::{Column, Values, btree_bytes};
+use super::suffixes::SuffixIndex;
 
 /// An `IdSet` with more IDs than this becomes a bitmap.
 const MAX_ARRAY_LEN: usize = 64;
@@ -19,11 +20,20 @@ pub(crate) type Tag = Arc<[u8]>;
 /// A value that a [`ValueIndex`] can hold: a tag, an encoded number or a geohash.
 pub(crate) trait Key: Ord + Clone {
     fn heap_bytes(&self) -> usize;
+
+    /// Returns the bytes that patterns are compared with.
+    fn text(&self) -> &[u8] {
+        &[]
+    }
 }
 
 impl Key for Tag {
     fn heap_bytes(&self) -> usize {
         (self.len() + 2 * size_of::<usize>()).next_multiple_of(16)
+    }
+
+    fn text(&self) -> &[u8] {
+        self
     }
 }
 
@@ -61,6 +71,15 @@ impl IdSet {
             IdSet::One(_) => 1,
             IdSet::Array(ids) => ids.len() as u64,
             IdSet::Bitmap(ids) => ids.len(),
+        }
+    }
+
+    /// Returns `None` for a large set.
+    pub(crate) fn as_slice(&self) -> Option<&[u32]> {
+        match self {
+            IdSet::One(id) => Some(std::slice::from_ref(id)),
+            IdSet::Array(ids) => Some(ids),
+            IdSet::Bitmap(_) => None,
         }
     }
 
@@ -118,7 +137,15 @@ impl IdSet {
         }
     }
 
-    fn insert(&mut self, id: u32) {
+    pub(super) fn to_bitmap(&self) -> RoaringBitmap {
+        if let IdSet::Bitmap(ids) = self {
+            RoaringBitmap::clone(ids)
+        } else {
+            self.to_vec().into_iter().collect()
+        }
+    }
+
+    pub(super) fn insert(&mut self, id: u32) {
         if let IdSet::Bitmap(ids) = self {
             ids.insert(id);
             return;
@@ -130,7 +157,7 @@ impl IdSet {
         }
     }
 
-    fn remove(&mut self, id: u32) {
+    pub(super) fn remove(&mut self, id: u32) {
         if let IdSet::Bitmap(ids) = self {
             ids.remove(id);
             if ids.len() > MAX_ARRAY_LEN as u64 / 2 {
@@ -142,7 +169,7 @@ impl IdSet {
         *self = IdSet::from_sorted(ids);
     }
 
-    fn heap_bytes(&self) -> usize {
+    pub(super) fn heap_bytes(&self) -> usize {
         match self {
             IdSet::One(_) => 0,
             IdSet::Array(ids) => size_of_val(&**ids),
@@ -155,13 +182,37 @@ impl IdSet {
 pub(crate) struct ValueIndex<K> {
     sets: BTreeMap<K, IdSet>,
     column: Column<Values<K>>,
+    /// The keys of `sets`, for a TAG field with WITHSUFFIXTRIE.
+    suffixes: Option<Box<SuffixIndex>>,
+    /// The number of documents with several values.
+    lists: usize,
     heap_bytes: usize,
     records: u64,
 }
 
 impl<K: Key> ValueIndex<K> {
     pub(crate) fn new() -> ValueIndex<K> {
-        ValueIndex { sets: BTreeMap::new(), column: Column::default(), heap_bytes: 0, records: 0 }
+        ValueIndex {
+            sets: BTreeMap::new(),
+            column: Column::default(),
+            suffixes: None,
+            lists: 0,
+            heap_bytes: 0,
+            records: 0,
+        }
+    }
+
+    pub(crate) fn with_suffixes(seed: u64) -> ValueIndex<K> {
+        ValueIndex { suffixes: Some(Box::new(SuffixIndex::new(seed))), ..ValueIndex::new() }
+    }
+
+    pub(crate) fn suffixes(&self) -> Option<&SuffixIndex> {
+        self.suffixes.as_deref()
+    }
+
+    /// Returns true if a live or retired document has several values.
+    pub(crate) fn has_lists(&self) -> bool {
+        self.lists > 0
     }
 
     /// The sets include retired documents, which were deleted or replaced but are still visible to older
@@ -177,7 +228,7 @@ impl<K: Key> ValueIndex<K> {
     }
 
     pub(crate) fn set(&mut self, id: DocId, mut keys: Vec<K>) {
-        if self.values(id) == keys {
+        if self.values(id).iter().eq(&keys) {
             return;
         }
         let previous = self.column.take(id);
@@ -187,6 +238,7 @@ impl<K: Key> ValueIndex<K> {
         for key in &mut keys {
             *key = self.add_to_set(key.clone(), id);
         }
+        self.lists = self.lists + usize::from(keys.len() > 1) - usize::from(previous.as_slice().len() > 1);
         let values = Values::new(keys);
         self.heap_bytes = self.heap_bytes + values.heap_bytes() - previous.heap_bytes();
         self.records = self.records + values.as_slice().len() as u64 - previous.as_slice().len() as u64;
@@ -201,6 +253,9 @@ impl<K: Key> ValueIndex<K> {
             Entry::Vacant(entry) => {
                 self.heap_bytes += key.heap_bytes();
                 entry.insert(IdSet::One(id.0));
+                if let Some(suffixes) = &mut self.suffixes {
+                    suffixes.insert(key.text());
+                }
             }
             Entry::Occupied(mut entry) => {
                 self.heap_bytes -= entry.get().heap_bytes();
@@ -221,6 +276,9 @@ impl<K: Key> ValueIndex<K> {
         if set.len() == 0 {
             self.heap_bytes -= key.heap_bytes();
             self.sets.remove(key);
+            if let Some(suffixes) = &mut self.suffixes {
+                suffixes.remove(key.text());
+            }
         }
     }
 
@@ -229,6 +287,10 @@ impl<K: Key> ValueIndex<K> {
     }
 
     pub(crate) fn memory_bytes(&self) -> usize {
-        btree_bytes::<(K, IdSet)>(self.sets.len()) + self.column.memory_bytes() + self.heap_bytes
+        let suffix_bytes = self.suffixes().map_or(0, SuffixIndex::memory_bytes);
+        btree_bytes::<(K, IdSet)>(self.sets.len())
+            + suffix_bytes
+            + self.column.memory_bytes()
+            + self.heap_bytes
     }
 }

@@ -14,6 +14,16 @@ pub struct Query {
 }
 
 impl Query {
+    /// Returns true if a clause searches TEXT fields.
+    pub fn has_text_clause(&self) -> bool {
+        use NodeKind::{Fuzzy, Pattern, Phrase, Term};
+        let mut has_text = false;
+        self.root.visit(&mut |node| {
+            has_text |= matches!(node.kind, Term(_) | Phrase(_) | Pattern(_) | Fuzzy { .. })
+        });
+        has_text
+    }
+
     /// Returns the names under which the query yields vector distances.
     pub fn distance_names(&self) -> Vec<String> {
         let mut names: Vec<String> = self.knn.iter().map(Knn::distance_name).collect();

@@ -4,6 +4,7 @@ use aikv_sys::util::rng::{Rng, test_seed};
 
 use super::*;
 use crate::analysis::Language;
+use crate::analysis::{FuzzyMatch, Matcher};
 use crate::index::IndexingError;
 
 fn text_with(name: &str, options: TextOptions) -> Field {
@@ -76,7 +77,14 @@ fn words_expand_to_stems_sounds_and_synonyms() {
     assert_eq!(db.find("child"), "");
     assert_eq!(db.put("a", db.docs["a"].clone()), Change::Updated);
     assert_eq!(db.find("child"), "a");
-    let words: Vec<_> = db.index.terms(std::ops::Bound::Excluded(b"john")).collect();
+    let (all, mut words) =
+        (Matcher::Pattern { kind: query::PatternKind::Prefix, text: Vec::new() }, Vec::new());
+    let scan =
+        db.index.text().dictionary().scan(&all, &mut b"john\0".to_vec(), &Budget::unlimited(), |word| {
+            words.push(word.to_vec());
+            Ok::<_, ()>(FuzzyMatch::Yes)
+        });
+    assert_eq!(scan, Ok(Progress::Done));
     assert_eq!(words, [b"running", b"walking"]);
     assert_eq!(
         [0, 1].map(|field| db.index.term_document_count(
@@ -143,6 +151,9 @@ fn shapes_match_by_relation() {
     let found = ["WITHIN", "CONTAINS", "INTERSECTS", "DISJOINT"].map(|it| db.ranked(request(it, square)));
     assert_eq!(found, ["point", "ring", "point ring", "far"]);
     assert_eq!(db.ranked(request("CONTAINS", "POINT(5 5)")), "");
+    let frame = "POLYGON((-1 -1, -1 99, 99 99, 99 -1, -1 -1), (40 40, 40 60, 60 60, 60 40, 40 40))";
+    let found = ["WITHIN", "CONTAINS", "INTERSECTS", "DISJOINT"].map(|it| db.ranked(request(it, frame)));
+    assert_eq!(found, ["point ring", "", "point ring", "far"]);
     let invalid =
         ["POLYGON((0 0, 2 2, 0 2, 2 0, 0 0))", "POLYGON((0 0))", "POLYGON()", "POINT(nan 1)", "POINT(1"];
     for shape in invalid {

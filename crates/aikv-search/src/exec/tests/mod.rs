@@ -4,6 +4,7 @@ mod features;
 mod guarantees;
 mod model;
 mod pauses;
+mod shortcuts;
 mod sphere;
 
 use std::collections::BTreeMap;

@@ -3,7 +3,7 @@
 use aikv_sys::util::rng::{Rng, test_seed};
 
 use super::*;
-use crate::analysis::is_within_distance;
+use crate::analysis::{FuzzyMatch, FuzzyMatcher};
 
 fn pause_limit(max_pause_work: usize) -> Limits {
     Limits { max_pause_work, ..Limits::default() }
@@ -58,8 +58,9 @@ fn fuzzy_search_skips_no_word_within_the_distance() {
     }
     for distance in [1, 2, 3].repeat(10) {
         let (word, marks) = (word(), "%".repeat(distance));
-        let expected =
-            db.docs.keys().filter(|key| is_within_distance(word.as_bytes(), key.as_bytes(), distance));
+        let expected = db.docs.keys().filter(|key| {
+            FuzzyMatcher::new(word.as_bytes(), distance).check(key.as_bytes()) == FuzzyMatch::Yes
+        });
         let total = db.run(db.request(&format!("{marks}{word}{marks}"))).total();
         assert_eq!(total, expected.count() as u64, "{marks}{word}");
     }
