@@ -13,6 +13,12 @@ impl Proximity {
 
     /// `lists` has the positions of each clause. Clauses without positions, such as tags, are ignored.
     pub(super) fn holds(self, lists: &[Vec<u32>]) -> bool {
+        // Most phrases have two words, which need no allocation.
+        if let ([first, second], true) = (lists, self.in_order) {
+            return first.is_empty()
+                || second.is_empty()
+                || has_ordered_span(&mut [&first[..], &second[..]], u64::from(self.slop) + 1);
+        }
         let mut lists: Vec<&[u32]> = lists.iter().map(Vec::as_slice).filter(|it| !it.is_empty()).collect();
         if lists.len() < 2 {
             return true;

@@ -136,6 +136,7 @@ impl TermsLeaf {
         if self.is_pattern { &occurrences[..occurrences.len().min(1)] } else { occurrences }
     }
 
+    #[inline]
     pub(super) fn positions(&self, occurrence: &Occurrence) -> impl Iterator<Item = u32> {
         Posting::decode(&self.bodies[occurrence.body_offset as usize..]).positions()
     }

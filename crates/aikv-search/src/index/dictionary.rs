@@ -18,8 +18,10 @@ use crate::work::Progress;
 
 /// The array of slots grows in chunks, so that no write has to copy the whole array.
 const CHUNK_LEN: usize = 1024;
-/// Stepping over this many words costs about as much as a search from the root of the B-tree.
-const NEAR_WORDS: usize = 24;
+/// A scan steps over this many words before it searches from the root of the B-tree.
+const NEAR_WORDS: usize = 4;
+/// The work of skipping to a later word.
+const SKIP_WORK: usize = 30;
 
 /// The position of a term in the dictionary. A removal moves the last term into the gap.
 #[derive(Clone, Copy, Default)]
@@ -199,7 +201,7 @@ impl Dictionary {
                 None => from.push(DERIVED_MARK),
             }
             let target = SmallBytes::new(from);
-            work.spend(NEAR_WORDS);
+            work.spend(SKIP_WORK);
             current = words.by_ref().take(NEAR_WORDS).find(|word| **word >= target);
             if current.is_none() {
                 words = self.words.range(target..);

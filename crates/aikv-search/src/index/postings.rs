@@ -117,6 +117,7 @@ impl<'a> Posting<'a> {
         Posting { fields, frequency, only_position: None, position_deltas: bytes }
     }
 
+    #[inline]
     pub(crate) fn positions(&self) -> impl Iterator<Item = u32> + use<'a> {
         let (mut bytes, mut position) = (self.position_deltas, 0);
         self.only_position.into_iter().chain(std::iter::from_fn(move || {

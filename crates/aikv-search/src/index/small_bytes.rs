@@ -88,6 +88,7 @@ impl Ord for SmallBytes {
 }
 
 impl PartialOrd for SmallBytes {
+    #[inline]
     fn partial_cmp(&self, other: &SmallBytes) -> Option<Ordering> {
         Some(self.cmp(other))
     }
