@@ -95,10 +95,14 @@ pub enum WarningKind {
     OpenSlot,
     /// An atomic slot migration from this node has made no progress for a minute.
     MigrationStalled,
+    /// A standby cluster has no complete copy, or one that is older than `repl-timeout`.
+    StandbyBehind,
+    /// A standby cluster follows its source no further until an operator acts.
+    StandbyStopped,
 }
 
 impl WarningKind {
-    pub(crate) const ALL: [WarningKind; 22] = [
+    pub(crate) const ALL: [WarningKind; 24] = [
         Self::WritesRefused,
         Self::ClientsPaused,
         Self::ImportMode,
@@ -121,6 +125,8 @@ impl WarningKind {
         Self::UsersNotApplied,
         Self::OpenSlot,
         Self::MigrationStalled,
+        Self::StandbyBehind,
+        Self::StandbyStopped,
     ];
 
     /// Returns the name that operators see. Scripts match it, so it must not change.
@@ -148,6 +154,8 @@ impl WarningKind {
             WarningKind::UsersNotApplied => "users_not_applied",
             WarningKind::OpenSlot => "open_slot",
             WarningKind::MigrationStalled => "migration_stalled",
+            WarningKind::StandbyBehind => "standby_behind",
+            WarningKind::StandbyStopped => "standby_stopped",
         }
     }
 

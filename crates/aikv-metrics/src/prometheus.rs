@@ -212,6 +212,7 @@ fn add_info(text: &mut MetricsWriter, info: &Info) {
         }
     }
     add_primary_link(text, info);
+    add_standby(text, info);
     let mut gauge = |field, name, help| text.add_value(name, MetricType::Gauge, help, &[], info.get(field));
     gauge(
         "last_backup_time",
@@ -294,6 +295,16 @@ fn add_primary_link(text: &mut MetricsWriter, info: &Info) {
         "redis_slave_repl_offset",
         "Replication offset that this replica has applied, in bytes.",
     );
+}
+
+fn add_standby(text: &mut MetricsWriter, info: &Info) {
+    let Some(state) = info.get("standby_state").map(InfoValue::to_string) else { return };
+    let help = "1 for the current state of a standby cluster's link to its source.";
+    text.add_value("aikv_standby_state", MetricType::Gauge, help, &[("state", &state)], Some(&1.into()));
+    let age_ms = info.get("standby_copy_age_ms").and_then(InfoValue::number);
+    let age = age_ms.map(|ms| InfoValue::from(if ms < 0.0 { -1.0 } else { ms / 1000.0 }));
+    let help = "Age of a standby cluster's copy in seconds, or -1 if it has no complete copy.";
+    text.add_value("aikv_standby_copy_age_seconds", MetricType::Gauge, help, &[], age.as_ref());
 }
 
 fn add_replica(text: &mut MetricsWriter, _name: &str, value: &InfoValue) {

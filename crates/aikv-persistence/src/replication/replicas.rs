@@ -23,6 +23,8 @@ pub struct ReplicaCapa {
     pub eof: bool,
     /// The replica accepts a new replication ID in `+CONTINUE`.
     pub psync2: bool,
+    /// The replica is the leader of a standby cluster (`REPLCONF standby`).
+    pub standby: bool,
 }
 
 /// The data that a replica requested with `REPLCONF rdb-only` and `rdb-filter-only`.
@@ -133,6 +135,11 @@ impl Replica {
             0 => format!("{}:<unknown-replica-port>", self.host()),
             port => format!("{}:{port}", self.host()),
         }
+    }
+
+    /// Returns true if the replica is the leader of a standby cluster.
+    pub fn is_standby(&self) -> bool {
+        self.capa.standby
     }
 
     /// Returns true in the `Online` state.

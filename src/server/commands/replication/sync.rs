@@ -162,6 +162,7 @@ fn replconf_option(ctx: &mut ServerCtx<'_>, option: &[u8], value: &[u8]) -> Resu
             replica.capa.psync2 |= is_keyword(value, "psync2");
         }
         _ if is_keyword(option, "version") => {}
+        _ if is_keyword(option, "standby") => replica.capa.standby = true,
         _ if is_keyword(option, "rdb-only") => match args::int(value)? {
             only @ 0..=1 => replica.filter.stream = only == 0,
             _ => return Err(error::OUT_OF_RANGE),
