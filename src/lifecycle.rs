@@ -106,6 +106,8 @@ pub struct Lifecycle {
     async_loading: bool,
     /// Whether this server is a replica.
     is_replica: bool,
+    /// Whether this server is a member, possibly the leader, of a standby cluster.
+    is_standby: bool,
     /// Whether a command from the primary is executing.
     is_applying: bool,
     /// A shutdown signal that has not been acted on yet.
@@ -165,6 +167,15 @@ impl Lifecycle {
     #[inline]
     pub(crate) fn is_replica(&self) -> bool {
         self.is_replica
+    }
+
+    pub(crate) fn set_standby(&mut self, is_standby: bool) {
+        self.is_standby = is_standby;
+    }
+
+    #[inline]
+    pub(crate) fn is_standby(&self) -> bool {
+        self.is_standby
     }
 
     pub(crate) fn set_applying(&mut self, is_applying: bool) {
@@ -297,6 +308,7 @@ impl Lifecycle {
             Some(LoadSource::Rdb) if self.is_replica => ExpirePolicy::Ignore,
             // Ignore expiry, because the key still existed when the primary ran the command.
             _ if self.is_applying => ExpirePolicy::Ignore,
+            _ if self.is_standby => ExpirePolicy::Hide,
             // The source of an import decides when its keys expire, as a primary does.
             _ if config.import_mode && accessor == Accessor::ImportSource => ExpirePolicy::Ignore,
             _ if config.import_mode => ExpirePolicy::Hide,

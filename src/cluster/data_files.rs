@@ -24,6 +24,8 @@ pub(crate) const OPTIONS_FIELD: &str = "aikv-options";
 pub(crate) const SCRIPT_FIELD: &str = "aikv-script";
 /// The aux field that a Raft snapshot has while the followers keep a replication backlog.
 pub(crate) const BACKLOG_FIELD: &str = "aikv-backlog";
+/// The aux field of a Raft snapshot that holds the role of a cluster that is or was a standby.
+pub(crate) const ROLE_FIELD: &str = "aikv-role";
 
 /// An aux field of an RDB file.
 pub struct AuxField {

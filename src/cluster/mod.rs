@@ -71,6 +71,7 @@ use fan_out::FanOutState;
 use formation::Formation;
 use ha::ServiceState;
 use ha::session_move::SessionPause;
+use ha::standby::ClusterRole;
 use handover::Handover;
 use meet::Meets;
 use read_rounds::ReadRounds;
@@ -88,6 +89,7 @@ pub struct Cluster {
     /// were a standalone server.
     service: ServiceState,
     options: ClusterOptions,
+    role: ClusterRole,
     handover: Handover,
     read_rounds: ReadRounds,
     /// The `CLUSTER MEET` handshakes in progress.
@@ -162,6 +164,14 @@ impl Cluster {
 
     pub(crate) fn options_mut(&mut self) -> &mut ClusterOptions {
         &mut self.options
+    }
+
+    pub(crate) fn role(&self) -> &ClusterRole {
+        &self.role
+    }
+
+    pub(crate) fn role_mut(&mut self) -> &mut ClusterRole {
+        &mut self.role
     }
 
     pub(crate) fn handover_mut(&mut self) -> &mut Handover {

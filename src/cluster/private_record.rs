@@ -6,6 +6,7 @@
 //! `server::cluster::private_records` applies the records.
 
 use crate::cluster::ha::session_move::{Announcement, HandoverId, MovedScripts};
+use crate::cluster::ha::standby::{ClusterRole, Position, to_json};
 use crate::cluster::settings::options::OptionValues;
 use aikv_clients::acl::CommandCounts;
 use aikv_cluster::ids::NodeId;
@@ -31,6 +32,9 @@ const TIME: &[u8] = b"aikv-time";
 const REPL_ID: &[u8] = b"aikv-repl-id";
 const BACKLOG: &[u8] = b"aikv-backlog";
 const UNDONE: &[u8] = b"aikv-undone";
+const ROLE: &[u8] = b"aikv-role";
+const POSITION: &[u8] = b"aikv-position";
+const JSON: &[u8] = b"json";
 const KEEP: &[u8] = b"keep";
 const UNIX_MS: &[u8] = b"unix-ms";
 
@@ -49,7 +53,7 @@ pub(crate) enum PrivateRecord<'a> {
     Scripts(MovedScripts<'a>),
     /// `aikv-backup unix-ms <time>`: the last backup. The only record that a replica may send.
     Backup(UnixMs),
-    /// `aikv-time unix-ms <time>`: all earlier writes were made by this time. Only `aikv restore` uses it.
+    /// `aikv-time unix-ms <time>`: all earlier writes were made by this time. For `aikv restore` and standbys.
     Time(UnixMs),
     /// `aikv-repl-id <replication ID> <offset>`: the first record of a term, with the offset at which that
     /// record starts in the leader's stream.
@@ -58,6 +62,10 @@ pub(crate) enum PrivateRecord<'a> {
     Backlog { is_kept: bool },
     /// `aikv-undone <digest> <time>`: a transaction or script that the next leader must refuse too.
     Undone { digest: u64, at: UnixMs },
+    /// `aikv-role json <role>`: whether the cluster is a standby, with all its state.
+    Role(ClusterRole),
+    /// `aikv-position json <position>`: ends each execution unit of a standby that has writes of its source.
+    Position(Position),
 }
 
 /// A private record that this release cannot apply. Holds only the kind, because the other arguments can be
@@ -132,6 +140,8 @@ impl<'a> PrivateRecord<'a> {
                 digest.to_string().as_bytes(),
                 at.as_ms().to_string().as_bytes(),
             ]),
+            PrivateRecord::Role(role) => write(&[REPLCONF, option, ROLE, JSON, to_json(role).as_bytes()]),
+            PrivateRecord::Position(at) => write(&[REPLCONF, option, POSITION, JSON, to_json(at).as_bytes()]),
             PrivateRecord::Backup(time) => {
                 write(&[REPLCONF, option, BACKUP, UNIX_MS, time.as_ms().to_string().as_bytes()])
             }
@@ -192,6 +202,12 @@ impl<'a> PrivateRecord<'a> {
                 digest: number(3)?,
                 at: UnixMs::from_ms(aikv_sys::util::num::parse_i64(args.get(4))?),
             },
+            ROLE if has_one_pair && args.get(3) == JSON => {
+                PrivateRecord::Role(serde_json::from_slice(args.get(4)).ok()?)
+            }
+            POSITION if has_one_pair && args.get(3) == JSON => {
+                PrivateRecord::Position(serde_json::from_slice(args.get(4)).ok()?)
+            }
             _ => return None,
         })
     }
@@ -256,6 +272,22 @@ mod tests {
         assert_encoding(PrivateRecord::ReplId { replid: "ab", offset: ReplOffset(7) }, "aikv-repl-id|ab|7");
         assert_encoding(PrivateRecord::Backlog { is_kept: true }, "aikv-backlog|keep|1");
         assert_encoding(PrivateRecord::Undone { digest: 5, at: UnixMs::from_ms(7000) }, "aikv-undone|5|7000");
+    }
+
+    #[test]
+    fn standby_encodings_are_stable() {
+        let position = r#"{"replid":"ab","offset":7,"db":1,"as_of_ms":9,"source_token":5}"#;
+        let role = |data: &str| {
+            let standby =
+                format!(r#"{{"host":"h","port":1,"demoted_at":2,"must_replace":true,"data":{data}}}"#);
+            format!(
+                r#"aikv-role|json|{{"standby":{standby},"promotion":{{"token":3,"replid":"cd","offset":4}}}}"#
+            )
+        };
+        let roles = [r#"{"own":6}"#, r#""incomplete""#, &format!(r#"{{"at":{position}}}"#)].map(role);
+        for rest in roles.into_iter().chain([format!("aikv-position|json|{position}")]) {
+            assert_eq!(reencode(&format!("GETACK|{rest}")), Ok(Some(format!("REPLCONF|GETACK|{rest}"))));
+        }
     }
 
     #[test]

@@ -61,6 +61,8 @@ impl Server {
             (AdmissionFlags::TRACKING, !self.tracking.is_empty()),
             (AdmissionFlags::BUSY, self.scripting.scripts.is_busy()),
             (AdmissionFlags::WRITES, self.lifecycle.is_replica() || self.config.requires_replicas()),
+            (AdmissionFlags::WRITES, self.lifecycle.is_standby()),
+            (AdmissionFlags::INCOMPLETE_COPY, self.cluster.role().is_incomplete()),
             (AdmissionFlags::READERS, self.keyspace.has_readers()),
             (AdmissionFlags::UNDONE, self.undo.has_refusals()),
             (AdmissionFlags::IMPORT, self.config.import_mode),
@@ -98,10 +100,10 @@ impl Server {
     }
 
     /// Returns true if this server does not evict keys, either because `import-mode` is on or because it is a
-    /// replica that leaves eviction to its primary. Cluster replicas always leave eviction to the primary.
+    /// standby, or a replica that leaves eviction to its primary. Cluster replicas always do.
     fn ignores_maxmemory(&self) -> bool {
         let ignores = self.config.replica_ignore_maxmemory || self.cluster.is_enabled();
-        self.config.import_mode || (self.lifecycle.is_replica() && ignores)
+        self.config.import_mode || self.lifecycle.is_standby() || (self.lifecycle.is_replica() && ignores)
     }
 
     /// Returns true if eviction is currently not allowed. Evictions are writes, so they also stop while

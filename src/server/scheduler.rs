@@ -108,6 +108,7 @@ const JOBS: &[Job] = &[
     DEFRAG,
     BIG_KEY_SCAN,
     LOAD,
+    STANDBY_COPY,
     BLOCKED_TIMEOUTS,
     PAUSE_TIMEOUTS,
     TASKS,
@@ -152,6 +153,11 @@ const BIG_KEY_SCAN: Job = Job {
 const LOAD: Job = Job {
     run: Run::Repeated(|s, _| s.step_load(s.time.clock.mono_ns() + SLICE_NS)),
     next_due: |s| s.load.as_ref().map_or(Due::Never, |load| Due::now_if(!load.needs_input(), Due::POLLED)),
+    during_script: DuringScript::Waits,
+};
+const STANDBY_COPY: Job = Job {
+    run: Run::Repeated(|s, _| s.continue_full_copy()),
+    next_due: Server::full_copy_due,
     during_script: DuringScript::Waits,
 };
 const BLOCKED_TIMEOUTS: Job = Job {

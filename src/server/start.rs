@@ -32,6 +32,9 @@ impl Server {
             // A cluster node recovers its data from the Raft snapshot and the Raft log instead.
             return match self.start_as_node() {
                 Ok(()) => {
+                    if let Some(node) = self.cluster.node() {
+                        file::remove_stale_temp_files(node.dir(), temp_sync_path);
+                    }
                     self.persistence.record_start_without_aof(&self.config);
                     self.startup_checks().log_durability();
                     on_ready();

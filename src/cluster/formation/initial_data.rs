@@ -5,7 +5,9 @@
 //! cluster whose first snapshot cannot be loaded would never elect a primary.
 
 use crate::cluster::bootstrap::NodeBootstrap;
-use crate::cluster::data_files::{OPTIONS_FIELD, USER_FIELD, standalone_data_files, unloadable_files_error};
+use crate::cluster::data_files::{
+    OPTIONS_FIELD, ROLE_FIELD, USER_FIELD, standalone_data_files, unloadable_files_error,
+};
 use aikv_cluster::wal;
 use aikv_config::Config;
 use aikv_db::search::saved::SavedCatalog;
@@ -27,7 +29,8 @@ struct InitialDataCheck {
 
 impl RdbVisitor for InitialDataCheck {
     fn on_aux_field(&mut self, name: &[u8], _: &[u8]) {
-        self.has_settings |= name == USER_FIELD.as_bytes() || name == OPTIONS_FIELD.as_bytes();
+        self.has_settings |=
+            [USER_FIELD, OPTIONS_FIELD, ROLE_FIELD].iter().any(|field| name == field.as_bytes());
     }
 
     fn on_select_db(&mut self, db: u64) -> Result<(), RejectReason> {

@@ -6,11 +6,15 @@
 //! - `reader_port`: the state of that port, and the commands that it accepts.
 //! - `relay_status`: what the relay thread and the main thread share.
 //! - `session_move`: the state of the sessions during a planned leader change.
+//! - `standby`, `standby_link` and `standby_copy`: the role of the whole cluster, and a standby's link.
 
 mod leader_change;
 pub(crate) mod reader_port;
 pub(crate) mod relay_status;
 pub(crate) mod session_move;
+pub(crate) mod standby;
+pub(crate) mod standby_copy;
+pub(crate) mod standby_link;
 
 use self::reader_port::{ReaderPort, reader_clients};
 use self::relay_status::RelayStatus;

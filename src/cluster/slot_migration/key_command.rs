@@ -16,7 +16,7 @@ use std::sync::mpsc::{Receiver, TryRecvError, channel};
 const RESTORE_OVERHEAD_BYTES: usize = 4096;
 
 /// Encodes the RESTORE command for `entry`. The error completes the sentence "Cannot migrate slots:".
-pub(super) fn restore_command(entry: &Entry) -> Result<Bytes, String> {
+pub(in crate::cluster) fn restore_command(entry: &Entry) -> Result<Bytes, String> {
     let (key, expiry) = (entry.key(), entry.expiry().unwrap_or(0).to_string());
     let mut payload = Buffer::default();
     dump::dump_into(&mut payload, entry, Compression::Off);

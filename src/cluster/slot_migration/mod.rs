@@ -18,7 +18,7 @@
 mod export;
 pub(crate) mod export_state;
 pub(crate) mod import;
-mod key_command;
+pub(super) mod key_command;
 pub(crate) mod key_cursor;
 mod libraries;
 mod send_window;

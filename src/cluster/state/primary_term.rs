@@ -2,6 +2,7 @@
 
 use super::messages::HeldMessages;
 use crate::cluster::ha::session_move::{Announcement, SessionPause};
+use crate::cluster::ha::standby_link::StandbyLink;
 use crate::cluster::health::CommitTimes;
 use crate::cluster::slot_migration::state::RunningMigrations;
 use crate::cluster::wal_fsync::WalFsyncs;
@@ -20,6 +21,8 @@ pub(crate) struct PrimaryTerm {
     pub held_messages: HeldMessages,
     pub migrations: RunningMigrations,
     pub session_pause: Option<SessionPause>,
+    /// Unused unless the cluster is a standby.
+    pub standby: StandbyLink,
     /// A client has blocked in WAIT or WAITAOF during this iteration.
     pub has_new_replica_wait: bool,
     /// The last result of `Cluster::has_had_halted_followers`.
@@ -61,6 +64,7 @@ impl PrimaryTerm {
             held_messages: HeldMessages::default(),
             migrations: RunningMigrations::default(),
             session_pause: None,
+            standby: StandbyLink::default(),
             has_new_replica_wait: false,
             has_had_halted_followers: false,
         }
@@ -79,6 +83,7 @@ impl PrimaryTerm {
             transfer: _,
             commit_times: _,
             wal_fsyncs: _,
+            standby: _,
             has_new_replica_wait: _,
             has_had_halted_followers: _,
         } = self;

@@ -30,6 +30,12 @@ pub(in crate::server) fn apply_private_record(ctx: &mut ServerCtx<'_>, record: P
         PrivateRecord::Backlog { is_kept } if is_follower => {
             ctx.server.with_primary(|primary| primary.apply_backlog_change(is_kept));
         }
-        PrivateRecord::Time(_) | PrivateRecord::ReplId { .. } | PrivateRecord::Backlog { .. } => {}
+        PrivateRecord::Role(role) if is_follower => ctx.server.adopt_role(role),
+        PrivateRecord::Position(position) if is_follower => ctx.server.adopt_position(position),
+        PrivateRecord::Time(_)
+        | PrivateRecord::ReplId { .. }
+        | PrivateRecord::Backlog { .. }
+        | PrivateRecord::Role(_)
+        | PrivateRecord::Position(_) => {}
     }
 }

@@ -136,6 +136,7 @@ impl Server {
         self.cluster.expect_node().send_message_position();
         self.cluster.expect_node().find_slots_to_trim(&self.keyspace);
         self.with_users(|users| users.update_stored_users());
+        self.open_standby_link();
         self.start_serving(term);
     }
 
@@ -252,6 +253,7 @@ impl Server {
         let EndedTerm { sink, held_messages, migrations, session_pause, is_planned, has_unresolved_writes } =
             ended;
         migrations.end(&mut self.keyspace);
+        self.close_standby_link();
         self.cluster.expect_node().drop_held_messages(held_messages);
         self.close_clients_of_term(has_unresolved_writes);
         self.end_temporary_modes();

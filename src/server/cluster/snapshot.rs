@@ -1,6 +1,9 @@
 //! Saves and loads Raft snapshots, which hold the dataset and the other replicated state.
 
-use crate::cluster::data_files::{BACKLOG_FIELD, OPTIONS_FIELD, SCRIPT_FIELD, USER_FIELD, read_aux_fields};
+use crate::cluster::data_files::{
+    BACKLOG_FIELD, OPTIONS_FIELD, ROLE_FIELD, SCRIPT_FIELD, USER_FIELD, read_aux_fields,
+};
+use crate::cluster::ha::standby::{ClusterRole, to_json};
 use crate::cluster::handover::Handover;
 use crate::cluster::private_record::PrivateRecord;
 use crate::cluster::settings::options::OptionValues;
@@ -57,13 +60,13 @@ impl Server {
             self.with_primary(|primary| primary.apply_backlog_change(false));
             self.with_users(|users| users.restore_replicated_users(ReplicatedUsers::default()));
             adopt_options(self, OptionValues::default());
+            self.adopt_role(ClusterRole::default());
             self.with_node(ClusterState::impose_definitions);
             self.restart_aof_if_stopped();
             return self.cluster.expect_node().send_apply_result(ApplyResult::SnapshotLoaded);
         };
-        restore_from_snapshot(self, &file, &path);
-        match file
-            .rewind()
+        match restore_from_snapshot(self, &file, &path)
+            .and_then(|()| file.rewind())
             .and_then(|()| self.with_persistence(|_, ctx| RdbLoad::from_file(file, &path, ctx)))
         {
             Ok(loading) => {
@@ -152,12 +155,15 @@ fn snapshot_fields(server: &Server) -> Vec<(&'static str, String)> {
     if server.replication.is_backlog_on_followers {
         fields.push((BACKLOG_FIELD, "1".to_owned()));
     }
+    if *server.cluster.role() != ClusterRole::default() {
+        fields.push((ROLE_FIELD, to_json(server.cluster.role())));
+    }
     fields
 }
 
-/// Switches to the options and scripts of a Raft snapshot, which also undoes uncommitted changes. Runs before
+/// Switches to the options, scripts and role of a Raft snapshot, which also undoes uncommitted changes. Runs before
 /// the keys are loaded, because options determine their encodings.
-fn restore_from_snapshot(server: &mut Server, file: &File, path: &Path) {
+fn restore_from_snapshot(server: &mut Server, file: &File, path: &Path) -> io::Result<()> {
     let cache = &mut server.scripting.scripts.cache;
     // The limit is that of the last scripting command, and the next one sets it again.
     cache.set_limit(0);
@@ -165,7 +171,7 @@ fn restore_from_snapshot(server: &mut Server, file: &File, path: &Path) {
         drop(cache.flush());
     }
     let mut options = OptionValues::default();
-    let mut is_backlog_kept = false;
+    let (mut is_backlog_kept, mut role) = (false, ClusterRole::default());
     for field in read_aux_fields(&server.config, file) {
         is_backlog_kept |= field.name == BACKLOG_FIELD;
         let words = split_args(&field.value).unwrap_or_default();
@@ -175,6 +181,8 @@ fn restore_from_snapshot(server: &mut Server, file: &File, path: &Path) {
                 PrivateRecord::parse(OwnedArgs::from_slices(&words).as_args())
         {
             options = values;
+        } else if field.name == ROLE_FIELD {
+            role = serde_json::from_slice(&field.value)?;
         } else if field.name == SCRIPT_FIELD
             && let Err(error) = cache.load(&words.concat())
         {
@@ -183,6 +191,8 @@ fn restore_from_snapshot(server: &mut Server, file: &File, path: &Path) {
     }
     adopt_options(server, options);
     server.with_primary(|primary| primary.apply_backlog_change(is_backlog_kept));
+    server.adopt_role(role);
+    Ok(())
 }
 
 fn load_failure(path: &Path, error: &io::Error) -> String {

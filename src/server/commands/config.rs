@@ -7,6 +7,7 @@ use crate::cluster::state::ClusterState;
 use crate::environment::{Environment, NetOp};
 use crate::server::crash_report::apply_crash_log;
 use crate::server::exec::cold::check_tier_dir;
+use crate::server::ha::standby::NEEDS_QUORUM;
 use crate::server::process::{apply_jemalloc_thread, apply_watchdog};
 use crate::server::settings::options::{check_scope, propagate_options, replicate_options};
 use crate::server::{Server, ServerCtx, ServerHandler};
@@ -176,6 +177,11 @@ fn config_set(ctx: &mut ServerCtx<'_>) -> CmdResult {
         local: ctx.client.conn.is_local,
         loading: ctx.server.is_loading() || ctx.server.lifecycle.is_async_loading(),
     };
+    let drops_quorum =
+        |(name, value): &(&[u8], &[u8])| is_keyword(name, "cluster-write-acks") && is_keyword(value, "local");
+    if ctx.server.lifecycle.is_standby() && pairs.iter().any(drops_quorum) {
+        return Err(CmdError::text(format!("ERR CONFIG SET failed, because {NEEDS_QUORUM}")));
+    }
     let names = Vec::from_iter(options.iter().map(|option| option.name));
     if ctx.has_cluster_wide_settings() && options.iter().any(|option| option.is_cluster_wide()) {
         check_cluster_wide(&ctx.server.config, &pairs, caller)?;

@@ -218,7 +218,9 @@ fn hello(ctx: &mut ServerCtx<'_>) -> CmdResult {
     reply.bulk_str("mode");
     reply.bulk_str(mode(&ctx.server.config, ctx.client.conn.port));
     reply.bulk_str("role");
-    let is_replica = ctx.server.lifecycle.is_replica() || ctx.client.conn.is_reader();
+    let is_replica = ctx.server.lifecycle.is_replica()
+        || ctx.client.conn.is_reader()
+        || (ctx.server.lifecycle.is_standby() && ctx.client.conn.is_service());
     reply.bulk_str(if is_replica { "replica" } else { "master" });
     reply.bulk_str("modules");
     super::module::reply_modules(reply);

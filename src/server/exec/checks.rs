@@ -8,7 +8,7 @@ use crate::cluster::fan_out::check_cluster_scope;
 use crate::cluster::ha::reader_port::check_reader_command;
 use crate::cluster::state::data_state::DataUse;
 use crate::lifecycle::{Accessor, STARTUP_WAIT_INPUT_BYTES};
-use crate::rejection::{Rejection, queued_commands};
+use crate::rejection::{Rejection, queued_commands, reveals_data};
 use crate::server::Server;
 use crate::server::ha::reader_port::{CANNOT_READ, check_read_index};
 use crate::server::memory::MemoryStatus;
@@ -46,6 +46,7 @@ const CHECKS: &[(AdmissionFlags, Check)] = &[
     (AdmissionFlags::SUBSCRIBED, check_subscribed),
     (AdmissionFlags::STALE, check_stale),
     (AdmissionFlags::LOADING, check_loading),
+    (AdmissionFlags::INCOMPLETE_COPY, check_incomplete_copy),
     (AdmissionFlags::ASYNC_LOADING, check_async_loading),
     (AdmissionFlags::USERS, check_users_are_known),
     (AdmissionFlags::BUSY, check_busy_script),
@@ -209,7 +210,7 @@ impl Server {
 
     /// Returns the error for writes if this is a read-only replica or `min-replicas-to-write` is not met.
     pub(crate) fn write_rejection(&self) -> Option<CmdError> {
-        if self.lifecycle.is_replica() {
+        if self.lifecycle.is_replica() || self.lifecycle.is_standby() {
             return (!self.is_writable_replica()).then_some(READ_ONLY);
         }
         let required = self.config.min_replicas_to_write as usize;
@@ -450,6 +451,16 @@ fn check_loading(
         return Err(Rejection::Error(LOADING));
     }
     Ok(())
+}
+
+/// Rejects only the commands that show data, because the cluster itself works, and the copy may never end.
+fn check_incomplete_copy(
+    _: &mut Server,
+    _: &Client,
+    command: &Command,
+    _: &Args<'_>,
+) -> Result<(), Rejection> {
+    if reveals_data(command) { Err(Rejection::Error(LOADING)) } else { Ok(()) }
 }
 
 /// During async loading, rejects commands that would interfere with the load. Other commands are served from

@@ -232,7 +232,7 @@ impl Server {
         args: Args<'_>,
         hash_hint: KeyHashHint,
     ) -> RequestResult {
-        if command.has_flag(Flags::NO_MULTI) {
+        if command.has_flag(Flags::NO_MULTI) || (command.spec.changes_role && self.config.is_ha_mode()) {
             return self.reject_command(client, Some(command), args, &NOT_IN_MULTI);
         }
         client.complete_request();

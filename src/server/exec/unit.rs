@@ -58,6 +58,15 @@ impl Server {
             self.unit.messages = UnitMessages::default();
         }
         let mut changes = self.take_changes();
+        debug_assert!(
+            !self.lifecycle.is_standby()
+                || self.lifecycle.is_applying()
+                || self.lifecycle.is_replica()
+                || changes
+                    .iter()
+                    .all(|it| matches!(it, KeyspaceChange::Key { kind: ChangeKind::EventOnly, .. })),
+            "only its link changes the data of a standby"
+        );
         // Each unit may do only a limited amount of indexing. A load gets no new allowance for each command,
         // because the indexes scan all keys afterward anyway.
         if !self.is_loading() {

@@ -3,9 +3,11 @@
 //!
 //! - `sessions`: moves the clients of the service port to the next leader, or closes them.
 //! - `reader_port`: admits the requests of the reader port, and opens and closes that port.
+//! - `standby`: makes the whole cluster a copy of another server.
 
 pub(super) mod reader_port;
 pub(crate) mod sessions;
+pub(super) mod standby;
 
 use crate::cluster::ha::session_move::CloseReason;
 use crate::server::Server;

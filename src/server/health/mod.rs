@@ -68,7 +68,9 @@ impl Server {
             (self.scripting.scripts.is_busy(), "a script has exceeded busy-reply-threshold"),
             (!self.replication.is_primary_or_connected(), "the link to the primary is down"),
             (
-                !self.lifecycle.is_replica() && self.write_rejection().is_some(),
+                !self.lifecycle.is_replica()
+                    && !self.lifecycle.is_standby()
+                    && self.write_rejection().is_some(),
                 "fewer replicas are connected than min-replicas-to-write requires",
             ),
         ];

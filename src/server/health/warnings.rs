@@ -123,6 +123,7 @@ impl Server {
             let boot_time = MonoMs::from_ms(self.time.clock.boot_time_us() / 1000);
             let relay_failure = service.relay_status().warning(boot_time);
             found.extend(relay_failure.map(|text| WarningKind::RelayFailing.warn(text)));
+            found.extend(self.standby_warnings());
             found.extend(impaired_nodes(node));
             found.extend_from_slice(self.warnings.check_placement(node.topology()));
             found.extend(node_risks(node));

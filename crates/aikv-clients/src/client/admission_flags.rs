@@ -54,5 +54,7 @@ bitflags::bitflags! {
         const READ_INDEX = 1 << 21;
         /// A transaction or script was recently undone, and must not run again yet.
         const UNDONE = 1 << 22;
+        /// A standby cluster has loaded only a part of a full copy.
+        const INCOMPLETE_COPY = 1 << 23;
     }
 }

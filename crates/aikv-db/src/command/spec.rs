@@ -21,6 +21,8 @@ pub struct Spec {
     pub scope: Option<Scope>,
     /// The reply on the service port, for a command that a standalone server would refuse.
     pub service_port_error: Option<&'static str>,
+    /// The command changes the role of a whole HA cluster, which no transaction may do.
+    pub changes_role: bool,
     /// How the reader port treats the command.
     pub on_reader_port: OnReaderPort,
     /// ACL categories in addition to those implied by the flags.
@@ -70,6 +72,7 @@ pub const SPEC: Spec = Spec {
     flags: Flags(0),
     scope: None,
     service_port_error: None,
+    changes_role: false,
     on_reader_port: OnReaderPort::ByFlags,
     acl: Acl(0),
     keys: &[],

@@ -12,6 +12,9 @@ use aikv_sys::util::text::without_echoed_args;
 /// is harmless.
 pub const VALKEY_VERSION: &[u8] = b"9.0.0";
 
+/// The first word of an HA cluster's reply to `REPLCONF standby`.
+pub const HA_SOURCE: &str = "HA";
+
 /// The handshake command whose reply is expected next, in protocol order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HandshakeStep {
@@ -27,6 +30,12 @@ pub enum HandshakeStep {
     Capa,
     /// `REPLCONF version`.
     Version,
+    /// A standby's `HELLO`, whose reply has many lines. It ends where the reply to `REPLCONF standby` starts.
+    Hello,
+    /// A later line of that reply, which is no string, or the reply to `REPLCONF standby`.
+    Standby,
+    /// A string in the reply to `HELLO`.
+    HelloString,
     /// `PSYNC`, with the `FAILOVER` option during a failover.
     Psync,
     /// A plain `PSYNC`. Sent if the target rejects `PSYNC ... FAILOVER` because the target is already a
@@ -53,6 +62,8 @@ pub struct HandshakeParams {
     pub address: String,
     /// True to promote the other server with `PSYNC ... FAILOVER`.
     pub failover: bool,
+    /// The argument of `REPLCONF standby`, which is 0 without a token. `None` on a replica.
+    pub standby_token: Option<u64>,
 }
 
 /// The action that a handshake reply calls for.
@@ -66,6 +77,8 @@ pub enum HandshakeEvent {
     Continue(Option<ReplId>),
     /// An RDB transfer follows.
     FullResync,
+    /// The source of a standby has slots, so it would send only one shard.
+    Sharded,
     /// The handshake failed, with the message to log.
     Failed(String),
 }
@@ -96,7 +109,11 @@ impl PrimaryLink {
             HandshakeStep::Port => HandshakeStep::Address,
             HandshakeStep::Address => HandshakeStep::Capa,
             HandshakeStep::Capa => HandshakeStep::Version,
+            HandshakeStep::Version if params.standby_token.is_some() => HandshakeStep::Hello,
             HandshakeStep::Version => HandshakeStep::Psync,
+            HandshakeStep::HelloString if line == b"cluster" => return HandshakeEvent::Sharded,
+            HandshakeStep::Hello | HandshakeStep::HelloString => HandshakeStep::Standby,
+            HandshakeStep::Standby => return self.handle_standby_reply(&text, params),
             // An earlier attempt may have promoted the target, but the connection was lost before the reply
             // arrived.
             HandshakeStep::Psync if params.failover && text.contains("can't be sent to a master") => {
@@ -142,9 +159,35 @@ impl PrimaryLink {
         }
         out.extend(request(&[b"REPLCONF", b"capa", b"eof", b"capa", b"psync2"]));
         out.extend(request(&[b"REPLCONF", b"version", VALKEY_VERSION]));
+        if let Some(token) = params.standby_token {
+            out.extend(request(&[b"HELLO", b"2"]));
+            out.extend(request(&[b"REPLCONF", b"standby", token.to_string().as_bytes()]));
+        }
         let first = if params.auth_args.is_empty() { HandshakeStep::Port } else { HandshakeStep::Auth };
         self.state = LinkState::Handshake(first);
         HandshakeEvent::Send(out)
+    }
+
+    /// Skips a line of the reply to `HELLO`, or handles the reply to `REPLCONF standby`, which Redis rejects.
+    fn handle_standby_reply(&mut self, reply: &str, params: &HandshakeParams) -> HandshakeEvent {
+        if reply.starts_with("-NOMASTERLINK") {
+            return HandshakeEvent::Failed(format!("The source cannot be followed yet: {reply}"));
+        }
+        if !reply.starts_with(['+', '-']) {
+            if reply.starts_with('$') && !matches!(reply, "$0" | "$-1") {
+                self.state = LinkState::Handshake(HandshakeStep::HelloString);
+            }
+            return HandshakeEvent::Pending;
+        }
+        let mut words = reply[1..].split(' ');
+        self.has_time_marks = words.next() == Some(HA_SOURCE);
+        if params.standby_token != Some(0) {
+            let point = words.next().zip(words.next().and_then(|offset| offset.parse::<i64>().ok()));
+            let point = point.filter(|(_, offset)| self.has_time_marks && *offset >= 0);
+            self.resume_from = point.map(|(id, offset)| (id.to_owned(), ReplOffset(offset as u64)));
+        }
+        self.state = LinkState::Handshake(HandshakeStep::Psync);
+        HandshakeEvent::Send(self.psync_request(PsyncMode::Plain))
     }
 
     fn psync_request(&self, mode: PsyncMode) -> Vec<u8> {

@@ -72,7 +72,7 @@ pub struct Replication {
     pub replicas: Replicas,
     /// The diskless RDB transfer in progress.
     pub rdb_pipe: Option<RdbPipe>,
-    /// The link to the primary; `None` if this server is a primary.
+    /// The link to the primary; `None` if this server is a primary, unless it leads a standby cluster.
     pub link: Option<PrimaryLink>,
     /// The `FAILOVER` in progress.
     pub failover: Option<Failover>,
@@ -97,9 +97,9 @@ pub struct Replication {
 }
 
 impl Replication {
-    /// Returns true on a primary, and on a replica whose link is up.
+    /// Returns true on a primary, in a standby cluster, and on a replica whose link is up.
     pub fn is_primary_or_connected(&self) -> bool {
-        self.link.as_ref().is_none_or(PrimaryLink::is_up)
+        self.link.as_ref().is_none_or(|link| link.is_up() || link.is_standby())
     }
 
     /// Makes the replicas receive a `REPLCONF GETACK` at the end of the iteration.

@@ -10,6 +10,7 @@
 use super::handshake::HandshakeStep;
 use super::rdb_receiver::RdbReceiver;
 use super::stream_buffer::StreamBuffer;
+use aikv_config::PrimaryAddress;
 use aikv_db::client_id::ClientId;
 use aikv_db::propagation::{ReplId, ReplOffset};
 use aikv_sys::alloc::ledger::Buffer;
@@ -49,6 +50,10 @@ pub struct PrimaryLink {
     pub(super) state: LinkState,
     /// ID of the client that represents the connection.
     pub client: Option<ClientId>,
+    /// The source, if this is the link of a standby cluster. A replica connects to `replicaof` instead.
+    pub standby_source: Option<PrimaryAddress>,
+    /// True if the source of a standby is an HA cluster, whose stream has the times of its writes.
+    pub has_time_marks: bool,
     /// Time of the last input from the primary.
     pub last_io_at: MonoMs,
     /// Unix time since which the link has been down; `None` while it is up.
@@ -89,6 +94,8 @@ impl PrimaryLink {
         PrimaryLink {
             state: LinkState::Down(now),
             client: None,
+            standby_source: None,
+            has_time_marks: false,
             last_io_at: now,
             down_since_s: Some(now_s),
             history: LinkHistory::default(),
@@ -200,6 +207,16 @@ impl PrimaryLink {
         self.resume_from = resume_from;
         self.down_since_s = Some(now_s);
         self.history.current_attempts = 0;
+    }
+
+    /// Moves the resume point of a standby, which is also the offset that it acknowledges.
+    pub fn set_resume_from(&mut self, point: (ReplId, ReplOffset)) {
+        self.resume_from = Some(point);
+    }
+
+    /// Returns true for the link of a standby cluster.
+    pub fn is_standby(&self) -> bool {
+        self.standby_source.is_some()
     }
 
     /// Discards the resume point, so that the next handshake asks for a full resync.

@@ -8,6 +8,7 @@ use crate::cluster::shard_replicas::ShardReplica;
 use crate::cluster::shard_replicas::unknown_primary;
 use crate::lifecycle::PauseReason;
 use crate::server::exec::blocking::deadline_after;
+use crate::server::ha::standby::DataLoss;
 use crate::server::replication::failover;
 use crate::server::{ServerCtx, ServerHandler};
 use aikv_clients::client::{AckWait, AckWaitKind, BlockReason, ClientRole};
@@ -71,11 +72,12 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
         Spec {
             name: "replicaof",
             scope: Some(Scope::Leader),
-            arity: 3,
+            arity: -3,
+            changes_role: true,
             flags: REPLICAOF_FLAGS,
             since: "5.0.0",
             summary: "Makes the server a replica of another server, or promotes it to primary.",
-            usage: "<host port | NO ONE>",
+            usage: "<host port [REPLACE] | NO ONE [FORCE]>",
             ..BASE_SPEC
         },
         ServerHandler::Server(replicaof),
@@ -102,10 +104,11 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
         Spec {
             name: "slaveof",
             scope: Some(Scope::Leader),
-            arity: 3,
+            arity: -3,
+            changes_role: true,
             flags: REPLICAOF_FLAGS,
             summary: "Makes the server a replica of another server, or promotes it to primary.",
-            usage: "<host port | NO ONE>",
+            usage: "<host port [REPLACE] | NO ONE [FORCE]>",
             deprecated: Some(Deprecated { since: "5.0.0", replaced_by: "`REPLICAOF`" }),
             ..BASE_SPEC
         },
@@ -146,10 +149,10 @@ fn replicaof(ctx: &mut ServerCtx<'_>) -> CmdResult {
     const CLIENT_IS_REPLICA: CmdError = CmdError::new("ERR Command is not valid when client is a replica.");
     let (host, port) = (ctx.args.get(1), ctx.args.get(2));
     if ctx.server.config.is_ha_mode() {
-        return Err(CmdError::new(
-            "ERR REPLICAOF not allowed in cluster mode. To copy the data of another server, use \
-             aikv import with --follow",
-        ));
+        return change_cluster_role(ctx);
+    }
+    if ctx.args.len() > 3 {
+        return Err(error::wrong_arity(ctx.command.spec.name));
     }
     if ctx.server.cluster.is_enabled() {
         return Err(CmdError::new("ERR REPLICAOF not allowed in cluster mode."));
@@ -174,9 +177,8 @@ fn replicaof(ctx: &mut ServerCtx<'_>) -> CmdResult {
     if ctx.client.role == ClientRole::Replica {
         return Err(CLIENT_IS_REPLICA);
     }
-    let port = num::parse_i64(port).ok_or(error::NOT_INTEGER)?;
-    let port = u16::try_from(port).map_err(|_| CmdError::new("ERR Invalid master port"))?;
-    let primary = PrimaryAddress { host: String::from_utf8_lossy(host).into_owned(), port };
+    let primary = parse_primary(host, port)?;
+    let port = primary.port;
     let is_same = |old: &PrimaryAddress| old.host.eq_ignore_ascii_case(&primary.host) && old.port == port;
     if ctx.server.config.replicaof.as_ref().is_some_and(is_same) {
         log::info!(
@@ -189,6 +191,39 @@ fn replicaof(ctx: &mut ServerCtx<'_>) -> CmdResult {
     ctx.log_change(&[]);
     log::info!("REPLICAOF {}:{port} enabled (user request from '{from}')", primary.host);
     ctx.server.set_primary(primary);
+    ctx.client.reply.ok();
+    Ok(Outcome::Done)
+}
+
+fn parse_primary(host: &[u8], port: &[u8]) -> Result<PrimaryAddress, CmdError> {
+    let port = num::parse_i64(port).ok_or(error::NOT_INTEGER)?;
+    let port = u16::try_from(port).map_err(|_| CmdError::new("ERR Invalid master port"))?;
+    Ok(PrimaryAddress { host: String::from_utf8_lossy(host).into_owned(), port })
+}
+
+/// REPLICAOF in HA mode, which makes the whole cluster a standby, or promotes it.
+fn change_cluster_role(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    let is_leader = ctx.server.cluster.node().is_some_and(|node| node.is_primary());
+    if !ctx.client.conn.is_service() || !is_leader || ctx.client.role != ClientRole::Normal {
+        return Err(CmdError::new(
+            "ERR REPLICAOF not allowed in cluster mode. To make the whole cluster a standby, use its service port",
+        ));
+    }
+    let (host, port) = (ctx.args.get(1), ctx.args.get(2));
+    let is_promotion = is_keyword(host, "no") && is_keyword(port, "one");
+    let loss = match ctx.args.len() {
+        3 => DataLoss::Refused,
+        4 if is_keyword(ctx.args.get(3), if is_promotion { "force" } else { "replace" }) => {
+            DataLoss::Accepted
+        }
+        _ => return Err(error::SYNTAX),
+    };
+    if is_promotion {
+        ctx.server.promote_cluster(loss)?;
+    } else {
+        ctx.server.demote_cluster(parse_primary(host, port)?, loss)?;
+    }
+    ctx.log_change(if is_promotion { &["NO ONE"] } else { &[] });
     ctx.client.reply.ok();
     Ok(Outcome::Done)
 }
@@ -266,6 +301,13 @@ fn role(ctx: &mut ServerCtx<'_>) -> CmdResult {
         let primary = server.cluster.primary_for_reader(&server.config, &ctx.client.conn);
         let state = if server.cluster.read_rounds().has_timed_out() { "connect" } else { "connected" };
         return replica_role(reply, &primary, state, offset);
+    }
+    if let Some((standby, report)) = server.cluster.role().standby.as_ref().zip(server.standby_report())
+        && ctx.client.conn.is_service()
+    {
+        let state = server.replication.link.as_ref().map_or("connect", PrimaryLink::state_name);
+        let offset = report.position.filter(|_| state == "connected").map_or(-1, |at| at.offset as i64);
+        return replica_role(reply, &standby.source(), state, offset);
     }
     // A cluster node that has stepped down as primary reports itself as a replica, even before a new primary
     // is known.

@@ -3,6 +3,7 @@
 use crate::cluster::private_record::PrivateRecord;
 use crate::server::ServerCtx;
 use crate::server::cluster::private_records::apply_private_record;
+use crate::server::ha::standby::source::greet_standby;
 use crate::server::replication::primary::psync::PENDING_OUTPUT;
 use aikv_clients::client::ClientRole;
 use aikv_config::{OptionSpec, lookup};
@@ -44,6 +45,7 @@ pub(super) fn sync(ctx: &mut ServerCtx<'_>) -> CmdResult {
         return Ok(Outcome::Done);
     }
     check_can_sync(ctx)?;
+    ctx.server.check_standby_can_serve(ctx.client, None)?;
     ctx.server.attach_replica(ctx.client, None);
     Ok(Outcome::Done)
 }
@@ -62,6 +64,7 @@ pub(super) fn psync(ctx: &mut ServerCtx<'_>) -> CmdResult {
         log::warn!("Replica {name} asks for synchronization but with a wrong offset");
         return Err(error::NOT_INTEGER);
     };
+    ctx.server.check_standby_can_serve(ctx.client, Some((id, offset)))?;
     ctx.server.attach_replica(ctx.client, Some((id, offset)));
     Ok(Outcome::Done)
 }
@@ -103,6 +106,7 @@ pub(super) fn replconf(ctx: &mut ServerCtx<'_>) -> CmdResult {
                 return Ok(Outcome::Done);
             }
             _ if is_keyword(option, "aikv-list") && is_keyword(value, "options") => return list_options(ctx),
+            _ if is_keyword(option, "standby") => return greet_standby(ctx, value),
             _ => replconf_option(ctx, option, value)?,
         }
     }
@@ -162,7 +166,6 @@ fn replconf_option(ctx: &mut ServerCtx<'_>, option: &[u8], value: &[u8]) -> Resu
             replica.capa.psync2 |= is_keyword(value, "psync2");
         }
         _ if is_keyword(option, "version") => {}
-        _ if is_keyword(option, "standby") => replica.capa.standby = true,
         _ if is_keyword(option, "rdb-only") => match args::int(value)? {
             only @ 0..=1 => replica.filter.stream = only == 0,
             _ => return Err(error::OUT_OF_RANGE),

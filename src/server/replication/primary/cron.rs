@@ -3,6 +3,7 @@
 
 use super::Primary;
 use super::change_repl_id;
+use crate::cluster::private_record::PrivateRecord;
 use crate::lifecycle::PauseReason;
 use aikv_clients::client::CloseMode;
 use aikv_db::client_id::ClientId;
@@ -41,6 +42,10 @@ impl Primary<'_> {
         if can_append && now.ms_since(self.replication.last_ping_at) >= ping_ms {
             self.replication.last_ping_at = now;
             self.repl_stream.append_control_command(&[b"PING"]);
+            if self.is_node && self.replication.replicas.iter().any(|(_, replica)| replica.is_standby()) {
+                // A standby takes the age of its copy from these marks, which otherwise follow only writes.
+                PrivateRecord::Time(self.wall_time).append_to(self.repl_stream);
+            }
         }
         for id in self.replication.replicas.ids() {
             self.replica_cron(id, now);

@@ -33,7 +33,7 @@ use aikv_persistence::manager::Persistence;
 use aikv_persistence::manager::child::ChildKind;
 use aikv_persistence::replication::replicas::{RdbTarget, ReplicaState};
 use aikv_persistence::replication::{AckRequest, ID_LENGTH, Replication};
-use aikv_sys::clock::MonoMs;
+use aikv_sys::clock::{MonoMs, UnixMs};
 use aikv_sys::log;
 use aikv_sys::process;
 use aikv_sys::util::rng::{Rng, random_hex};
@@ -50,6 +50,7 @@ pub(crate) struct Primary<'a> {
     config: &'a Config,
     is_node: bool,
     now: MonoMs,
+    wall_time: UnixMs,
     effects: &'a mut Effects,
 }
 
@@ -68,6 +69,7 @@ impl Server {
             config: &self.config,
             is_node: self.cluster.is_enabled(),
             now: self.time.now.mono(),
+            wall_time: self.time.now.unix(),
             effects: &mut effects,
         });
         self.apply_effects(effects);

@@ -5,7 +5,7 @@ use super::change_repl_id;
 use crate::environment::NetOp;
 use aikv_clients::client::{AdmissionFlags, Client, ClientRole, ReplyMode};
 use aikv_db::command::error::CmdError;
-use aikv_db::propagation::{ReplOffset, ReplStream, SinkKind};
+use aikv_db::propagation::{ReplOffset, ReplStream, SinkAck, SinkKind};
 use aikv_persistence::replication::replicas::{Replica, ReplicaState};
 use aikv_sys::log;
 
@@ -54,6 +54,19 @@ impl Primary<'_> {
             log::info!("Delay next BGSAVE for diskless SYNC");
         }
         Resync::Full
+    }
+
+    /// Returns the offset at which a `PSYNC` with these arguments would continue without a full resync.
+    pub(crate) fn partial_start(
+        &mut self,
+        client: &Client,
+        (id, offset): (&[u8], i64),
+    ) -> Option<ReplOffset> {
+        let name = self.replica_name(client);
+        let start = resolve_psync_offset(self.repl_stream, &name, id, offset)?;
+        let sink = self.repl_stream.add_sink(SinkKind::Replica, start)?;
+        self.repl_stream.ack(sink, SinkAck::Closed);
+        Some(start)
     }
 
     /// Creates the backlog if there is none. A stream with neither a backlog nor a consumer (sink) does not

@@ -56,6 +56,13 @@ impl Primary<'_> {
         }
     }
 
+    /// Starts the backlog on all members, for a replica that has not connected yet.
+    pub(crate) fn keep_backlog(&mut self) {
+        self.apply_backlog_change(true);
+        self.replication.no_replicas_since = self.now;
+        PrivateRecord::Backlog { is_kept: true }.append_to(self.repl_stream);
+    }
+
     /// Applies [`PrivateRecord::Backlog`] on a follower, which may also have replicas of its own.
     pub(crate) fn apply_backlog_change(&mut self, is_kept: bool) {
         self.replication.is_backlog_on_followers = is_kept;

@@ -37,27 +37,38 @@ impl Server {
     /// Applies one batch of the primary's commands, forwards their bytes and replies to a pending `REPLCONF
     /// GETACK`.
     pub(super) fn apply_repl_batch(&mut self, client: &mut Client, input: &mut QueryBuffer) {
-        let complete_len = self.apply_replicated_batch(client, input);
-        let taken = input.taken_bytes();
-        self.replication.stats.input_bytes += taken.len() as u64;
-        self.replication.forward_repl_bytes(
-            &mut self.repl_stream,
-            client.db,
-            &taken[..complete_len],
-            &taken[complete_len..],
-        );
+        if self.lifecycle.is_standby() {
+            self.apply_source_batch(client, input);
+        } else {
+            let complete_len = self.apply_replicated_batch(client, input);
+            let taken = input.taken_bytes();
+            self.replication.stats.input_bytes += taken.len() as u64;
+            let (complete, partial) = taken.split_at(complete_len);
+            self.replication.forward_repl_bytes(&mut self.repl_stream, client.db, complete, partial);
+        }
         if let Some(error) = input.take_error() {
             log::warn!("Protocol error from the primary: {error}");
             client.close_now();
         }
         if self.replication.link.as_ref().is_some_and(|link| link.ack_requested) {
-            client.reply.raw(&self.with_primary_conn(|conn| conn.take_ack()));
+            self.with_primary_conn(|conn| conn.write_ack(client));
         }
     }
 
     /// Applies one batch of replicated commands. Returns the number of input bytes up to the end of the last
     /// complete execution unit.
     pub(crate) fn apply_replicated_batch(&mut self, client: &mut Client, input: &mut QueryBuffer) -> usize {
+        self.apply_batch_with(client, input, Server::apply_replicated_command)
+    }
+
+    /// Does the work of [`Server::apply_replicated_batch`]. If `apply` returns false, the client is closed.
+    #[inline]
+    pub(in crate::server) fn apply_batch_with(
+        &mut self,
+        client: &mut Client,
+        input: &mut QueryBuffer,
+        mut apply: impl FnMut(&mut Server, &mut Client, ResolvedCommand, Args<'_>) -> bool,
+    ) -> usize {
         input.parse(NO_LIMITS);
         let mut batch = std::mem::take(&mut self.batch);
         batch.clear();
@@ -74,7 +85,7 @@ impl Server {
             let Some((resolved, request)) = self.next_resolved(client.db, input, &mut batch, index) else {
                 break;
             };
-            if !self.apply_replicated_command(client, resolved, input.args(request)) {
+            if !apply(self, client, resolved, input.args(request)) {
                 client.close_now();
                 break;
             }
@@ -92,7 +103,8 @@ impl Server {
     }
 
     /// Applies one replicated command. Returns false if the rest of the stream cannot be applied safely.
-    fn apply_replicated_command(
+    #[inline]
+    pub(in crate::server) fn apply_replicated_command(
         &mut self,
         client: &mut Client,
         resolved: ResolvedCommand,
@@ -161,7 +173,7 @@ impl Server {
             self.on_oversized_value(command);
         }
         let can_continue = db_exists && fits;
-        if has_failed && (can_continue || self.replication.link.is_none()) {
+        if has_failed && (can_continue || self.replication.link.is_none() || self.cluster.is_enabled()) {
             let cause = format!("the command '{}' failed", command.spec.name);
             return self.with_cluster(|cluster, ctx| cluster.try_skip_write(ctx, cause)) && can_continue;
         } else if has_failed && command.has_flag(Flags::EXEC) {

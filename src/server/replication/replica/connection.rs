@@ -6,7 +6,8 @@ use crate::lifecycle::Lifecycle;
 use crate::server::Server;
 use crate::server::effects::Effects;
 use crate::server::exec::acks::aof_fsynced_offset;
-use aikv_clients::client::{ClientRole, Clients, CloseMode, ConnInfo};
+use crate::server::exec::held_replies::hold_output;
+use aikv_clients::client::{Client, ClientRole, Clients, CloseMode, ConnInfo, HeldReply};
 use aikv_config::{Config, PrimaryAddress};
 use aikv_db::client_id::ClientIndex;
 use aikv_db::propagation::{ReplOffset, ReplStream};
@@ -71,13 +72,15 @@ impl PrimaryConn<'_> {
             },
             address: config.replica_announce_ip.clone(),
             failover: self.replication.failover.as_ref().is_some_and(|failover| failover.promoting),
+            standby_token: None,
         }
     }
 
     /// Creates the client that represents the primary and requests a non-blocking connect.
-    pub(super) fn connect_to_primary(&mut self) {
-        let Some(PrimaryAddress { host, port }) = self.config.replicaof.clone() else { return };
+    pub(in crate::server) fn connect_to_primary(&mut self) {
         let Some(link) = &mut self.replication.link else { return };
+        let address = link.standby_source.as_ref().or(self.config.replicaof.as_ref());
+        let Some(PrimaryAddress { host, port }) = address.cloned() else { return };
         log::info!("Connecting to MASTER {host}:{port}");
         let now = self.now;
         let index =
@@ -157,23 +160,40 @@ impl PrimaryConn<'_> {
     }
 
     pub(crate) fn send_ack_to_primary(&mut self) {
-        let ack = self.take_ack();
-        if let Some(index) =
-            self.replication.link.as_ref().and_then(|link| self.clients.index_of(link.client?))
-        {
-            self.clients.send(index, &ack);
+        let id = self.replication.link.as_ref().and_then(|link| link.client);
+        let Some(mut client) = id.and_then(|id| self.clients.check_out_by_id(id)) else {
+            return drop(self.take_ack());
+        };
+        self.write_ack(&mut client);
+        self.clients.check_in(client);
+    }
+
+    /// Appends an acknowledgment to the link's output. A standby holds it until its writes have committed.
+    pub(in crate::server) fn write_ack(&mut self, client: &mut Client) {
+        let (ack, output_offset) = (self.take_ack(), client.output_end());
+        if client.close.is_some() {
+            return;
+        }
+        client.reply.seal();
+        client.reply.raw(&ack);
+        if self.lifecycle.is_standby() {
+            let held = HeldReply { output_offset, repl_offset: self.repl_stream.end_offset(), wrote: false };
+            hold_output(self.clients, self.repl_stream, client, held);
         }
     }
 
     /// Encodes `REPLCONF ACK <offset>`, followed by `FACK <fsynced offset>` if the AOF is on. The caller must
     /// send the result. During the load, the offset is 0: that makes the primary start the stream after a
     /// diskless transfer, and satisfies no `WAIT`.
-    pub(super) fn take_ack(&mut self) -> Vec<u8> {
+    fn take_ack(&mut self) -> Vec<u8> {
         let fsynced = aof_fsynced_offset(self.persistence, self.repl_stream);
         let mut bytes = Vec::new();
         let Some(link) = &mut self.replication.link else { return bytes };
-        let (written, fsynced) =
-            if link.is_up() { (self.repl_stream.end_offset(), fsynced) } else { (ReplOffset(0), None) };
+        let (written, fsynced) = match link.resume_from() {
+            _ if !link.is_up() => (ReplOffset(0), None),
+            Some((_, offset)) if link.is_standby() => (*offset, fsynced),
+            _ => (self.repl_stream.end_offset(), fsynced),
+        };
         (link.last_ack_at, link.ack_requested, link.acked_fsync) = (self.now, false, fsynced);
         let (written, fsynced) = (written.0.to_string(), fsynced.map(|offset| offset.0.to_string()));
         let mut args = vec!["REPLCONF", "ACK", &written];

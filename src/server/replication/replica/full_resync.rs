@@ -41,7 +41,9 @@ impl Server {
                 self.receive_rdb_diskless(client)
             };
         }
-        let is_saving = !self.is_dataset_empty() && self.with_persistence(Persistence::save_former_primary);
+        let is_saving = !self.lifecycle.is_standby()
+            && !self.is_dataset_empty()
+            && self.with_persistence(Persistence::save_former_primary);
         let Some(link) = &mut self.replication.link else { return LinkStep::Stop };
         link.stalled_on_disk = is_saving;
         client.query_buf.set_read_paused(is_saving);
@@ -61,7 +63,9 @@ impl Server {
 
     fn start_rdb_receive(&mut self, client: &mut Client) -> LinkStep {
         client.query_buf.reserve(TRANSFER_BUFFER_BYTES);
-        let diskless = should_load_diskless(&self.config, &self.keyspace);
+        let diskless = !self.lifecycle.is_standby() && should_load_diskless(&self.config, &self.keyspace);
+        let path =
+            self.cluster.node().map_or(Path::new(""), |node| node.dir()).join(temp_sync_path(process::pid()));
         let Some(link) = &mut self.replication.link else { return LinkStep::Stop };
         let Some(receiver) = link.receiver_mut() else { return LinkStep::Stop };
         let (to, total) = (if diskless { "to parser" } else { "to disk" }, receiver.total);
@@ -72,7 +76,7 @@ impl Server {
             _ => log::info!("MASTER <-> REPLICA sync: receiving {total} bytes from master {to}"),
         }
         if !diskless {
-            if let Err(error) = receiver.write_to(temp_sync_path(process::pid())) {
+            if let Err(error) = receiver.write_to(path) {
                 log::warn!("Opening the temp file needed for MASTER <-> REPLICA synchronization: {error}");
                 link.back_off();
                 client.close_now();
@@ -144,6 +148,10 @@ impl Server {
         let Some(receiver) = link.start_loading() else {
             return LinkStep::Stop;
         };
+        if self.lifecycle.is_standby() {
+            self.start_full_copy(client, *receiver);
+            return LinkStep::Stop;
+        }
         match self.install_received_rdb(*receiver) {
             Ok(rdb_load) => {
                 self.empty_for_full_resync();
@@ -153,7 +161,7 @@ impl Server {
                     requester: LoadRequester::FullResync,
                 };
                 self.start_load(LoadSource::FullResync, load);
-                client.reply.raw(&self.with_primary_conn(|conn| conn.take_ack()));
+                self.with_primary_conn(|conn| conn.write_ack(client));
             }
             Err(error) => self.fail_before_load(client, &error),
         }

@@ -1,13 +1,15 @@
 //! Dispatches the input from the primary according to the state of the link, and handles handshake replies.
 
+use crate::cluster::ha::standby_link::Stop;
 use crate::server::Server;
 use crate::server::exec::request::BatchResult;
 use aikv_clients::client::waiting::WaitCause;
 use aikv_clients::client::{AdmissionFlags, Client};
 use aikv_db::propagation::{ReplId, ReplIds};
 use aikv_persistence::manager::Persistence;
-use aikv_persistence::replication::handshake::HandshakeEvent;
+use aikv_persistence::replication::handshake::{HandshakeEvent, HandshakeParams};
 use aikv_persistence::replication::primary_link::{LinkState, PrimaryLink};
+use aikv_sys::alloc::headroom::Pressure;
 use aikv_sys::log;
 
 /// Length limit for a handshake reply or RDB header.
@@ -87,18 +89,32 @@ impl Server {
         }
     }
 
-    /// Returns true if a persistence error must stop the replica from applying the primary's writes.
-    pub(super) fn is_replica_stalled_on_disk(&self) -> bool {
+    /// Returns true if a persistence error must stop the replica from applying the primary's writes. A standby
+    /// also stops without memory, because the source's backlog keeps the writes.
+    pub(in crate::server) fn is_replica_stalled_on_disk(&self) -> bool {
+        if self.lifecycle.is_standby() {
+            return self.active_checks.contains(AdmissionFlags::DISK)
+                || self.memory.guard.has_caused(Pressure::Out);
+        }
         self.active_checks.contains(AdmissionFlags::DISK) && !self.config.replica_ignore_disk_write_errors
     }
 
     fn handle_handshake_reply(&mut self, client: &mut Client) -> LinkStep {
         let Some(line) = take_line(client) else { return LinkStep::Stop };
-        let params = self.with_primary_conn(|conn| conn.handshake_params());
+        let standby_token = self.handshake_token();
+        let params =
+            HandshakeParams { standby_token, ..self.with_primary_conn(|conn| conn.handshake_params()) };
         let Some(link) = &mut self.replication.link else { return LinkStep::Stop };
         match link.handle_reply(&line, &params) {
             HandshakeEvent::Pending => {}
             HandshakeEvent::Send(bytes) => client.reply.raw(&bytes),
+            HandshakeEvent::Continue(id) if link.is_standby() => self.resume_source_stream(client, id),
+            HandshakeEvent::FullResync if link.is_standby() => self.on_full_copy_offered(client),
+            HandshakeEvent::Sharded => {
+                client.close_now();
+                let cause = "its source has slots; choose a standalone server or a service port".to_owned();
+                self.stop_standby(Stop::Halted(cause));
+            }
             HandshakeEvent::Continue(id) => {
                 self.on_failover_psync_result(true);
                 client.db = self.repl_stream.selected_db();

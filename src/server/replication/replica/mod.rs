@@ -165,6 +165,7 @@ impl Server {
 
     /// Updates the link after its connection has closed, and schedules a reconnect.
     pub(crate) fn on_primary_disconnected(&mut self, client: &Client) {
+        let is_loading = self.load.is_some() || self.has_full_copy();
         let Some(link) = &mut self.replication.link else { return };
         if link.client != Some(client.id) {
             return;
@@ -172,7 +173,7 @@ impl Server {
         let now = self.time.now;
         link.client = None;
         (link.partial_unit, link.buffer) = Default::default();
-        if matches!(link.state(), LinkState::Loading) && self.load.is_some() {
+        if matches!(link.state(), LinkState::Loading) && is_loading {
             // The complete RDB is on disk and may be the only remaining copy of the data, so finish loading
             // it.
             return;
@@ -180,7 +181,13 @@ impl Server {
         match link.mark_down(now.mono()) {
             LinkState::Up => {
                 log::warn!("Connection with master lost.");
-                link.record_outage(self.repl_stream.psync_point(), now.wall_ms / 1000);
+                // The stream of a standby has its own offsets.
+                let resume_from = if link.is_standby() {
+                    link.resume_from().cloned()
+                } else {
+                    self.repl_stream.psync_point()
+                };
+                link.record_outage(resume_from, now.wall_ms / 1000);
             }
             LinkState::Receiving(_) | LinkState::Loading => self.abort_full_resync(),
             _ => link.reconnect_at(now.mono().plus_ms(RECONNECT_INTERVAL_MS)),
@@ -189,7 +196,7 @@ impl Server {
     }
 
     /// Closes a link's connection and aborts any full resync in progress.
-    fn close_primary_link(&mut self, mut link: PrimaryLink) {
+    pub(in crate::server) fn close_primary_link(&mut self, mut link: PrimaryLink) {
         if let bytes @ 1.. = link.buffered_bytes() {
             log::warn!("Discarding {bytes} bytes of the primary's writes that were buffered and not applied");
         }

@@ -22,7 +22,6 @@ fn check_identity(client: &mut Client) {
         client.line(line).assert_error("cluster support disabled");
     }
     assert!(text(client.line("CLUSTER RAFT")).contains("failures_tolerated="));
-    client.line("REPLICAOF 127.0.0.1 1").assert_error("use aikv import");
     let address = client.stream().local_addr().expect("a connected socket");
     assert!(text(client.line("CLIENT INFO")).contains(&format!(" addr={address} ")));
 }

@@ -17,7 +17,12 @@ fn subfield(host: &str) -> String {
 
 pub(super) fn replication(s: &Server, f: &mut Fields) {
     let (stream, end) = (&s.repl_stream, s.repl_stream.end_offset());
-    f.add("role", if s.lifecycle.is_replica() || f.conn.is_reader() { "slave" } else { "master" });
+    let is_standby = s.lifecycle.is_standby() && f.conn.is_service();
+    f.add(
+        "role",
+        if s.lifecycle.is_replica() || f.conn.is_reader() || is_standby { "slave" } else { "master" },
+    );
+    standby_link(s, f);
     shard_link(s, f);
     primary_link(s, f);
     if s.lifecycle.is_replica() {
@@ -49,6 +54,40 @@ pub(super) fn replication(s: &Server, f: &mut Fields) {
     f.add("repl_backlog_size", s.config.repl_backlog_size);
     f.add("repl_backlog_first_byte_offset", if active { start.0 + 1 } else { 0 });
     f.add("repl_backlog_histlen", if active { end - start } else { 0 });
+}
+
+/// Adds the state of a standby cluster. Only its leader knows the link, and only its service port shows the
+/// source as the primary.
+fn standby_link(s: &Server, f: &mut Fields) {
+    let Some(standby) = &s.cluster.role().standby else { return };
+    f.add("standby_source", format!("{}:{}", subfield(&standby.host), standby.port));
+    let Some(report) = s.standby_report() else { return };
+    f.add("standby_state", report.state);
+    f.add("standby_copy_age_ms", report.age_ms.map_or(-1, |ms| ms as i64));
+    if let Some(position) = report.position {
+        f.add("standby_source_replid", &position.replid);
+    }
+    for (name, token) in
+        [("standby_token", s.cluster.role().token()), ("standby_source_token", report.source_token)]
+    {
+        if let Some(token) = token {
+            f.add(name, token.get());
+        }
+    }
+    if !f.conn.is_service() {
+        return;
+    }
+    let (link, now) = (s.replication.link.as_ref(), s.time.now);
+    let idle_s = link.filter(|link| link.is_up()).map(|link| now.mono().ms_since(link.last_io_at) / 1000);
+    f.add("master_host", subfield(&standby.host));
+    f.add("master_port", standby.port);
+    f.add("master_link_status", InfoValue::state(idle_s.is_some(), "up", "down"));
+    f.add("master_last_io_seconds_ago", idle_s.map_or(-1, |seconds| seconds as i64));
+    f.add("master_sync_in_progress", u8::from(link.is_some_and(|link| link.is_syncing())));
+    f.add("slave_repl_offset", report.position.map_or(0, |position| position.offset));
+    // Sentinel never promotes a replica with this priority.
+    f.add("slave_priority", 0);
+    f.add("slave_read_only", 1);
 }
 
 /// Adds the state of the link to the shard's primary, if this server is a node and a replica.

@@ -1,0 +1,31 @@
+//! What the leader of a standby cluster knows beyond the log. The connection itself is the `PrimaryLink` of
+//! `Replication`, as on a replica.
+
+use super::standby::Position;
+use super::standby_copy::FullCopy;
+use aikv_db::propagation::ReplOffset;
+use aikv_sys::clock::MonoMs;
+
+/// The reason why the link stays closed until the next `REPLICAOF` or term.
+pub(crate) enum Stop {
+    /// The source offers only a full copy, which would delete data.
+    NeedsCopy,
+    /// Holds the cause and the remedy.
+    Halted(String),
+}
+
+#[derive(Default)]
+pub(crate) struct StandbyLink {
+    /// The position of the dataset. It is ahead of the logged one only by commands that changed nothing.
+    pub position: Option<Position>,
+    /// The bytes after `position` that belong to an open transaction.
+    pub partial_bytes: usize,
+    /// When a position without writes may be logged again.
+    pub log_due: MonoMs,
+    /// The offset in this cluster's stream that must commit before the source's token may be shown.
+    pub drained_at: ReplOffset,
+    /// The Unix time at which the source announced the latest full copy.
+    pub copy_as_of_ms: i64,
+    pub copy: Option<Box<FullCopy>>,
+    pub stop: Option<Stop>,
+}

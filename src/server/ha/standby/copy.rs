@@ -1,0 +1,129 @@
+//! Runs the full copy of a standby as ordinary writes, so that the followers get it through the Raft log. The
+//! link buffers the source's stream meanwhile.
+
+use crate::cluster::ha::standby::{Position, StandbyData};
+use crate::cluster::ha::standby_copy::{CopyStep, FullCopy};
+use crate::cluster::ha::standby_link::Stop;
+use crate::server::Server;
+use crate::server::scheduler::Due;
+use aikv_clients::client::{Client, ClientRole, Clients};
+use aikv_persistence::replication::rdb_receiver::RdbReceiver;
+use aikv_sys::log;
+use std::fs::{self, File};
+use std::io;
+
+impl Server {
+    /// Stops at `+FULLRESYNC`, unless the copy destroys nothing or the operator has asked for it.
+    pub(in crate::server) fn on_full_copy_offered(&mut self, client: &mut Client) {
+        let role = self.cluster.role();
+        let must_replace = role.standby.as_ref().is_some_and(|standby| standby.must_replace);
+        if must_replace || role.is_incomplete() || self.is_dataset_empty() {
+            self.standby_link().copy_as_of_ms = self.time.now.wall_ms;
+        } else {
+            client.close_now();
+            self.stop_standby(Stop::NeedsCopy);
+        }
+    }
+
+    /// Starts checking an RDB that has arrived completely.
+    pub(in crate::server) fn start_full_copy(&mut self, client: &mut Client, receiver: RdbReceiver) {
+        let max_bytes = match self.config.maxmemory.bytes() {
+            _ if self.keyspace.uses_cold_values() => u64::MAX,
+            0 => self.resources.memory_limit_bytes(),
+            bytes => bytes.min(self.resources.memory_limit_bytes()),
+        };
+        let file = open_unlinked(receiver).map_err(|error| error.to_string());
+        match file.and_then(|file| FullCopy::new(file, &self.config, max_bytes)) {
+            Ok(copy) => {
+                self.standby_link().copy = Some(Box::new(copy));
+                self.with_primary_conn(|conn| conn.write_ack(client));
+            }
+            Err(error) => {
+                client.close_now();
+                self.fail_full_copy(&error);
+            }
+        }
+    }
+
+    pub(in crate::server) fn has_full_copy(&self) -> bool {
+        self.lifecycle.is_standby() && self.cluster.primary_term().is_some_and(|it| it.standby.copy.is_some())
+    }
+
+    pub(in crate::server) fn full_copy_due(&self) -> Due {
+        Due::now_if(self.has_full_copy() && self.can_log_source_writes(), Due::Never)
+    }
+
+    pub(in crate::server) fn continue_full_copy(&mut self) {
+        let Some(mut copy) = self.standby_link().copy.take() else { return };
+        match self.step_full_copy(&mut copy) {
+            Ok(None) => self.standby_link().copy = Some(copy),
+            Ok(Some(stream_db)) => self.finish_full_copy(stream_db),
+            Err(error) => self.fail_full_copy(&error),
+        }
+    }
+
+    /// Returns the database that the source's stream has selected, once the copy is complete.
+    fn step_full_copy(&mut self, copy: &mut FullCopy) -> Result<Option<usize>, String> {
+        let step = copy.step()?;
+        if let CopyStep::Checked = step {
+            log::info!("The full copy is valid, and replaces the data of this standby");
+            copy.start_loading(&self.config, &self.search)?;
+            self.enter_unit();
+            self.propagate_standby_data(StandbyData::Incomplete);
+            self.leave_unit();
+        }
+        let mut client = Clients::internal(self.time.now.mono());
+        (client.role, client.db) = (ClientRole::Primary, copy.db);
+        let errors = self.stats.counters.unexpected_error_replies;
+        while let Some(commands) = copy.commands() {
+            self.apply_replicated_batch(&mut client, commands);
+            if client.close.is_some() || errors != self.stats.counters.unexpected_error_replies {
+                return Err("a command has failed, as the server log shows".to_owned());
+            }
+            if !commands.has_more() {
+                break;
+            }
+        }
+        copy.db = client.db;
+        Ok(if let CopyStep::Done(stream_db) = step { Some(stream_db) } else { None })
+    }
+
+    fn finish_full_copy(&mut self, stream_db: usize) {
+        let now = self.time.now;
+        let link = self.replication.link.as_mut().expect("a copy ends with its link");
+        let point = link.finish_full_resync(now.wall_ms / 1000);
+        link.set_resume_from(point.clone());
+        if let Some(mut client) = link.client.and_then(|id| self.clients.check_out_by_id(id)) {
+            client.db = stream_db;
+            link.last_io_at = now.mono();
+            client.wake();
+            self.clients.check_in(client);
+        } else {
+            link.reconnect_at(now.mono());
+            link.record_outage(Some(point.clone()), now.wall_ms / 1000);
+        }
+        let standby = self.standby_link();
+        standby.position = Some(Position::new(point, stream_db, standby.copy_as_of_ms));
+        standby.partial_bytes = 0;
+        self.enter_unit();
+        self.propagate_position();
+        self.leave_unit();
+        self.with_primary_conn(|conn| conn.send_ack_to_primary());
+        log::info!("The full copy is complete");
+    }
+
+    /// The next attempt would fail too, and cost the source another snapshot.
+    fn fail_full_copy(&mut self, error: &str) {
+        self.stop_standby(Stop::Halted(format!("the full copy cannot be loaded: {error}; remove the cause")));
+    }
+}
+
+/// Opens the received file and deletes its name, so that nothing remains after a crash.
+fn open_unlinked(receiver: RdbReceiver) -> io::Result<File> {
+    let mut file = None;
+    receiver.finish()?.install(|path| {
+        file = Some(File::open(path)?);
+        fs::remove_file(path)
+    })?;
+    Ok(file.expect("the file has been opened"))
+}

@@ -1,0 +1,166 @@
+//! A standby cluster: an HA cluster that `REPLICAOF` has made a read-only copy of a source. Its leader stays
+//! the Raft primary. That leader connects to the source as a replica does, runs the source's writes, and logs
+//! their effects. See `docs/design/standby.md`.
+//!
+//! This file changes the role, and opens and closes the link.
+//!
+//! - `stream`: applies the source's stream.
+//! - `copy`: runs a full copy.
+//! - `source`: what a source answers to a standby.
+//! - `report`: INFO and the warnings.
+
+mod copy;
+pub(in crate::server) mod report;
+pub(in crate::server) mod source;
+mod stream;
+
+use crate::cluster::ha::standby::{ClusterRole, Promotion, Standby, StandbyData, new_token};
+use crate::cluster::ha::standby_link::{StandbyLink, Stop};
+use crate::cluster::private_record::PrivateRecord;
+use crate::cluster::state::ClusterState;
+use crate::server::Server;
+use aikv_config::{ClusterVersion, PrimaryAddress, WriteAcks};
+use aikv_db::command::error::{CmdError, check_cluster_version};
+use aikv_persistence::replication::PrimaryLink;
+use aikv_sys::log;
+
+pub(in crate::server) const NEEDS_QUORUM: &str = "a standby requires cluster-write-acks quorum";
+const INCOMPLETE: CmdError = CmdError::new(
+    "ERR This standby has only a part of its source's data. Wait for the copy. If the source is lost, get the \
+     previous copy back with aikv restore --until, or accept the loss with REPLICAOF NO ONE FORCE",
+);
+
+/// The last argument of `REPLICAOF`, which permits a loss of data: `REPLACE` or `FORCE`.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(in crate::server) enum DataLoss {
+    Refused,
+    Accepted,
+}
+
+impl Server {
+    /// Makes this cluster a standby of `source`, or restarts the link of a standby.
+    pub(in crate::server) fn demote_cluster(
+        &mut self,
+        source: PrimaryAddress,
+        loss: DataLoss,
+    ) -> Result<(), CmdError> {
+        check_cluster_version(self.cluster.version(), ClusterVersion::V6, "REPLICAOF")?;
+        if self.config.cluster_write_acks != WriteAcks::Quorum {
+            return Err(CmdError::text(format!("ERR REPLICAOF not allowed, because {NEEDS_QUORUM}")));
+        }
+        self.close_standby_link();
+        let ClusterRole { standby, promotion } = self.cluster.role().clone();
+        let was_primary = standby.is_none();
+        let (demoted_at, data) = match standby {
+            Some(old) => (old.demoted_at, old.data),
+            None => (self.repl_stream.end_offset().0, StandbyData::Own(new_token())),
+        };
+        let (PrimaryAddress { host, port }, must_replace) = (source, loss == DataLoss::Accepted);
+        let standby = Some(Standby { host, port, demoted_at, must_replace, data });
+        self.log_role(ClusterRole { standby, promotion });
+        if was_primary {
+            self.unblock_clients_on_role_change();
+        }
+        self.open_standby_link();
+        Ok(())
+    }
+
+    /// Lets this cluster accept writes.
+    pub(in crate::server) fn promote_cluster(&mut self, loss: DataLoss) -> Result<(), CmdError> {
+        let role = self.cluster.role();
+        if role.is_incomplete() && loss == DataLoss::Refused {
+            return Err(INCOMPLETE);
+        }
+        if role.standby.is_none() {
+            // The reply must wait for an earlier promotion that has not committed yet.
+            self.submit_with_fsync();
+            return Ok(());
+        }
+        let mut promotion = role.promotion.clone();
+        if let Some(token) = role.position().and_then(|position| position.source_token) {
+            // The former source continues from here, on whichever member leads by then.
+            self.with_primary(|primary| primary.keep_backlog());
+            self.repl_stream.reset_selected_db();
+            let (replid, offset) =
+                (self.repl_stream.repl_ids().replid.clone(), self.repl_stream.end_offset());
+            promotion = Some(Promotion { token, replid, offset: offset.0 });
+        }
+        self.close_standby_link();
+        self.log_role(ClusterRole { standby: None, promotion });
+        Ok(())
+    }
+
+    /// Logs a change of role. Its record shares an entry with an fsync barrier, so that nobody learns of the
+    /// change before a majority has it on disk.
+    fn log_role(&mut self, role: ClusterRole) {
+        self.with_node(ClusterState::submit_writes);
+        PrivateRecord::Role(role.clone()).append_to(&mut self.repl_stream);
+        self.submit_with_fsync();
+        self.adopt_role(role);
+    }
+
+    fn submit_with_fsync(&mut self) {
+        self.cluster.expect_primary_term().wal_fsyncs.request_barrier();
+        self.with_node(ClusterState::submit_writes);
+    }
+
+    /// Puts a role from the log, from a snapshot or from this leader into effect.
+    pub(in crate::server) fn adopt_role(&mut self, role: ClusterRole) {
+        self.lifecycle.set_standby(role.standby.is_some());
+        if role.is_incomplete() {
+            // A replica keeps its old data, instead of serving a part of the new.
+            self.with_primary(|primary| primary.close_replicas());
+        }
+        *self.cluster.role_mut() = role;
+        self.refresh_derived_state();
+    }
+
+    /// Connects the leader of a standby to its source. Does nothing in any other cluster.
+    pub(in crate::server) fn open_standby_link(&mut self) {
+        let (role, now) = (self.cluster.role(), self.time.now);
+        let Some(standby) = &role.standby else { return };
+        let position = role.position().cloned();
+        let resume_from = position.as_ref().filter(|_| !standby.must_replace).map(|at| at.psync_point());
+        let mut link = PrimaryLink::new(resume_from, now.mono(), now.wall_ms / 1000);
+        link.standby_source = Some(standby.source());
+        self.replication.link = Some(link);
+        let drained_at = self.repl_stream.end_offset();
+        self.cluster.expect_primary_term().standby =
+            StandbyLink { position, drained_at, ..Default::default() };
+        self.with_primary_conn(|conn| conn.connect_to_primary());
+    }
+
+    /// Closes the connection to the source, unless its client is checked out, and abandons a full copy.
+    pub(in crate::server) fn close_standby_link(&mut self) {
+        if let Some(link) = self.replication.link.take() {
+            self.close_primary_link(link);
+        }
+        if let Some(primary) = self.cluster.primary_term_mut() {
+            primary.standby.copy = None;
+        }
+    }
+
+    pub(in crate::server) fn stop_standby(&mut self, stop: Stop) {
+        log::error!("{}", report::describe_stop(&stop, self.cluster.role()));
+        self.close_standby_link();
+        self.standby_link().stop = Some(stop);
+    }
+
+    /// Changes how the dataset relates to the source. The record ends the running execution unit.
+    fn propagate_standby_data(&mut self, data: StandbyData) {
+        let mut role = self.cluster.role().clone();
+        role.standby.as_mut().expect("only a standby has a link").data = data;
+        self.propagate_record(&PrivateRecord::Role(role.clone()));
+        self.standby_link().position = role.position().cloned();
+        self.adopt_role(role);
+    }
+
+    fn propagate_record(&mut self, record: &PrivateRecord<'_>) {
+        let args = record.encode(aikv_db::resp::OwnedArgs::from_slices);
+        self.repl_stream.also_propagate(self.repl_stream.selected_db(), args);
+    }
+
+    fn standby_link(&mut self) -> &mut StandbyLink {
+        &mut self.cluster.expect_primary_term().standby
+    }
+}
