@@ -222,7 +222,8 @@ impl Server {
                 role == ClientRole::Primary && self.config.replica_read_only
             }
         };
-        if should_exit {
+        // A standby halts its link instead. Each of its leaders would otherwise exit at the same command.
+        if should_exit && !self.replication.link.as_ref().is_some_and(|link| link.is_standby()) {
             self.exit_with_error(format!(
                 "This {this_role} panicked sending an error to its {other} after {after}"
             ));

@@ -8,6 +8,7 @@ use crate::server::effects::Effects;
 use crate::server::exec::acks::aof_fsynced_offset;
 use crate::server::exec::held_replies::hold_output;
 use aikv_clients::client::{Client, ClientRole, Clients, CloseMode, ConnInfo, HeldReply};
+use aikv_cluster::topology::PortPair;
 use aikv_config::{Config, PrimaryAddress};
 use aikv_db::client_id::ClientIndex;
 use aikv_db::propagation::{ReplOffset, ReplStream};
@@ -66,6 +67,11 @@ impl PrimaryConn<'_> {
         HandshakeParams {
             auth_args: if password.is_empty() { Vec::new() } else { auth_args.collect() },
             port: match config.replica_announce_port {
+                // Only the service port shows a standby as a replica, which Sentinel must not promote.
+                0 if self.lifecycle.is_standby() => {
+                    let ports = PortPair { plain: config.service_port, tls: config.service_tls_port };
+                    ports.port_for(config.tls_replication)
+                }
                 0 if config.tls_replication && config.tls_port > 0 => self.env.process.tls_port,
                 0 => self.env.process.port,
                 port => port,

@@ -15,6 +15,7 @@ mod relay;
 mod scope;
 mod search;
 mod sentinel;
+mod standby;
 
 use super::harness::{Cluster, ELECTION_TIMEOUT, text};
 use crate::AIKV;

@@ -1,0 +1,333 @@
+//! A standby cluster of real nodes, with real sources and with one that the test plays.
+
+use super::{ServiceCluster, ok, text};
+use crate::AIKV;
+use crate::differential::all_types::write_commands;
+use aikv_testkit::{Client, Readiness, Reply, ServerProcess, reference, wait_until};
+use std::net::TcpListener;
+
+const ARGS: &[&str] = &["--repl-diskless-sync-delay", "0", "--enable-debug-command", "yes"];
+const REPLID: &str = "0123456789012345678901234567890123456789";
+const LIBRARY: &[u8] = b"#!lua name=old\nredis.register_function('f', function() return 1 end)";
+
+fn start_source(program: &str, args: &[&str]) -> ServerProcess {
+    ServerProcess::start_in_temp_dir(program, &[ARGS, args].concat(), Readiness::Logged)
+}
+
+fn run(client: &mut Client, lines: &[&str]) {
+    for line in lines {
+        let reply = client.line(line);
+        assert!(!matches!(reply, Reply::Error(_)), "{line}: {reply:?}");
+    }
+}
+
+fn wait_for_state(client: &mut Client, state: &str) {
+    let line = format!("standby_state:{state}\r\n");
+    wait_until(state, || text(client.line("INFO replication")).contains(&line));
+}
+
+/// Makes `standby` follow `port`, and returns a client of its service port.
+fn follow(standby: &ServiceCluster, port: u16) -> Client {
+    let mut client = standby.connect(0);
+    assert_eq!(client.line(&format!("REPLICAOF 127.0.0.1 {port}")), ok());
+    wait_for_state(&mut client, "streaming");
+    client
+}
+
+/// Waits until the standby has committed all writes of this client of the source.
+fn wait_for_standby(source: &mut Client) {
+    assert_eq!(source.line("WAIT 1 0"), Reply::Int(1));
+}
+
+fn wait_for_digest(standby: &ServiceCluster, digest: &Reply) {
+    wait_until("the digests", || (0..3).all(|index| standby.cluster.run(index, "DEBUG DIGEST") == *digest));
+}
+
+fn wait_for_warning(client: &mut Client, part: &str) {
+    wait_until(part, || text(client.line("INFO health")).contains(part));
+}
+
+fn restart_all(service: &mut ServiceCluster) -> Client {
+    for node in &mut service.cluster.nodes {
+        node.kill();
+    }
+    for index in 0..3 {
+        service.restart(index, &[]);
+    }
+    service.connect(0)
+}
+
+/// A source that sends what the test chooses.
+struct FakeSource(TcpListener);
+
+impl FakeSource {
+    fn new() -> FakeSource {
+        FakeSource(TcpListener::bind("127.0.0.1:0").unwrap())
+    }
+
+    fn replicaof(&self, option: &str) -> String {
+        format!("REPLICAOF 127.0.0.1 {}{option}", self.0.local_addr().unwrap().port())
+    }
+
+    /// Answers a handshake, and returns the connection with the offset that its `PSYNC` asks for.
+    fn accept(&self) -> (Client, String) {
+        let mut link = Client::new(self.0.accept().unwrap().0);
+        loop {
+            let Some(Reply::Array(mut words)) = link.read() else { return self.accept() };
+            if words[0] == Reply::Text("PSYNC".into()) {
+                return (link, text(words.remove(2)));
+            }
+            link.send_raw(b"-NOPERM not for this user\r\n");
+        }
+    }
+
+    /// Announces an RDB of `length` bytes at offset 100, and sends `rdb`.
+    fn send_copy(&self, length: usize, rdb: &[u8]) -> Client {
+        let (mut link, _) = self.accept();
+        link.send_raw(&[format!("+FULLRESYNC {REPLID} 100\r\n${length}\r\n").as_bytes(), rdb].concat());
+        link
+    }
+}
+
+fn rdb_of(lines: &[&str]) -> Vec<u8> {
+    let server = start_source(AIKV, &["--rdbcompression", "no"]);
+    run(&mut server.connect(), &[lines, &["SAVE"]].concat());
+    std::fs::read(server.dir().join("dump.rdb")).unwrap()
+}
+
+fn send_commands(link: &mut Client, lines: &[&str]) {
+    for line in lines {
+        link.send(&Vec::from_iter(line.split(' ').map(str::as_bytes))).expect("the link is open");
+    }
+}
+
+#[test]
+fn role_and_position_survive_a_snapshot_and_a_crash_of_all_nodes() {
+    let (source, mut standby) = (start_source(AIKV, &[]), ServiceCluster::start(ARGS));
+    let mut writer = source.connect();
+    follow(&standby, source.port);
+    run(&mut writer, &["SELECT 7", "INCR n"]);
+    for _ in 0..66 {
+        assert_eq!(writer.call(&[b"SET", b"big", &vec![b'x'; 1 << 20]]), ok());
+    }
+    wait_for_standby(&mut writer);
+    wait_until("the snapshots", || (0..3).all(|index| standby.info(index, "raft_snapshot_index") != "0"));
+    let mut client = restart_all(&mut standby);
+    client.line("SET k v").assert_error("READONLY");
+    run(&mut writer, &["INCR n"]);
+    wait_for_standby(&mut writer);
+    wait_for_digest(&standby, &writer.line("DEBUG DIGEST"));
+    assert_eq!(writer.info("sync_full"), "1");
+
+    assert_eq!(client.line("REPLICAOF NO ONE"), ok());
+    let mut client = restart_all(&mut standby);
+    run(&mut writer, &["INCR n"]);
+    run(&mut client, &["SELECT 7"]);
+    assert_eq!((client.line("INCR n"), client.info("role")), (Reply::Int(3), "master".to_owned()));
+}
+
+#[test]
+fn standby_neither_expires_nor_evicts_until_its_promotion() {
+    let (source, standby) = (start_source(AIKV, &[]), ServiceCluster::start(ARGS));
+    let (mut writer, mut client) = (source.connect(), follow(&standby, source.port));
+    run(&mut client, &["CONFIG SET maxmemory 1 maxmemory-policy allkeys-lru"]);
+    run(
+        &mut writer,
+        &["DEBUG SET-ACTIVE-EXPIRE 0", "SET lease 1 PX 1", "PFADD visitors a", "HSET h a 1 b 2"],
+    );
+    run(&mut writer, &["HPEXPIRE h 1 FIELDS 1 a"]);
+    wait_for_standby(&mut writer);
+    let bytes = client.line("GET visitors");
+    wait_until("the expiry", || {
+        client.line("GET lease") == Reply::Nil && client.line("HGET h a") == Reply::Nil
+    });
+    assert_eq!(client.line("PFCOUNT visitors"), Reply::Int(1));
+    client.line("EVAL return(redis.call('del','h')) 0").assert_error("READONLY");
+    assert_eq!((client.line("DBSIZE"), client.line("GET visitors")), (Reply::Int(3), bytes));
+    assert_eq!(client.info("expired_subkeys"), "0");
+
+    run(&mut client, &["CONFIG SET maxmemory 0", "REPLICAOF NO ONE"]);
+    wait_until("the deletion", || client.line("DBSIZE") == Reply::Int(2));
+}
+
+/// Sends every type that `program` has, in a full copy and in the stream. The digest of a module type differs
+/// between programs, so an ordinary replica is the reference.
+fn check_all_types(program: &str) {
+    let (source, standby) = (start_source(program, &["--appendonly", "no"]), ServiceCluster::start(ARGS));
+    let mut writer = source.connect();
+    let write = |writer: &mut Client, round| {
+        let lines = write_commands(round);
+        send_commands(writer, &Vec::from_iter(lines.iter().map(String::as_str)));
+        let replies = lines.iter().map(|_| writer.read().expect("a reply"));
+        assert!(replies.filter(|reply| !matches!(reply, Reply::Error(_))).count() > 2000);
+    };
+    write(&mut writer, 0);
+    // The stream continues in this database without a SELECT.
+    run(&mut writer, &["SELECT 5", "SET other 1"]);
+    let mut client = follow(&standby, source.port);
+    run(&mut writer, &["INCR other", "SELECT 0"]);
+    write(&mut writer, 1);
+    wait_until("the last write", || {
+        assert_eq!(client.info("standby_state"), "streaming", "{}", text(client.line("INFO health")));
+        writer.line("WAIT 1 100") == Reply::Int(1)
+    });
+    let replica = start_source(AIKV, &["--replicaof", &format!("127.0.0.1 {}", source.port)]);
+    wait_until("the replica", || replica.connect().info("master_link_status") == "up");
+    wait_for_digest(&standby, &replica.connect().line("DEBUG DIGEST"));
+    assert_eq!(client.line("DBSIZE"), writer.line("DBSIZE"));
+}
+
+#[test]
+fn all_types_arrive_from_aikv() {
+    check_all_types(AIKV);
+}
+
+#[test]
+#[ignore = "needs redis-8"]
+fn all_types_arrive_from_redis() {
+    check_all_types(&reference("redis-8"));
+}
+
+#[test]
+#[ignore = "needs valkey"]
+fn all_types_arrive_from_valkey() {
+    check_all_types(&reference("valkey"));
+}
+
+#[test]
+fn only_a_valid_copy_that_was_asked_for_replaces_the_data() {
+    let (source, standby) = (FakeSource::new(), ServiceCluster::start(ARGS));
+    let mut client = standby.connect(0);
+    run(&mut client, &["SET old 1", "FT.CREATE index SCHEMA name TEXT", "FT.DICTADD words a"]);
+    client.call(&[b"FUNCTION", b"LOAD", LIBRARY]);
+    let contents = |client: &mut Client| {
+        ["KEYS *", "FT._LIST", "FT.DICTDUMP words", "FUNCTION LIST"].map(|line| client.line(line))
+    };
+    let (before, rdb) = (contents(&mut client), rdb_of(&["SETRANGE new 2000000 x"]));
+
+    run(&mut client, &[&source.replicaof("")]);
+    let _link = source.send_copy(rdb.len(), &[]);
+    wait_for_state(&mut client, "needs_copy");
+    wait_for_warning(&mut client, "standby_stopped");
+    wait_for_warning(&mut client, "standby_behind");
+
+    let mut corrupt = rdb.clone();
+    corrupt[rdb.len() / 2] ^= 1;
+    let missing_db = b"REDIS0003\xfe\x20\x00\x01k\x01v\xff".to_vec();
+    for (bytes, maxmemory, cause) in
+        [(&corrupt, 0, "CRC"), (&rdb, 1 << 20, "maxmemory"), (&missing_db, 0, "database 32")]
+    {
+        run(&mut client, &[&format!("CONFIG SET maxmemory {maxmemory}"), &source.replicaof(" REPLACE")]);
+        let _link = source.send_copy(bytes.len(), bytes);
+        wait_for_state(&mut client, "halted");
+        wait_for_warning(&mut client, cause);
+        assert_eq!(contents(&mut client), before, "{cause}");
+    }
+
+    run(&mut client, &[&source.replicaof(" REPLACE")]);
+    drop(source.send_copy(rdb.len(), &rdb[..rdb.len() - 1]));
+    let (mut link, _) = source.accept();
+    assert_eq!(contents(&mut client), before, "a cut copy");
+    link.send_raw(&[format!("+FULLRESYNC {REPLID} 100\r\n${}\r\n", rdb.len()).as_bytes(), &rdb].concat());
+    wait_for_state(&mut client, "streaming");
+    let none = || Reply::Array(Vec::new());
+    assert_eq!(
+        contents(&mut client),
+        [Reply::Array(vec![Reply::Text("new".into())]), none(), none(), none()]
+    );
+    wait_until("the end of the warnings", || !text(client.line("INFO health")).contains("standby_"));
+}
+
+#[test]
+fn half_a_copy_is_neither_served_nor_promoted_without_force() {
+    let (source, standby) = (FakeSource::new(), ServiceCluster::start(ARGS));
+    let mut client = standby.connect(0);
+    let rdb = rdb_of(&["DEBUG POPULATE 100000"]);
+    run(&mut client, &[&source.replicaof("")]);
+    let _link = source.send_copy(rdb.len(), &rdb);
+    // A pause stops the load where it is.
+    wait_until("the load", || {
+        run(&mut client, &["CLIENT UNPAUSE", "CLIENT PAUSE 1000000 WRITE"]);
+        matches!(client.line("DBSIZE"), Reply::Error(_))
+    });
+    client.line("GET key:1").assert_error("LOADING");
+    standby.connect(1).line("PSYNC ? -1").assert_error("LOADING");
+    client.line("REPLICAOF NO ONE").assert_error("FORCE");
+    run(&mut client, &["REPLICAOF NO ONE FORCE", "CLIENT UNPAUSE", "SET k v"]);
+}
+
+#[test]
+fn unknown_command_halts_before_its_transaction_and_a_failure_discards_the_position() {
+    let (source, standby) = (FakeSource::new(), ServiceCluster::start(ARGS));
+    let (mut client, rdb) = (standby.connect(0), rdb_of(&[]));
+    run(&mut client, &[&source.replicaof("")]);
+    let mut link = source.send_copy(rdb.len(), &rdb);
+    wait_for_state(&mut client, "streaming");
+    send_commands(&mut link, &["INCR n", "MULTI", "INCR n", "FUTURE n"]);
+    wait_for_state(&mut client, "halted");
+    wait_for_warning(&mut client, "FUTURE");
+    assert_eq!(client.line("GET n"), Reply::Text("1".into()));
+
+    run(&mut client, &[&source.replicaof("")]);
+    let (mut link, offset) = source.accept();
+    assert_eq!(offset, (101 + b"*2\r\n$4\r\nINCR\r\n$1\r\nn\r\n".len()).to_string());
+    link.send_raw(b"+CONTINUE\r\n");
+    send_commands(&mut link, &["MULTI", "INCR n", "LPUSH n a", "EXEC"]);
+    wait_for_warning(&mut client, "has failed");
+    assert_eq!(client.line("GET n"), Reply::Text("2".into()));
+    standby.hand_over();
+    assert_eq!(source.accept().1, "-1", "a partial resync would repeat half of the transaction");
+}
+
+#[test]
+fn replicaof_is_refused_where_it_would_be_unsafe() {
+    let standby = ServiceCluster::start(ARGS);
+    let (mut client, leader) = (standby.connect(0), standby.leader(&[0, 1, 2]));
+    let sharded = start_source(
+        AIKV,
+        &["--cluster-enabled", "yes", "--cluster-port", &aikv_testkit::port::free_port().to_string()],
+    );
+    let replicaof = format!("REPLICAOF 127.0.0.1 {}", sharded.port);
+    standby.cluster.run(leader, &replicaof).assert_error("service port");
+    sharded.connect().line(&replicaof).assert_error("not allowed in cluster mode");
+    for line in ["REPLICAOF NO ONE REPLACE", &format!("{replicaof} FORCE")] {
+        client.line(line).assert_error("syntax");
+    }
+    run(&mut client, &["MULTI"]);
+    client.line(&replicaof).assert_error("inside a transaction");
+    client.line("EXEC").assert_error("EXECABORT");
+    run(&mut client, &["CONFIG SET cluster-write-acks local"]);
+    client.line(&replicaof).assert_error("quorum");
+    run(&mut client, &["SET k v", "CONFIG SET cluster-write-acks quorum", &format!("{replicaof} REPLACE")]);
+    client.line("CONFIG SET cluster-write-acks local").assert_error("quorum");
+    wait_for_warning(&mut client, "has slots");
+    assert_eq!(client.line("DBSIZE"), Reply::Int(1));
+}
+
+#[test]
+fn clusters_swap_roles_without_a_copy_and_keep_their_own_users_and_options() {
+    let (east, west) = (ServiceCluster::start(ARGS), ServiceCluster::start(ARGS));
+    let (mut old, mut new) = (east.connect(0), follow(&west, east.service_ports[0]));
+    let changes = ["ACL SETUSER app on nopass", "CONFIG SET timeout 999", "INCR n"];
+    run(&mut old, &[&changes[..], &["MULTI"], &changes, &["EXEC"]].concat());
+    let demotion = format!("REPLICAOF 127.0.0.1 {}", west.service_ports[0]);
+
+    // A switchover that is given up.
+    run(&mut old, &[&demotion]);
+    wait_for_state(&mut new, "drained");
+    run(&mut old, &["REPLICAOF NO ONE", "INCR n"]);
+    wait_until("the write", || new.line("GET n") == Reply::Text("3".into()));
+    assert_eq!(new.info("standby_state"), "streaming");
+
+    run(&mut old, &[&demotion]);
+    let token = old.info("standby_token");
+    run(&mut old, &[&demotion]);
+    wait_for_state(&mut new, "drained");
+    assert_eq!([old.info("standby_token"), new.info("standby_source_token")], [token.as_str(); 2]);
+    run(&mut new, &["REPLICAOF NO ONE", "INCR n"]);
+    wait_for_state(&mut old, "streaming");
+    wait_until("the write", || old.line("GET n") == Reply::Text("4".into()));
+    assert_eq!(new.info("sync_full"), "0");
+    assert_eq!(new.line("ACL GETUSER app"), Reply::Nil);
+    assert!(!text(new.line("INFO cluster")).contains("timeout"));
+}
