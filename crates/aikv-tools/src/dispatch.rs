@@ -3,7 +3,7 @@
 use crate::command_line::{flag, option, path_arg};
 use crate::{
     CommandResult, Failure, backup, check, history, import, inspect, rebalance, report, restore,
-    server_options, status, undo,
+    server_options, status, switchover, undo,
 };
 use aikv::{serve, write_ignoring_errors};
 use aikv_config::{CliAction, CommandLine};
@@ -35,6 +35,7 @@ const TOOLS: &[Tool] = &[
     Tool { command: restore::command, run: restore::run },
     Tool { command: undo::command, run: undo::run },
     Tool { command: import::command, run: import::run },
+    Tool { command: switchover::command, run: switchover::run },
     Tool { command: rebalance::command, run: rebalance::run },
     Tool { command: check::command, run: check::run },
 ];

@@ -68,6 +68,12 @@ impl Info {
         self.number("rdb_changes_since_last_save") > earlier.number("rdb_changes_since_last_save")
     }
 
+    /// Returns true if a pause has held since `earlier`. A service port keeps the connection when the leader
+    /// changes, which ends the pause.
+    pub(super) fn is_still_paused(&self, earlier: &Info) -> bool {
+        !self.has_writes_since(earlier) && self.field("run_id") == earlier.field("run_id")
+    }
+
     /// Returns the connected replicas, without tools such as an import, which announce no port.
     pub(super) fn replica_addresses(&self) -> impl Iterator<Item = Address> {
         self.0.lines().filter_map(|line| {
@@ -85,6 +91,11 @@ impl Info {
 
     pub(super) fn is_primary(&self) -> bool {
         self.field("role") == "master"
+    }
+
+    /// Returns true on any port of a standby cluster.
+    pub(super) fn is_standby(&self) -> bool {
+        !self.field("standby_state").is_empty()
     }
 
     /// Returns true while the server waits for its replicas or a successor, before it exits.

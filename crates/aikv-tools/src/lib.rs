@@ -12,6 +12,7 @@ mod inspect;
 mod rebalance;
 mod restore;
 mod status;
+mod switchover;
 mod undo;
 
 // The entry point, and the parts that the commands share.

@@ -11,7 +11,7 @@ use aikv_config::lookup;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Returns the users in the format of an `aclfile`.
-pub(super) fn fetch_users(server: &mut Connection) -> ToolResult<Vec<u8>> {
+pub(crate) fn fetch_users(server: &mut Connection) -> ToolResult<Vec<u8>> {
     let lines = server.call(&[b"ACL", b"LIST"])?.into_strings();
     Ok(lines.into_iter().flat_map(|line| line.into_iter().chain(*b"\n")).collect())
 }
@@ -72,8 +72,15 @@ fn parse_users(lines: &[u8]) -> impl Iterator<Item = User<'_>> {
 
 /// Returns the name of a user that differs between two outputs of `ACL LIST`, or that one of them lacks.
 pub(crate) fn find_different_user(first: &[u8], second: &[u8]) -> Option<String> {
-    let [first, second] = [first, second]
-        .map(|lines| parse_users(lines).map(|user| (user.name, user)).collect::<BTreeMap<_, _>>());
+    /// Defaults that only some servers list.
+    const IMPLIED_RULES: [&[u8]; 2] = [b"alldbs", b"sanitize-payload"];
+    let [first, second] = [first, second].map(|lines| {
+        let users = parse_users(lines).map(|mut user| {
+            user.rules.retain(|rule| !IMPLIED_RULES.contains(rule));
+            (user.name, user)
+        });
+        users.collect::<BTreeMap<_, _>>()
+    });
     let name = first.keys().chain(second.keys()).find(|name| first.get(*name) != second.get(*name))?;
     Some(name.escape_ascii().to_string())
 }

@@ -7,7 +7,7 @@ use super::room::{Eviction, Room};
 use super::source::{ServerSource, Source};
 use super::target::Target;
 use crate::command_line::Endpoint;
-use crate::connection::{Connection, Value};
+use crate::connection::{Access, Address, Connection, Value};
 use crate::consent::Consent;
 use crate::layout::{Info, is_ha_mode};
 use crate::status::groups;
@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, channel};
 
 /// A day.
-const PAUSE_MS: &[u8] = b"86400000";
+pub(crate) const PAUSE_MS: &[u8] = b"86400000";
 const SENTINEL_CHANNEL: &[u8] = b"__sentinel__:hello";
 
 /// A primary that may have received CLIENT PAUSE.
@@ -76,7 +76,7 @@ impl Cutover {
             }
             // A pause without a duration shows a refusal before the long copy.
             pause_writes(&mut connection, b"0")?;
-            check_sentinel(server)?;
+            check_sentinel(&server.address(), server.access())?;
         }
         let names: Vec<_> = sources.iter().map(Source::to_string).collect();
         report(&format!(
@@ -133,7 +133,7 @@ impl Cutover {
     }
 
     fn check_sentinels(&self) -> ToolResult<()> {
-        self.primaries.iter().try_for_each(|server| check_sentinel(server))
+        self.primaries.iter().try_for_each(|server| check_sentinel(&server.address(), server.access()))
     }
 
     /// Pauses each primary. After any later error, or one of this function, call [`Cutover::resume`].
@@ -164,10 +164,7 @@ impl Cutover {
     fn check_pauses(&mut self) -> ToolResult<()> {
         for Paused { server, connection, info } in &mut self.paused {
             let now = server.poll(connection).map_err(Fault::into_message)?;
-            // A service port keeps the connection when the leader changes, which ends the pause.
-            if let Some(before) = info
-                && (now.has_writes_since(before) || now.field("run_id") != before.field("run_id"))
-            {
+            if info.as_ref().is_some_and(|before| !now.is_still_paused(before)) {
                 return Err(format!("The source {} takes writes in spite of the pause", server.address()));
             }
             *info = Some(now);
@@ -213,9 +210,9 @@ fn pause_writes(connection: &mut Connection, duration_ms: &[u8]) -> ToolResult<(
 
 /// A pause blocks the PUBLISH of a Sentinel, and the PING behind it. The Sentinels then promote a replica,
 /// which takes writes that the import never sees.
-fn check_sentinel(server: &ServerSource) -> ToolResult<()> {
+pub(crate) fn check_sentinel(address: &Address, access: &Access) -> ToolResult<()> {
     const RISK: &str = "Sentinel promotes a replica during the pause, and the writes to that are lost";
-    let (mut connection, address) = (server.connect()?, server.address());
+    let mut connection = Connection::open(address, access)?;
     match connection.try_call(&[b"PUBSUB", b"NUMSUB", SENTINEL_CHANNEL])? {
         Value::Array(reply) if reply.last() == Some(&Value::Int(0)) => return Ok(()),
         Value::Array(_) => {}
@@ -229,9 +226,9 @@ fn check_sentinel(server: &ServerSource) -> ToolResult<()> {
     }
     let mut commands = Vec::new();
     for replica in Info::fetch(&mut connection)?.replica_addresses() {
-        match Connection::open(&replica, server.access()).and_then(|mut replica| Info::fetch(&mut replica)) {
+        match Connection::open(&replica, access).and_then(|mut replica| Info::fetch(&mut replica)) {
             Ok(info) if info.field("slave_priority") == "0" => {}
-            Ok(_) => commands.push(server.access().redis_cli(&replica, "CONFIG SET replica-priority 0")),
+            Ok(_) => commands.push(access.redis_cli(&replica, "CONFIG SET replica-priority 0")),
             Err(error) => warn(&format!(
                 "cannot check the replica {replica}: {error}. Unless it has replica-priority 0, {RISK}"
             )),

@@ -18,7 +18,7 @@
 
 mod batch;
 mod cross_slot;
-mod cutover;
+pub(crate) mod cutover;
 mod follower;
 mod indexes;
 pub(crate) mod keys;
@@ -26,7 +26,7 @@ mod monitor;
 pub(crate) mod options;
 pub(crate) mod outcomes;
 mod pieces;
-mod reconnect;
+pub(crate) mod reconnect;
 pub(crate) mod room;
 mod scan;
 pub(crate) mod selection;

@@ -16,14 +16,14 @@ const MAX_DELAY: Duration = Duration::from_secs(1);
 pub(super) const START_AGAIN: &str =
     "When both sides are stable, empty the target and start the import again";
 
-pub(super) enum Fault {
+pub(crate) enum Fault {
     /// A broken connection or a failover, after which another attempt can succeed.
     Temporary(String),
     Permanent(String),
 }
 
 impl Fault {
-    pub(super) fn into_reason(self) -> String {
+    pub(crate) fn into_reason(self) -> String {
         let (Fault::Temporary(reason) | Fault::Permanent(reason)) = self;
         reason
     }
@@ -34,7 +34,7 @@ impl Fault {
     }
 }
 
-pub(super) fn elapsed_since(start_us: u64) -> Duration {
+pub(crate) fn elapsed_since(start_us: u64) -> Duration {
     Duration::from_micros(boot_time_us().saturating_sub(start_us))
 }
 
