@@ -12,6 +12,7 @@ use aikv_cluster::ids::NodeId;
 use aikv_db::propagation::{ReplOffset, ReplStream};
 use aikv_db::resp::Args;
 use aikv_persistence::manager::last_backup::LastBackup;
+use aikv_persistence::replication::BacklogUse;
 use aikv_sys::clock::UnixMs;
 use std::fmt;
 
@@ -54,8 +55,9 @@ pub(crate) enum PrivateRecord<'a> {
     /// `aikv-repl-id <replication ID> <offset>`: the first record of a term, with the offset at which that
     /// record starts in the leader's stream.
     ReplId { replid: &'a str, offset: ReplOffset },
-    /// `aikv-backlog keep <0 | 1>`: whether the followers keep a backlog for the leader's replicas.
-    Backlog { is_kept: bool },
+    /// `aikv-backlog keep <0 | 1>`: whether the followers keep a backlog for the leader's replicas. From
+    /// cluster version 6 on, 2 stands for a standby cluster.
+    Backlog(BacklogUse),
     /// `aikv-undone <digest> <time>`: a transaction or script that the next leader must refuse too.
     Undone { digest: u64, at: UnixMs },
 }
@@ -122,8 +124,8 @@ impl<'a> PrivateRecord<'a> {
             PrivateRecord::ReplId { replid, offset } => {
                 write(&[REPLCONF, option, REPL_ID, replid.as_bytes(), offset.0.to_string().as_bytes()])
             }
-            PrivateRecord::Backlog { is_kept } => {
-                write(&[REPLCONF, option, BACKLOG, KEEP, if *is_kept { b"1" } else { b"0" }])
+            PrivateRecord::Backlog(backlog_use) => {
+                write(&[REPLCONF, option, BACKLOG, KEEP, backlog_use.encode().as_bytes()])
             }
             PrivateRecord::Undone { digest, at } => write(&[
                 REPLCONF,
@@ -186,7 +188,7 @@ impl<'a> PrivateRecord<'a> {
                 offset: ReplOffset(number(4)?),
             },
             BACKLOG if has_one_pair && args.get(3) == KEEP => {
-                PrivateRecord::Backlog { is_kept: number(4)? != 0 }
+                PrivateRecord::Backlog(BacklogUse::decode(args.get(4))?)
             }
             UNDONE if has_one_pair => PrivateRecord::Undone {
                 digest: number(3)?,
@@ -254,7 +256,7 @@ mod tests {
         assert_encoding(PrivateRecord::Backup(UnixMs::from_ms(7000)), "aikv-backup|unix-ms|7000");
         assert_encoding(PrivateRecord::Time(UnixMs::from_ms(7000)), "aikv-time|unix-ms|7000");
         assert_encoding(PrivateRecord::ReplId { replid: "ab", offset: ReplOffset(7) }, "aikv-repl-id|ab|7");
-        assert_encoding(PrivateRecord::Backlog { is_kept: true }, "aikv-backlog|keep|1");
+        assert_encoding(PrivateRecord::Backlog(BacklogUse::Replicas), "aikv-backlog|keep|1");
         assert_encoding(PrivateRecord::Undone { digest: 5, at: UnixMs::from_ms(7000) }, "aikv-undone|5|7000");
     }
 

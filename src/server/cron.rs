@@ -48,6 +48,7 @@ const JOBS: &[CronJob] = &[
     (100, |server| server.with_primary_conn(|conn| conn.primary_link_cron())),
     (100, Server::failover_cron),
     (100, |server| server.with_primary(|primary| primary.replicas_cron())),
+    (100, Server::fit_standby_backlog),
     (100, Server::meet_cron),
     (100, |server| server.with_cluster(Cluster::formation_cron)),
     (100, |server| server.with_cluster(Cluster::cluster_health_cron)),

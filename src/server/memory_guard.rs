@@ -91,7 +91,7 @@ pub(crate) struct Guard<'a> {
     scripting: &'a mut ScriptState,
     stats: &'a mut Stats,
     replication: &'a Replication,
-    repl_stream: &'a ReplStream,
+    repl_stream: &'a mut ReplStream,
     config: &'a Config,
     role: GuardRole,
     now: Now,
@@ -111,7 +111,7 @@ impl Server {
             scripting: &mut self.scripting,
             stats: &mut self.stats,
             replication: &self.replication,
-            repl_stream: &self.repl_stream,
+            repl_stream: &mut self.repl_stream,
             config: &self.config,
             now: self.time.now,
             effects: Effects::default(),
@@ -199,6 +199,10 @@ impl Guard<'_> {
         if self.memory.guard.pressure() > old_pressure.max(Pressure::Ample)
             && self.scripting.collect_garbage()
         {
+            self.measure();
+        }
+        // The backlog for a standby must cause no eviction and no refusal.
+        if self.memory.guard.pressure() >= Pressure::Out && self.repl_stream.set_extended_backlog_size(0) {
             self.measure();
         }
         let guard = &mut self.memory.guard;

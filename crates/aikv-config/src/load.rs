@@ -82,6 +82,8 @@ pub struct OptionSources {
     pub is_history_size_explicit: bool,
     /// True if `cluster-consistent-reads` was given for this node, at startup or by CONFIG SET.
     pub is_consistent_reads_explicit: bool,
+    /// True if `repl-backlog-size` was given for this node, at startup or by CONFIG SET.
+    pub is_backlog_size_explicit: bool,
     /// True if `appendonly` was given, at startup or by CONFIG SET.
     pub is_appendonly_explicit: bool,
     /// True if the engine was not given at startup.
@@ -92,6 +94,7 @@ impl OptionSources {
     pub(super) fn record(&mut self, option: &OptionSpec) {
         self.is_history_size_explicit |= option.name == "history-max-size";
         self.is_consistent_reads_explicit |= option.name == "cluster-consistent-reads";
+        self.is_backlog_size_explicit |= option.name == "repl-backlog-size";
         self.is_appendonly_explicit |= option.name == "appendonly";
     }
 }

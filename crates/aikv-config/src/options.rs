@@ -21,8 +21,8 @@ use super::enums::*;
 use super::ignored::*;
 use super::setting::*;
 use super::{
-    ALLOW_SAME_VALUE, ApplyHook, DENY_LOADING, HIDDEN, IMMUTABLE, LOCAL_IF_SHARDED, MODIFIABLE, MULTI_ARG,
-    NEVER_REWRITTEN, PROTECTED, SENSITIVE, Scope, VOLATILE,
+    ALLOW_SAME_VALUE, ApplyHook, ClusterVersion, DENY_LOADING, HIDDEN, IMMUTABLE, LOCAL_IF_SHARDED,
+    MODIFIABLE, MULTI_ARG, NEVER_REWRITTEN, PROTECTED, SENSITIVE, Scope, VOLATILE,
 };
 use aikv_timeseries::{DuplicatePolicy, Encoding};
 use checks::*;
@@ -706,10 +706,16 @@ options_with_ignored! {
         "repl-ping-replica-period" repl_ping_replica_period: u32 = 10, int(1, INT_MAX), MODIFIABLE,
             aliases: &["repl-ping-slave-period"], scope: Scope::Cluster;
         /// Size of the replication backlog, which keeps recent writes for partial resyncs.
+        /// Unless it is set, a server that has had a standby cluster keeps 256 MB, or a sixteenth of its
+        /// memory if that is less. That extension does not count toward `maxmemory`.
         "repl-backlog-size" repl_backlog_size: u64 = 1 << 20, Memory { min: 1, max: SIGNED_MAX }, MODIFIABLE,
             apply: ApplyHook::ReplBacklog, scope: Scope::Cluster;
         /// Free the replication backlog after this many seconds without replicas. 0 never frees it.
         "repl-backlog-ttl" repl_backlog_ttl: u64 = 3600, int(0, LONG_MAX), MODIFIABLE, scope: Scope::Cluster;
+        /// Warn if fewer than this many replicas and standby clusters have kept up for `repl-timeout`.
+        /// Raft followers do not count, and a standby ignores the option. Above 0, the backlog is never freed.
+        "expected-replicas" expected_replicas: u32 = 0, int(0, INT_MAX), MODIFIABLE, scope: Scope::Cluster,
+            min_cluster_version: ClusterVersion::V6;
         /// Disable TCP_NODELAY on replica connections, so that the kernel coalesces small packets.
         "repl-disable-tcp-nodelay" repl_disable_tcp_nodelay: bool = false, YesNo, MODIFIABLE;
         /// Stream the RDB to replicas during a full resync instead of writing it to disk first.

@@ -99,10 +99,16 @@ pub enum WarningKind {
     StandbyBehind,
     /// A standby cluster follows its source no further until an operator acts.
     StandbyStopped,
+    /// The ACL users of a standby cluster are not those of its source.
+    StandbyUsersDiffer,
+    /// Fewer replicas keep up than `expected-replicas`.
+    ReplicaMissing,
+    /// A standby cluster is attached, and the backlog holds only a few minutes of writes.
+    BacklogShort,
 }
 
 impl WarningKind {
-    pub(crate) const ALL: [WarningKind; 24] = [
+    pub(crate) const ALL: [WarningKind; 27] = [
         Self::WritesRefused,
         Self::ClientsPaused,
         Self::ImportMode,
@@ -127,6 +133,9 @@ impl WarningKind {
         Self::MigrationStalled,
         Self::StandbyBehind,
         Self::StandbyStopped,
+        Self::StandbyUsersDiffer,
+        Self::ReplicaMissing,
+        Self::BacklogShort,
     ];
 
     /// Returns the name that operators see. Scripts match it, so it must not change.
@@ -156,6 +165,9 @@ impl WarningKind {
             WarningKind::MigrationStalled => "migration_stalled",
             WarningKind::StandbyBehind => "standby_behind",
             WarningKind::StandbyStopped => "standby_stopped",
+            WarningKind::StandbyUsersDiffer => "standby_users_differ",
+            WarningKind::ReplicaMissing => "replica_missing",
+            WarningKind::BacklogShort => "backlog_short",
         }
     }
 

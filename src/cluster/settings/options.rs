@@ -87,10 +87,24 @@ impl ClusterOptions {
         if unset.is_empty() {
             return;
         }
-        let current = OptionValues::of(&self.read_files(), unset.into_iter());
+        let files = self.read_files();
+        let current = OptionValues::of(&files, unset.into_iter());
         if let Err(error) = self.configured.set(&Vec::from_iter(current.iter())) {
             log::warn!("UNSET uses the configuration as it was last loaded: {error}");
         }
+        self.configured.sources.is_backlog_size_explicit = files.sources.is_backlog_size_explicit;
+    }
+
+    /// Returns true if this node's files set `repl-backlog-size`.
+    pub(crate) fn is_backlog_size_configured(&self) -> bool {
+        self.configured.sources.is_backlog_size_explicit
+    }
+
+    /// Returns true if `repl-backlog-size` is set, even if to its default.
+    pub(crate) fn has_backlog_size(&self, config: &Config) -> bool {
+        config.sources.is_backlog_size_explicit
+            || config.repl_backlog_size != self.configured.repl_backlog_size
+            || self.replicated.0.contains_key(&b"repl-backlog-size"[..])
     }
 
     /// Returns the replicated options that this release knows.

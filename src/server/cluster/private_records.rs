@@ -27,9 +27,7 @@ pub(in crate::server) fn apply_private_record(ctx: &mut ServerCtx<'_>, record: P
         PrivateRecord::ReplId { replid, offset } if is_follower => {
             ctx.server.with_primary(|primary| primary.switch_repl_id(replid.to_owned(), offset));
         }
-        PrivateRecord::Backlog { is_kept } if is_follower => {
-            ctx.server.with_primary(|primary| primary.apply_backlog_change(is_kept));
-        }
-        PrivateRecord::Time(_) | PrivateRecord::ReplId { .. } | PrivateRecord::Backlog { .. } => {}
+        PrivateRecord::Backlog(backlog_use) if is_follower => ctx.server.apply_backlog_use(backlog_use),
+        PrivateRecord::Time(_) | PrivateRecord::ReplId { .. } | PrivateRecord::Backlog(_) => {}
     }
 }

@@ -171,6 +171,12 @@ impl Server {
             let option = (&b"import-mode"[..], &b"yes"[..]);
             put_into_effect(self, &OptionValues::from_pairs([option].into_iter()));
         }
+        self.fence_imports();
+    }
+
+    /// Closes the connections of an import unless `import-mode` is on, so that the import cannot overwrite
+    /// the writes of this server's own clients.
+    pub(in crate::server) fn fence_imports(&mut self) {
         if !self.config.import_mode {
             let imports = self.clients.iter().filter(|client| client.flags.is_import_source);
             for index in Vec::from_iter(imports.map(|client| client.index)) {

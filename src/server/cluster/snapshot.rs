@@ -19,6 +19,7 @@ use aikv_cluster::wal;
 use aikv_db::propagation::ReplOffset;
 use aikv_db::resp::OwnedArgs;
 use aikv_persistence::manager::rdb::load::RdbLoad;
+use aikv_persistence::replication::BacklogUse;
 use aikv_sys::log;
 use aikv_sys::util::quote::{join_args, split_args};
 use std::fs::File;
@@ -54,7 +55,7 @@ impl Server {
         let Some(mut file) = file else {
             // The whole log follows, so the offsets must start where they did on the other members.
             self.reset_repl_stream(new_repl_id(), ReplOffset(0));
-            self.with_primary(|primary| primary.apply_backlog_change(false));
+            self.apply_backlog_use(BacklogUse::None);
             self.with_users(|users| users.restore_replicated_users(ReplicatedUsers::default()));
             adopt_options(self, OptionValues::default());
             self.with_node(ClusterState::impose_definitions);
@@ -149,8 +150,8 @@ fn snapshot_fields(server: &Server) -> Vec<(&'static str, String)> {
             PrivateRecord::Options(options.clone()).encode_as_ack(|args| join_args(args.iter().copied()));
         fields.push((OPTIONS_FIELD, text(line)));
     }
-    if server.replication.is_backlog_on_followers {
-        fields.push((BACKLOG_FIELD, "1".to_owned()));
+    if server.replication.backlog_use != BacklogUse::None {
+        fields.push((BACKLOG_FIELD, server.replication.backlog_use.encode()));
     }
     fields
 }
@@ -165,9 +166,11 @@ fn restore_from_snapshot(server: &mut Server, file: &File, path: &Path) {
         drop(cache.flush());
     }
     let mut options = OptionValues::default();
-    let mut is_backlog_kept = false;
+    let mut backlog_use = BacklogUse::None;
     for field in read_aux_fields(&server.config, file) {
-        is_backlog_kept |= field.name == BACKLOG_FIELD;
+        if field.name == BACKLOG_FIELD {
+            backlog_use = BacklogUse::decode(&field.value).unwrap_or(BacklogUse::Replicas);
+        }
         let words = split_args(&field.value).unwrap_or_default();
         let words: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
         if field.name == OPTIONS_FIELD
@@ -182,7 +185,7 @@ fn restore_from_snapshot(server: &mut Server, file: &File, path: &Path) {
         }
     }
     adopt_options(server, options);
-    server.with_primary(|primary| primary.apply_backlog_change(is_backlog_kept));
+    server.apply_backlog_use(backlog_use);
 }
 
 fn load_failure(path: &Path, error: &io::Error) -> String {

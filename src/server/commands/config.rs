@@ -186,6 +186,9 @@ fn config_set(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let pending = set_options(ctx.server, &pairs, caller).map_err(|error| set_error(&error))?;
     ctx.log_change(&names);
     replicate_options(ctx, &options);
+    if names.contains(&"import-mode") {
+        ctx.server.fence_imports();
+    }
     let has_hook = |apply| pending.iter().any(|hook| hook.apply == apply);
     ctx.server.with_users(|users| {
         // The cluster's password may differ from this node's `requirepass`, so an unchanged value counts too.
@@ -429,6 +432,7 @@ impl Server {
         self.memory.cache_limit.apply(&mut self.keyspace, &self.config);
         self.keyspace.lazy_free = LazyFreeOptions::from_config(&self.config);
         self.memory.guard.request_measurement();
+        self.fit_standby_backlog();
         self.refresh_derived_state();
         self.evict_clients();
         self.with_persistence(Persistence::update_durability);

@@ -3,6 +3,7 @@
 
 mod migrations;
 pub(super) mod overrides;
+mod replicas;
 pub(super) mod risks;
 pub(super) mod warnings;
 

@@ -3,6 +3,7 @@
 
 use super::migrations::MigrationWatch;
 use super::overrides::check_overrides;
+use super::replicas::ReplicaWatch;
 use super::risks::{impaired_nodes, node_risks, placement_risks};
 use crate::lifecycle::PauseReason;
 use crate::memory::cache_limit::can_evict;
@@ -86,6 +87,7 @@ pub(in crate::server) struct Warnings {
     fsyncs: VecDeque<FsyncTotals>,
     placement: Option<Placement>,
     migrations: MigrationWatch,
+    replicas: ReplicaWatch,
     /// The start of the period in which every estimate has found `maxmemory` nearly full.
     full_since: Option<MonoMs>,
     /// The latest CLIENT PAUSE, or one that it overlaps, has requested over [`MAX_SHORT_PAUSE_MS`].
@@ -135,7 +137,18 @@ impl Server {
                 WarningKind::ReaderPortClosed.warn(format!("the reader port is closed, because {reason}")),
             );
         }
+        found.extend(self.check_replicas().into_iter().flatten());
         self.warnings.replace(found, &self.config, &self.clients, now.mono());
+    }
+
+    fn check_replicas(&mut self) -> [Option<Warning>; 2] {
+        let (watch, now) = (&mut self.warnings.replicas, self.time.now.mono());
+        if self.lifecycle.is_replica() || self.lifecycle.is_loading() {
+            *watch = ReplicaWatch::default();
+            return [None, None];
+        }
+        let (replicas, stream) = (&self.replication.replicas, &self.repl_stream);
+        [watch.check_count(replicas, stream, &self.config, now), watch.check_backlog(replicas, stream, now)]
     }
 }
 

@@ -28,7 +28,7 @@ impl Server {
         let rejection = match &target {
             _ if self.replication.failover.is_some() => Some(IN_PROGRESS),
             _ if self.lifecycle.is_replica() => Some(IS_REPLICA),
-            _ if replicas.is_empty() => Some(NO_REPLICAS),
+            _ if replicas.listed().next().is_none() => Some(NO_REPLICAS),
             None if force => Some(FORCE),
             Some(_) if force && timeout_ms == 0 => Some(FORCE),
             Some((host, port)) => match replicas.find_by_address(host, *port) {
@@ -78,7 +78,7 @@ impl Server {
                 failover.target.as_ref().is_none_or(|(host, port)| replica.has_address(host, *port));
             is_target && replica.is_online() && replica.acked_offset(&self.repl_stream) == end
         };
-        let ready = self.replication.replicas.iter().find(|(_, replica)| is_ready(replica));
+        let ready = self.replication.replicas.listed().find(|(_, replica)| is_ready(replica));
         let ready = ready.map(|(_, replica)| (replica.host().to_owned(), replica.port));
         let timed_out = failover.deadline.is_some_and(|at| self.time.now.mono() >= at);
         let target = match (ready, timed_out) {

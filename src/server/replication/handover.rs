@@ -115,7 +115,7 @@ impl Server {
     fn has_successor(&self) -> bool {
         let Some(cluster) = self.cluster.node() else {
             // A tool such as `aikv import` announces no port.
-            return self.replication.replicas.iter().any(|(_, it)| it.is_online() && it.port != 0);
+            return self.replication.replicas.listed().any(|(_, it)| it.is_online() && it.port != 0);
         };
         let health = cluster.raft_status.health();
         cluster.topology().nodes.iter().any(|(id, node)| {

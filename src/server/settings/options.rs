@@ -61,6 +61,9 @@ pub(crate) fn adopt_options(server: &mut Server, values: OptionValues) {
     if server.config.is_ha_mode() {
         let effective = server.cluster.options_mut().replace(values);
         put_into_effect(server, &effective);
+        // An override is no setting of this node, and so leaves none behind.
+        server.config.sources.is_backlog_size_explicit =
+            server.cluster.options().is_backlog_size_configured();
         server.acl.mark_stored_users_outdated();
     }
 }

@@ -90,6 +90,7 @@ impl Config {
                 !self.sources.is_appendonly_explicit && self.appendonly == self.has_aof_by_default()
             }
             "cluster-consistent-reads" if self.sources.is_consistent_reads_explicit => false,
+            "repl-backlog-size" if self.sources.is_backlog_size_explicit => false,
             "storage-engine" if self.defaults == Defaults::Aikv => self.sources.is_engine_derived,
             _ => (option.is_equal)(self, &self.without_settings()),
         }

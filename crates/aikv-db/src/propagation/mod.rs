@@ -32,6 +32,7 @@ use durability::PolicyHistory;
 pub use durability::{Durability, DurabilityPolicy};
 pub use pending::{Atomicity, CommandCount};
 use pending::{MAX_RETAINED_CAPACITY, PendingCommands};
+use std::collections::VecDeque;
 use std::ops::{Add, AddAssign, Sub};
 use unsynced_keys::UnsyncedKeys;
 
@@ -72,6 +73,9 @@ pub type ReplId = String;
 /// How far before the retained part of the stream a replica may start reading, if the bytes are still in
 /// memory. The retained part consists of the bytes that a sink or the backlog still needs.
 const BACKLOG_SLACK_BYTES: u64 = 64 * 1024;
+
+/// A replica can resume after this many changes of the replication ID, such as the terms of a cluster.
+const MAX_EARLIER_IDS: usize = 16;
 
 /// The current and previous replication IDs. An offset is meaningful only together with an ID.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -140,10 +144,14 @@ pub struct ReplStream {
     pending: PendingCommands,
     buffer: ReplBuffer,
     repl_ids: ReplIds,
+    /// The IDs before `repl_ids.previous`, newest first, each with the offset at which it ended.
+    older_ids: VecDeque<(ReplId, ReplOffset)>,
     sinks: Vec<Sink>,
     last_sink_id: u64,
     /// Size of the backlog retained for partial resyncs; 0 disables the backlog.
     backlog_bytes: u64,
+    /// A larger size for an active backlog. The difference does not count toward `maxmemory`.
+    extended_backlog_bytes: u64,
     /// The database selected at the end of the stream.
     selected_db: usize,
     /// True if the stream is forwarded from a primary. A forwarded stream must not be changed, so no `SELECT`
@@ -288,11 +296,29 @@ impl ReplStream {
         self.forwarding = false;
         self.replid_shared = false;
         self.repl_ids = repl_ids;
+        self.older_ids.clear();
         if offset != end {
             self.restart_at(offset);
         }
         self.pending.selected_db = None;
         self.update_durable_offset();
+    }
+
+    /// Continues the stream under a new ID. The earlier ones stay valid up to the offsets at which they ended.
+    pub fn push_repl_id(&mut self, replid: ReplId) {
+        let (end, mut older_ids) = (self.end_offset(), std::mem::take(&mut self.older_ids));
+        if let Some(previous) = self.repl_ids.previous.take() {
+            older_ids.push_front(previous);
+            older_ids.truncate(MAX_EARLIER_IDS - 1);
+        }
+        let previous = Some((self.repl_ids.replid.clone(), end));
+        self.set_repl_ids(ReplIds { replid, previous }, end);
+        self.older_ids = older_ids;
+    }
+
+    /// Returns the earlier IDs, each with the offset up to which its history is that of this stream.
+    pub fn earlier_ids(&self) -> impl Iterator<Item = &(ReplId, ReplOffset)> {
+        self.repl_ids.previous.iter().chain(&self.older_ids)
     }
 
     /// Switches to an unrelated history, as after a full resync. Discards the buffered bytes even if the
@@ -422,9 +448,18 @@ impl ReplStream {
         self.trim();
     }
 
+    /// Makes an active backlog keep at least `bytes`. Returns true if that frees memory.
+    pub fn set_extended_backlog_size(&mut self, bytes: u64) -> bool {
+        let old_bytes = self.memory_bytes();
+        if bytes < std::mem::replace(&mut self.extended_backlog_bytes, bytes) {
+            self.trim();
+        }
+        self.memory_bytes() < old_bytes
+    }
+
     /// Returns the backlog size in bytes, or 0 if there is no backlog.
     pub fn backlog_size(&self) -> u64 {
-        self.backlog_bytes
+        if self.backlog_bytes == 0 { 0 } else { self.backlog_bytes.max(self.extended_backlog_bytes) }
     }
 
     fn sink(&self, id: SinkId) -> &Sink {
@@ -478,13 +513,13 @@ impl ReplStream {
     pub fn held_back_bytes(&self, id: SinkId, end: ReplOffset) -> u64 {
         let others = self.sinks.iter().filter(|sink| sink.kind != SinkKind::Replica);
         let needed_from =
-            others.map(|sink| sink.read_offset.0).fold(end.0.saturating_sub(self.backlog_bytes), u64::min);
+            others.map(|sink| sink.read_offset.0).fold(end.0.saturating_sub(self.backlog_size()), u64::min);
         needed_from.saturating_sub(self.read_offset(id).0)
     }
 
     /// Returns the oldest offset that a sink or the backlog still needs.
     fn retained_from(&self) -> ReplOffset {
-        self.oldest_unread().min(ReplOffset(self.end_offset().0.saturating_sub(self.backlog_bytes)))
+        self.oldest_unread().min(ReplOffset(self.end_offset().0.saturating_sub(self.backlog_size())))
     }
 
     fn oldest_unread(&self) -> ReplOffset {

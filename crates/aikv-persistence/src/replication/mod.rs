@@ -65,6 +65,36 @@ impl AckRequest {
     }
 }
 
+/// The most demanding replica that a server or shard has had since it created its backlog. The numbers are
+/// those of the Raft log and its snapshots.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum BacklogUse {
+    /// No replica has taken the stream, so followers keep no backlog.
+    #[default]
+    None = 0,
+    /// All members keep `repl-backlog-size`.
+    Replicas = 1,
+    /// All members keep a larger backlog, unless `repl-backlog-size` is set.
+    Standby = 2,
+}
+
+impl BacklogUse {
+    /// Reads the number of a variant.
+    pub fn decode(text: &[u8]) -> Option<BacklogUse> {
+        match text {
+            b"0" => Some(BacklogUse::None),
+            b"1" => Some(BacklogUse::Replicas),
+            b"2" => Some(BacklogUse::Standby),
+            _ => None,
+        }
+    }
+
+    /// Returns the input of [`BacklogUse::decode`].
+    pub fn encode(self) -> String {
+        (self as u8).to_string()
+    }
+}
+
 /// The replication state of a server, which can be a replica and have replicas at the same time.
 #[derive(Default)]
 pub struct Replication {
@@ -88,8 +118,8 @@ pub struct Replication {
     pub fed_offset: ReplOffset,
     /// True if the RDB file was created only for replication, so that `rdb-del-sync-files` applies to it.
     pub rdb_is_for_sync: bool,
-    /// True if the Raft log of this node's shard has told the followers to keep a backlog.
-    pub is_backlog_on_followers: bool,
+    /// On a node, this is part of the shard's replicated state.
+    pub backlog_use: BacklogUse,
     /// Time at which the server last had a replica.
     pub no_replicas_since: MonoMs,
     /// Time of the last `PING` to the replicas.

@@ -244,6 +244,17 @@ impl Replicas {
             .map(|(id, replica)| (*id, replica))
     }
 
+    /// Iterates over the attached replicas that clients may read from and a failover may promote. A standby
+    /// cluster is in another region, and only an operator promotes it.
+    pub fn listed(&self) -> impl Iterator<Item = (ClientId, &Replica)> {
+        self.iter().filter(|(_, replica)| !replica.is_standby())
+    }
+
+    /// Returns the number of attached standby clusters.
+    pub fn standby_count(&self) -> usize {
+        self.iter().filter(|(_, replica)| replica.is_standby()).count()
+    }
+
     /// Returns the client IDs of the attached replicas.
     pub fn ids(&self) -> Vec<ClientId> {
         self.iter().map(|(id, _)| id).collect()
@@ -305,7 +316,7 @@ impl Replicas {
 
     /// Finds the attached replica that listens on this host and port.
     pub fn find_by_address(&self, host: &str, port: u16) -> Option<(ClientId, &Replica)> {
-        self.iter().find(|(_, replica)| replica.has_address(host, port))
+        self.listed().find(|(_, replica)| replica.has_address(host, port))
     }
 
     /// Samples the stream's end offset for [`Replicas::lag_ms`].
@@ -326,6 +337,15 @@ impl Replicas {
             });
         }
         self.offset_samples.push_back((now, end));
+    }
+
+    /// Returns the latest time at which `replica` is known to have had all writes, or `None` if it has
+    /// acknowledged none, like an import or a replica that is loading.
+    pub fn current_at(&self, replica: &Replica, repl_stream: &ReplStream) -> Option<MonoMs> {
+        let acked = Some(replica.acked_offset(repl_stream)).filter(|acked| acked.0 > 0)?;
+        let first_unacked = self.offset_samples.partition_point(|(_, end)| *end <= acked);
+        let written_at = self.offset_samples.get(first_unacked).map_or(MonoMs::MAX, |(at, _)| *at);
+        Some(written_at.min(replica.last_ack_at))
     }
 
     /// Returns the approximate age of the oldest write after `acked`, or 0 if there is none.

@@ -12,8 +12,10 @@ use std::fmt;
 
 const NO_SPARE_NODE: &str = "tolerates no failure; it needs three running voters that reach each other, and \
                              a follower without cluster-replica-no-failover";
-/// The one warning that is a problem. The old connections still work, but the next failover needs new ones.
+/// This warning is a problem. The old connections still work, but the next failover needs new ones.
 const BROKEN_LINK: &str = "broken_link";
+/// These warnings are problems too, but hold up no restart, because the link to another region may be down.
+const LINK_WARNINGS: [&str; 3] = ["standby_behind", "standby_stopped", "replica_missing"];
 /// In a large cluster, every node repeats the same warning. Only `--json` then names them all.
 const MAX_NAMED_SUBJECTS: usize = 5;
 const MAX_NAMED_OVERRIDES: usize = 10;
@@ -36,6 +38,8 @@ pub(super) struct Status {
     pub nodes: Vec<Node>,
     /// `None` unless a node of each shard has replied.
     pub data: Option<Data>,
+    /// `None` unless the cluster is a standby.
+    pub standby: Option<Standby>,
     /// `None` if no cluster-wide command overrides the files.
     pub overrides: Option<Overrides>,
     /// Empty if and only if the verdict is `Ok`.
@@ -116,6 +120,25 @@ impl Data {
     }
 }
 
+/// The link of a standby cluster, as its leader reports it.
+#[derive(Serialize)]
+pub(super) struct Standby {
+    pub source: String,
+    pub state: String,
+    /// `None` without a complete copy.
+    pub copy_age_ms: Option<u64>,
+}
+
+impl Standby {
+    fn new(info: &Info) -> Option<Standby> {
+        info.is_standby().then(|| Standby {
+            source: info.field("standby_source").to_owned(),
+            state: info.field("standby_state").to_owned(),
+            copy_age_ms: info.field("standby_copy_age_ms").parse().ok(),
+        })
+    }
+}
+
 /// The users and options that cluster-wide commands have taken from the files.
 #[derive(Serialize)]
 pub(super) struct Overrides {
@@ -176,6 +199,27 @@ impl Status {
         add_finding(&mut self.problems, subject, None, text);
     }
 
+    /// Returns false if a standby's link needs an operator, or if a serving cluster has no such link.
+    pub(super) fn can_start_streaming(&self) -> bool {
+        match &self.standby {
+            Some(standby) => !["needs_copy", "halted"].contains(&&*standby.state),
+            None => self.verdict == Verdict::Failing,
+        }
+    }
+
+    fn judge_standby(&mut self, address: &str, goal: Goal) {
+        let is_problem = |warning: &mut Finding| {
+            goal != Goal::Restart && warning.name.as_deref().is_some_and(|name| LINK_WARNINGS.contains(&name))
+        };
+        self.problems.extend(self.warnings.extract_if(.., is_problem));
+        match self.standby.as_ref().map(|standby| standby.state.as_str()) {
+            _ if goal != Goal::Streaming => {}
+            Some("streaming") => {}
+            Some(state) => self.add_problem(address, &format!("the standby's state is {state}")),
+            None => self.add_problem(address, "not a standby; run REPLICAOF on the service port"),
+        }
+    }
+
     fn add_health(&mut self, address: &str, info: &Info) {
         if info.field("health_status") != "ok" {
             self.add_problem(address, info.field("health_reason"));
@@ -225,24 +269,27 @@ impl Status {
     }
 }
 
-/// The least that counts as proof that a member is well.
+/// The question that a run answers.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Evidence {
-    /// That view lags a failure.
-    ClusterView,
-    DirectReply,
+pub(super) enum Goal {
+    /// The cluster's view counts as proof that a member is well, although that view lags a failure.
+    Health,
+    /// `--wait`: each member must reply directly, and one may fail.
+    Restart,
+    /// `--wait-standby`: like `Health`, and the cluster follows a source.
+    Streaming,
 }
 
 /// Assesses the surveys of one run.
 pub(super) struct Judge {
-    evidence: Evidence,
+    goal: Goal,
     /// The commit index that was first seen, by group. Under load, no member ever has the current one.
-    goals: BTreeMap<String, u64>,
+    first_indexes: BTreeMap<String, u64>,
 }
 
 impl Judge {
-    pub(super) fn new(evidence: Evidence) -> Judge {
-        Judge { evidence, goals: BTreeMap::new() }
+    pub(super) fn new(goal: Goal) -> Judge {
+        Judge { goal, first_indexes: BTreeMap::new() }
     }
 
     pub(super) fn assess(&mut self, survey: &Survey) -> Status {
@@ -253,6 +300,7 @@ impl Judge {
             failures_tolerated: needed.map(|group| group.failures_tolerated).min(),
             nodes: Vec::new(),
             data: None,
+            standby: Standby::new(survey.leader_info()),
             overrides: Overrides::new(&survey.info),
             problems: Vec::new(),
             warnings: Vec::new(),
@@ -263,6 +311,7 @@ impl Judge {
         } else {
             self.add_cluster(&mut status, survey);
         }
+        status.judge_standby(&survey.address, self.goal);
         if !status.problems.is_empty() {
             status.verdict = if is_serving(survey) { Verdict::Degraded } else { Verdict::Failing };
         }
@@ -293,7 +342,7 @@ impl Judge {
         }
         status.is_only_behind = !has_other_problems && !status.problems.is_empty();
         // Any other problem names the cause more precisely.
-        if self.evidence == Evidence::DirectReply && status.problems.is_empty() {
+        if self.goal == Goal::Restart && status.problems.is_empty() {
             for group in survey.groups.iter().filter(|group| group.lacks_spare_node()) {
                 status.add_problem(&format!("group {}", group.name), NO_SPARE_NODE);
             }
@@ -310,7 +359,7 @@ impl Judge {
     fn member_problem(&self, survey: &Survey, group: &Group, member: &Member) -> Option<String> {
         match survey.replies.get(&member.node_id) {
             _ if member.state != "online" => Some(member.state.clone()),
-            Some(Err(_)) if self.evidence == Evidence::DirectReply => Some("no direct answer".to_owned()),
+            Some(Err(_)) if self.goal == Goal::Restart => Some("no direct answer".to_owned()),
             Some(Err(_)) if group.is_primary(member) && survey.can_reach_listed_addresses() => {
                 Some("this primary does not reply, although other nodes do".to_owned())
             }
@@ -324,13 +373,15 @@ impl Judge {
     fn check_progress(&mut self, status: &mut Status, survey: &Survey, group: &Group) {
         let Some(current) = group.commit_index() else { return };
         // The index can fall if a node joins a cluster, and so gets another metadata group.
-        let goal = current.min(*self.goals.entry(group.name.clone()).or_insert(current));
+        let needed = current.min(*self.first_indexes.entry(group.name.clone()).or_insert(current));
         for member in group.members.iter().filter(|member| member.state == "online") {
             let info = survey.info_of(member).filter(|info| info.field("raft_shard") == group.name);
             let reached = info.map_or(member.commit_index, |info| info.number("raft_applied_index"));
-            if reached < goal {
-                status
-                    .add_problem(&member.address, &format!("{} behind", count(goal - reached, "log entry")));
+            if reached < needed {
+                status.add_problem(
+                    &member.address,
+                    &format!("{} behind", count(needed - reached, "log entry")),
+                );
             }
         }
     }
@@ -369,11 +420,8 @@ mod tests {
 
     #[test]
     fn gate_does_not_trust_the_view_of_a_silent_member() {
-        let verdict = |evidence| Judge::new(evidence).assess(&survey(10, None)).verdict;
-        assert_eq!(
-            [Evidence::ClusterView, Evidence::DirectReply].map(verdict),
-            [Verdict::Ok, Verdict::Degraded]
-        );
+        let verdict = |goal| Judge::new(goal).assess(&survey(10, None)).verdict;
+        assert_eq!([Goal::Health, Goal::Restart].map(verdict), [Verdict::Ok, Verdict::Degraded]);
     }
 
     #[test]
@@ -384,7 +432,7 @@ mod tests {
             survey.address = address.to_owned();
             survey.groups[0].slots = slots;
             survey.groups[0].members[1].role = Some("leader".to_owned());
-            Judge::new(Evidence::ClusterView).assess(&survey).verdict
+            Judge::new(Goal::Health).assess(&survey).verdict
         };
         assert_eq!(verdict("a:1", 16384), Verdict::Degraded);
         assert_eq!([verdict("published:1", 16384), verdict("a:1", 0)], [Verdict::Ok; 2]);
@@ -396,27 +444,39 @@ mod tests {
         let info = "health_status:ok\nhealth_warnings:2\nhealth_warning0:relay_failing earlier\n\
                     health_warning1:broken_link cannot connect";
         survey.replies.insert("b".to_owned(), Ok(Info::from(info.to_owned())));
-        let status = Judge::new(Evidence::ClusterView).assess(&survey);
+        let status = Judge::new(Goal::Health).assess(&survey);
         assert_eq!((status.verdict, status.warnings.len()), (Verdict::Degraded, 1));
         assert_eq!(status.problems[0].to_string(), "b:1: cannot connect");
     }
 
     #[test]
+    fn lost_link_to_another_region_is_a_problem_but_holds_up_no_restart() {
+        for name in LINK_WARNINGS {
+            let mut survey = survey(10, Some(10));
+            let info = format!("health_status:ok\nhealth_warnings:1\nhealth_warning0:{name} lost");
+            survey.replies.insert("b".to_owned(), Ok(Info::from(info)));
+            let [health, restart] = [Goal::Health, Goal::Restart].map(|it| Judge::new(it).assess(&survey));
+            assert_eq!((health.verdict, health.warnings.len()), (Verdict::Degraded, 0));
+            assert_eq!((restart.verdict, restart.warnings.len()), (Verdict::Ok, 1));
+        }
+    }
+
+    #[test]
     fn gate_needs_a_spare_node_in_a_group_with_slots_and_several_data_members() {
-        let passes = |evidence, slots, members| {
+        let passes = |goal, slots, members| {
             let mut survey = survey(10, Some(10));
             let group = &mut survey.groups[0];
             (group.failures_tolerated, group.slots) = (0, slots);
             group.members.truncate(members);
-            Judge::new(evidence).assess(&survey).problems.is_empty()
+            Judge::new(goal).assess(&survey).problems.is_empty()
         };
-        assert!(!passes(Evidence::DirectReply, 1, 2) && passes(Evidence::ClusterView, 1, 2));
-        assert!(passes(Evidence::DirectReply, 0, 2) && passes(Evidence::DirectReply, 1, 1));
+        assert!(!passes(Goal::Restart, 1, 2) && passes(Goal::Health, 1, 2));
+        assert!(passes(Goal::Restart, 0, 2) && passes(Goal::Restart, 1, 1));
     }
 
     #[test]
     fn member_must_apply_the_commit_index_that_was_first_seen() {
-        let mut judge = Judge::new(Evidence::DirectReply);
+        let mut judge = Judge::new(Goal::Restart);
         assert!(judge.assess(&survey(10, Some(5))).is_only_behind);
         assert_eq!(judge.assess(&survey(20, Some(9))).problems[0].to_string(), "b:1: 1 log entry behind");
         assert_eq!(judge.assess(&survey(30, Some(10))).verdict, Verdict::Ok);

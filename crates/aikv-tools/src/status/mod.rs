@@ -12,7 +12,7 @@ mod survey;
 use crate::command_line::{self, Endpoint, SERVER_HELP, flag, option, server_arg, text};
 use crate::{CommandResult, Failure, ToolResult, progress, report};
 use aikv_sys::clock::boot_time_us;
-use assess::{Evidence, Judge, Status};
+use assess::{Goal, Judge, Status};
 use clap::{ArgMatches, Command, value_parser};
 use std::time::Duration;
 use survey::{Survey, SurveyError};
@@ -29,17 +29,25 @@ Exits with 0 if the server is healthy, and every member is online and has caught
 but a broken link between nodes does, and so does a primary that does not answer while other nodes do.
 With --wait, each shard that has slots and replicas must also tolerate a failure. In a rolling restart, use
 --wait before and after each node, the leader last. An ACL user needs +info +cluster|raft.
+A standby that is behind or has stopped, and a missing replica, also fail the command, except with --wait.
 
 Examples:
   aikv status
-  aikv status db-1:6379 --wait 300";
+  aikv status db-1:6379 --wait 300
+  aikv status west:6379 --wait-standby 3600";
 
 pub(crate) fn command() -> Command {
-    let wait = option("wait", "SECONDS").value_parser(value_parser!(u32));
+    let [wait, wait_standby] =
+        ["wait", "wait-standby"].map(|name| option(name, "SECONDS").value_parser(value_parser!(u32)));
     Command::new("status")
         .about("Say whether a server or cluster is well, and what is not")
         .arg(server_arg())
         .arg(wait.help("Wait until every member answers directly, is ready and has caught up"))
+        .arg(
+            wait_standby
+                .conflicts_with("wait")
+                .help("Wait until this standby cluster is streaming, and has no problem"),
+        )
         .arg(flag("json").help("Print JSON, with full IDs, versions and process IDs"))
         .args(command_line::connection_args())
         .after_help(format!("{SERVER_HELP}\n{AFTER_HELP}"))
@@ -48,9 +56,11 @@ pub(crate) fn command() -> Command {
 /// Runs `aikv status`.
 pub(crate) fn run(matches: &ArgMatches) -> CommandResult {
     let server = command_line::endpoint(text(matches, "server"), matches)?;
-    let status = match matches.get_one::<u32>("wait") {
-        Some(seconds) => wait(&server, Duration::from_secs((*seconds).into()))?,
-        None => check(&server)?,
+    let limit = |name| matches.get_one::<u32>(name).map(|seconds| Duration::from_secs((*seconds).into()));
+    let status = match (limit("wait"), limit("wait-standby")) {
+        (Some(limit), _) => wait(&server, Goal::Restart, limit)?,
+        (None, Some(limit)) => wait(&server, Goal::Streaming, limit)?,
+        (None, None) => check(&server)?,
     };
     if matches.get_flag("json") {
         report(&serde_json::to_string_pretty(&status).expect("the status is serializable"));
@@ -66,7 +76,7 @@ fn now() -> Duration {
 
 /// Repeats the survey only for a member that is behind, which under load is the normal state for a moment.
 fn check(server: &Endpoint) -> ToolResult<Status> {
-    let (mut judge, mut deadline) = (Judge::new(Evidence::ClusterView), None);
+    let (mut judge, mut deadline) = (Judge::new(Goal::Health), None);
     loop {
         let survey = Survey::take(server, SHORT_TIMEOUT).map_err(SurveyError::into_reason)?;
         let status = judge.assess(&survey);
@@ -78,13 +88,14 @@ fn check(server: &Endpoint) -> ToolResult<Status> {
 }
 
 /// Returns the first status without a problem, or the last one within `limit`.
-fn wait(server: &Endpoint, limit: Duration) -> ToolResult<Status> {
-    let mut judge = Judge::new(Evidence::DirectReply);
+fn wait(server: &Endpoint, goal: Goal, limit: Duration) -> ToolResult<Status> {
+    let mut judge = Judge::new(goal);
     let (deadline, mut next_progress) = (now() + limit, now() + PROGRESS_INTERVAL);
     loop {
         let timeout = deadline.saturating_sub(now()).clamp(SHORT_TIMEOUT, LONG_TIMEOUT);
         let reason = match Survey::take(server, timeout).map(|survey| judge.assess(&survey)) {
             Ok(status) if status.problems.is_empty() || now() >= deadline => return Ok(status),
+            Ok(status) if goal == Goal::Streaming && !status.can_start_streaming() => return Ok(status),
             Ok(status) => status.problems[0].to_string(),
             Err(SurveyError::Temporary(reason)) if now() < deadline => reason,
             Err(error) => return Err(error.into_reason()),

@@ -1,6 +1,6 @@
 //! Formats a [`Status`] for a person.
 
-use super::assess::{Data, Node, NodeStats, Overrides, Status, Verdict};
+use super::assess::{Data, Node, NodeStats, Overrides, Standby, Status, Verdict};
 use crate::{count, describe_duration};
 use aikv_sys::util::memsize::human_bytes;
 use jiff::Timestamp;
@@ -10,6 +10,7 @@ const HEADINGS: [&str; 11] =
 
 pub(super) fn render(status: &Status) -> String {
     let mut paragraphs = vec![headline(status), table(&status.nodes)];
+    paragraphs.extend(status.standby.as_ref().map(standby_line));
     paragraphs.extend(status.data.as_ref().map(data_line));
     paragraphs.extend(status.overrides.as_ref().map(overrides_line));
     let errors: Vec<String> = status.nodes.iter().filter_map(|node| node.error.clone()).collect();
@@ -94,6 +95,14 @@ fn memory(stats: &NodeStats) -> String {
         0 => human_bytes(stats.used_memory_bytes),
         limit => format!("{} of {}", human_bytes(stats.used_memory_bytes), human_bytes(limit)),
     }
+}
+
+fn standby_line(Standby { source, state, copy_age_ms }: &Standby) -> String {
+    let copy = match copy_age_ms {
+        Some(age_ms) => format!("Has the writes up to {} ago", describe_duration(age_ms.div_ceil(1000))),
+        None => "Has no complete copy".to_owned(),
+    };
+    format!("Standby of {source}, {state}. {copy}.")
 }
 
 fn data_line(data: &Data) -> String {

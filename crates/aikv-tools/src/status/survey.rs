@@ -100,6 +100,12 @@ impl Survey {
         members.filter(was_dialed).any(|member| self.info_of(member).is_some())
     }
 
+    /// Returns the INFO of a leader, or else that of the named server.
+    pub(super) fn leader_info(&self) -> &Info {
+        let mut infos = self.replies.values().flatten();
+        infos.find(|info| info.field("raft_role") == "leader").unwrap_or(&self.info)
+    }
+
     /// Returns `None` if the member's node has not replied.
     pub(super) fn info_of(&self, member: &Member) -> Option<&Info> {
         self.replies.get(&member.node_id)?.as_ref().ok()

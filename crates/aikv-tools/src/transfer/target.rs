@@ -116,8 +116,8 @@ pub(crate) struct Target {
     in_flight: VecDeque<SentBatch>,
     in_flight_bytes: usize,
     replies: Replies,
-    /// Set for an import with `--follow` into a cluster.
-    follows_failovers: bool,
+    /// Set for an import with `--follow`.
+    is_import_source: bool,
     /// Shared among all duplicates.
     indexes: Arc<Mutex<Indexes>>,
     /// Shared likewise. `None` unless the target is a sharded cluster.
@@ -143,7 +143,15 @@ impl Target {
     pub(crate) fn discover(Endpoint { address, access }: &Endpoint) -> ToolResult<Target> {
         let mut seed = Connection::open(address, access)?;
         let layout = Layout::fetch(&mut seed)?;
-        if !layout.is_cluster && !Info::fetch(&mut seed)?.is_primary() {
+        let info = Info::fetch(&mut seed)?;
+        if info.is_standby() {
+            return Err(format!(
+                "The target {address} is a standby cluster, which takes no writes. Name its source {}, or \
+                 promote it first",
+                info.field("standby_source")
+            ));
+        }
+        if !layout.is_cluster && !info.is_primary() {
             return Err(format!("The target {address} is a replica. Name its primary"));
         }
         let assigned: usize = layout.primaries.iter().map(|primary| primary.slots().count()).sum();
@@ -246,7 +254,7 @@ impl Target {
             in_flight: VecDeque::new(),
             in_flight_bytes: 0,
             replies: Replies::default(),
-            follows_failovers: false,
+            is_import_source: false,
             indexes: Arc::default(),
         })
     }
@@ -376,7 +384,7 @@ impl Target {
 
     fn send(&mut self, node: usize, batch: &Batch) -> ToolResult<()> {
         // A former primary may have stopped by now. Once a write is sent, its outcome would be unknown.
-        if self.follows_failovers && elapsed_since(self.nodes[node].used_at_us) >= CHECK_AFTER_IDLE {
+        if self.follows_failovers() && elapsed_since(self.nodes[node].used_at_us) >= CHECK_AFTER_IDLE {
             self.await_replies_of(node)?;
             let connection = &mut self.nodes[node].connection;
             if connection.wait_for_input(Duration::from_micros(1)) != Ok(false) {
@@ -399,11 +407,11 @@ impl Target {
     /// Appends the replies for `batch`, which precedes all that are in flight. The requests that a former
     /// primary refuses go to its successor, together with the later ones.
     fn receive(&mut self, node: usize, batch: &Batch, replies: &mut Vec<Value>) -> ToolResult<()> {
-        let mut backoff = Backoff::default();
+        let (mut backoff, follows_failovers) = (Backoff::default(), self.follows_failovers());
         loop {
             let connection = &mut self.nodes[node].connection;
             batch.read_replies(connection, replies).map_err(unknown_outcome)?;
-            let Some(first) = replies.iter().position(is_redirect).filter(|_| self.follows_failovers) else {
+            let Some(first) = replies.iter().position(is_redirect).filter(|_| follows_failovers) else {
                 return Ok(());
             };
             let refused = replies.split_off(first);
@@ -427,7 +435,9 @@ impl Target {
 
     /// Connects to the successor of a node. Only a handover passes on `import-mode`, and it loses no write.
     fn reconnect(&mut self, node: usize, cause: &str, backoff: &mut Backoff) -> ToolResult<()> {
-        let slot = self.first_slot_of(node).ok_or(cause)?;
+        let slot = self.first_slot_of(node).ok_or_else(|| {
+            format!("{cause}. The target has stopped or failed over, or its import-mode was turned off")
+        })?;
         let connect = || {
             let mut connection = find_owner(&self.layout, slot, &self.access)?.connection;
             if let Value::Error(error) = connection.try_call(IMPORT_SOURCE_ON).map_err(Fault::Temporary)? {
@@ -478,10 +488,10 @@ impl Target {
     }
 
     /// Replaces the former primaries among the nodes that have been idle for `min_idle`. Nothing may be in
-    /// flight.
+    /// flight. Fails if the end of `import-mode` has closed a connection.
     fn check_roles(&mut self, min_idle: Duration) -> ToolResult<()> {
         for node in 0..self.nodes.len() {
-            if self.follows_failovers && elapsed_since(self.nodes[node].used_at_us) >= min_idle {
+            if self.is_import_source && elapsed_since(self.nodes[node].used_at_us) >= min_idle {
                 if let Err(cause) = require_primary(&mut self.nodes[node].connection) {
                     self.reconnect(node, &cause, &mut Backoff::default())?;
                 }
@@ -623,8 +633,12 @@ impl Target {
     /// Lets these connections see expired keys, and follow the planned failovers of a cluster.
     pub(super) fn become_import_source(&mut self) -> ToolResult<()> {
         self.broadcast(IMPORT_SOURCE_ON)?;
-        self.follows_failovers = self.layout.is_cluster;
+        self.is_import_source = true;
         Ok(())
+    }
+
+    fn follows_failovers(&self) -> bool {
+        self.is_import_source && self.layout.is_cluster
     }
 
     /// Lets the target expire keys again. Opens new connections, because the existing ones may be broken.

@@ -284,7 +284,7 @@ fn role(ctx: &mut ServerCtx<'_>) -> CmdResult {
     reply.array(3);
     reply.bulk_str("master");
     reply.int(offset);
-    let online = server.replication.replicas.iter().filter(|(_, replica)| replica.is_online());
+    let online = server.replication.replicas.listed().filter(|(_, replica)| replica.is_online());
     let online: Vec<_> = online.collect();
     // As in INFO, the service port lists no followers, because its clients cannot read from them.
     let mut followers = server.cluster.shard_replicas(&server.config);

@@ -28,8 +28,8 @@ impl Primary<'_> {
         }
         // The successor of a FAILOVER or a leadership transfer needs a stream that has ended.
         let can_append = !self.lifecycle.is_replica() && !self.lifecycle.is_paused_for(PauseReason::Failover);
-        if can_append && self.is_node {
-            self.log_backlog_change();
+        if can_append || !self.is_node {
+            self.update_backlog_use();
         }
         if self.replication.replicas.is_empty() {
             self.replication.last_ping_at = now;
@@ -81,7 +81,7 @@ impl Primary<'_> {
         let limit = self.config.client_output_buffer_limit.replica;
         // Raise each limit to at least the backlog size, because a lag within the backlog costs no extra
         // memory.
-        let backlog_size = self.config.repl_backlog_size;
+        let backlog_size = self.repl_stream.backlog_size();
         let exceeds = |max: u64| max > 0 && lag_bytes > max.max(backlog_size);
         let too_long = replica
             .track_soft_limit(exceeds(limit.soft), now)
@@ -103,6 +103,7 @@ impl Primary<'_> {
         let idle_ms = now.ms_since(self.replication.no_replicas_since);
         if self.repl_stream.backlog_size() == 0
             || ttl_ms == 0
+            || self.config.expected_replicas > 0
             || idle_ms <= ttl_ms
             || self.lifecycle.is_replica()
         {

@@ -6,8 +6,10 @@
 //! - `full_resync`: sends the RDB.
 //! - `feed`: fills the output buffers of the replicas, and handles `REPLCONF ACK`.
 //! - `cron`: the periodic tasks.
+//! - `backlog`: sizes the backlog for a standby cluster.
 //! - `shard`: shares the replication ID and the backlog between the nodes of a shard.
 
+mod backlog;
 mod cron;
 mod feed;
 mod full_resync;
@@ -24,7 +26,7 @@ use crate::server::Server;
 use crate::server::audit::log_full_copy;
 use crate::server::effects::Effects;
 use aikv_clients::client::{Client, Clients, CloseMode};
-use aikv_config::Config;
+use aikv_config::{ClusterVersion, Config};
 use aikv_db::client_id::ClientId;
 use aikv_db::propagation::{ReplIds, ReplStream, SinkAck};
 use aikv_db::resp::ReplyMark;
@@ -49,6 +51,7 @@ pub(crate) struct Primary<'a> {
     lifecycle: &'a Lifecycle,
     config: &'a Config,
     is_node: bool,
+    cluster_version: ClusterVersion,
     now: MonoMs,
     effects: &'a mut Effects,
 }
@@ -67,6 +70,7 @@ impl Server {
             lifecycle: &self.lifecycle,
             config: &self.config,
             is_node: self.cluster.is_enabled(),
+            cluster_version: self.cluster.version(),
             now: self.time.now.mono(),
             effects: &mut effects,
         });

@@ -98,7 +98,7 @@ fn resolve_psync_offset(repl_stream: &ReplStream, name: &str, id: &[u8], offset:
     let repl_ids = repl_stream.repl_ids();
     let requested = ReplOffset(u64::try_from(offset.checked_sub(1)?).ok()?);
     let matches_id = |known: &str| known.as_bytes().eq_ignore_ascii_case(id);
-    let previous = repl_ids.previous.as_ref().filter(|(known, _)| matches_id(known));
+    let previous = repl_stream.earlier_ids().find(|(known, _)| matches_id(known));
     if !matches_id(&repl_ids.replid) && previous.is_none_or(|(_, end)| requested > *end) {
         let id = String::from_utf8_lossy(id);
         match previous {

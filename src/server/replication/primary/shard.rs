@@ -5,7 +5,9 @@
 use super::{Primary, new_repl_id};
 use crate::cluster::private_record::PrivateRecord;
 use aikv_clients::client::CloseMode;
+use aikv_config::ClusterVersion;
 use aikv_db::propagation::{ReplId, ReplIds, ReplOffset};
+use aikv_persistence::replication::BacklogUse;
 
 impl Primary<'_> {
     /// Gives the stream of a new leader its own replication ID.
@@ -24,8 +26,8 @@ impl Primary<'_> {
         record.append_to(self.repl_stream);
     }
 
-    /// Continues the stream under the ID of a new term, which starts at `offset`. The previous ID stays valid
-    /// up to that offset, unless this node's offset or data may differ from what that ID identifies.
+    /// Continues the stream under the ID of a new term, which starts at `offset`. The earlier IDs stay valid
+    /// up to their ends, unless this node's offset or data may differ from what they identify.
     pub(crate) fn switch_repl_id(&mut self, replid: ReplId, offset: ReplOffset) {
         // A replica learns the new ID when it reconnects. A backup takes no stream, and so can finish.
         let streams = self.replication.replicas.iter().filter(|(_, replica)| replica.filter.stream);
@@ -33,8 +35,7 @@ impl Primary<'_> {
             self.close_replica(id, CloseMode::Now);
         }
         if self.repl_stream.end_offset() == offset && self.repl_stream.skipped_writes() == 0 {
-            let previous = Some((self.repl_stream.repl_ids().replid.clone(), offset));
-            self.repl_stream.set_repl_ids(ReplIds { replid, previous }, offset);
+            self.repl_stream.push_repl_id(replid);
         } else {
             self.close_replicas();
             self.repl_stream.reset(ReplIds { replid, previous: None }, offset);
@@ -42,24 +43,22 @@ impl Primary<'_> {
         }
     }
 
-    /// Makes the followers keep a backlog from the leader's first replica on, until the leader frees its own.
-    pub(super) fn log_backlog_change(&mut self) {
-        let was_kept = self.replication.is_backlog_on_followers;
-        let is_kept = if was_kept {
-            self.repl_stream.backlog_size() > 0
-        } else {
-            self.replication.replicas.iter().any(|(_, replica)| replica.filter.stream)
-        };
-        if is_kept != was_kept {
-            self.replication.is_backlog_on_followers = is_kept;
-            PrivateRecord::Backlog { is_kept }.append_to(self.repl_stream);
-        }
+    /// Records the most demanding replica since the backlog was created.
+    pub(super) fn update_backlog_use(&mut self) {
+        let replicas = self.replication.replicas.iter().filter(|(_, replica)| replica.filter.stream);
+        let uses =
+            replicas.map(|(_, it)| if it.is_standby() { BacklogUse::Standby } else { BacklogUse::Replicas });
+        let highest = uses.fold(self.replication.backlog_use, Ord::max);
+        self.set_backlog_use(if self.repl_stream.backlog_size() == 0 { BacklogUse::None } else { highest });
     }
 
-    /// Applies [`PrivateRecord::Backlog`] on a follower, which may also have replicas of its own.
-    pub(crate) fn apply_backlog_change(&mut self, is_kept: bool) {
-        self.replication.is_backlog_on_followers = is_kept;
-        let is_needed = is_kept || !self.replication.replicas.is_empty();
-        self.repl_stream.set_backlog_size(if is_needed { self.config.repl_backlog_size } else { 0 });
+    /// Makes the followers keep the same backlog as this leader.
+    pub(crate) fn set_backlog_use(&mut self, mut backlog_use: BacklogUse) {
+        if self.cluster_version < ClusterVersion::V6 {
+            backlog_use = backlog_use.min(BacklogUse::Replicas);
+        }
+        if std::mem::replace(&mut self.replication.backlog_use, backlog_use) != backlog_use && self.is_node {
+            PrivateRecord::Backlog(backlog_use).append_to(self.repl_stream);
+        }
     }
 }

@@ -25,8 +25,12 @@ pub(super) fn replication(s: &Server, f: &mut Fields) {
     }
     // A standalone client would read from a listed follower, whose node port replies with MOVED.
     let followers = if f.conn.is_service() { Vec::new() } else { s.cluster.shard_replicas(&s.config) };
-    let count = if f.conn.is_reader() { 0 } else { s.replication.replicas.len() + followers.len() };
+    let count =
+        if f.conn.is_reader() { 0 } else { s.replication.replicas.listed().count() + followers.len() };
     f.add("connected_slaves", count);
+    if let standbys @ 1.. = s.replication.replicas.standby_count() {
+        f.add("connected_standbys", standbys);
+    }
     if s.config.requires_replicas() {
         f.add("min_slaves_good_slaves", s.acks().good_replicas());
     }
@@ -46,7 +50,7 @@ pub(super) fn replication(s: &Server, f: &mut Fields) {
     let active = stream.backlog_size() > 0;
     let start = stream.start_offset();
     f.add("repl_backlog_active", u8::from(active));
-    f.add("repl_backlog_size", s.config.repl_backlog_size);
+    f.add("repl_backlog_size", s.config.repl_backlog_size.max(stream.backlog_size()));
     f.add("repl_backlog_first_byte_offset", if active { start.0 + 1 } else { 0 });
     f.add("repl_backlog_histlen", if active { end - start } else { 0 });
 }
@@ -125,7 +129,7 @@ fn primary_link(s: &Server, f: &mut Fields) {
 /// response, whether or not the follower is behind. Lettuce ignores a line that contains an underscore.
 fn replicas(s: &Server, followers: Vec<ShardReplica>, f: &mut Fields) {
     let now = s.time.now.mono();
-    for (i, (_, replica)) in s.replication.replicas.iter().enumerate() {
+    for (i, (_, replica)) in s.replication.replicas.listed().enumerate() {
         let acked = replica.acked_offset(&s.repl_stream);
         let is_streaming = replica.is_online();
         let lag_secs = if is_streaming { now.ms_since(replica.last_ack_at) / 1000 } else { 0 };
@@ -147,7 +151,7 @@ fn replicas(s: &Server, followers: Vec<ShardReplica>, f: &mut Fields) {
         ];
         f.add(format!("slave{i}"), parts);
     }
-    let first_index = s.replication.replicas.len();
+    let first_index = s.replication.replicas.listed().count();
     for (i, replica) in followers.into_iter().enumerate() {
         let ShardReplica { host, port, offset, idle_ms, is_online } = replica;
         let parts = [
