@@ -540,3 +540,53 @@ tests:
           - exp_labels: {severity: warning, job: aikv, instance: bad}
             exp_annotations:
               summary: "Prometheus cannot reach bad. Check the process and its log."
+
+  # The leader changes from a to b.
+  - interval: 1m
+    input_series:
+      - {series: 'aikv_warnings{job="bad",instance="a",kind="standby_behind"}', values: 1x18 0x11}
+      - {series: 'aikv_warnings{job="bad",instance="b",kind="standby_behind"}', values: 0x18 1x11}
+      - {series: 'aikv_warnings{job="good",instance="c",kind="standby_behind"}', values: 1x5 0x24}
+      - {series: 'aikv_warnings{job="bad",instance="a",kind="standby_stopped"}', values: 1x18 0x11}
+      - {series: 'aikv_warnings{job="bad",instance="b",kind="standby_stopped"}', values: 0x18 1x11}
+      - {series: 'aikv_warnings{job="good",instance="c",kind="standby_stopped"}', values: 1x5 0x24}
+      - {series: 'aikv_warnings{job="bad",instance="a",kind="standby_users_differ"}', values: 1x18 0x11}
+      - {series: 'aikv_warnings{job="bad",instance="b",kind="standby_users_differ"}', values: 0x18 1x11}
+      - {series: 'aikv_warnings{job="good",instance="c",kind="standby_users_differ"}', values: 1x5 0x24}
+      - {series: 'aikv_warnings{job="bad",instance="a",kind="replica_missing"}', values: 1x18 0x11}
+      - {series: 'aikv_warnings{job="bad",instance="b",kind="replica_missing"}', values: 0x18 1x11}
+      - {series: 'aikv_warnings{job="good",instance="c",kind="replica_missing"}', values: 1x5 0x24}
+      - {series: 'aikv_warnings{job="bad",instance="a",kind="backlog_short"}', values: 1x18 0x11}
+      - {series: 'aikv_warnings{job="bad",instance="b",kind="backlog_short"}', values: 0x18 1x11}
+      - {series: 'aikv_warnings{job="good",instance="c",kind="backlog_short"}', values: 1x5 0x24}
+    alert_rule_test:
+      - alertname: AiKvStandbyBehind
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: bad, kind: standby_behind}
+            exp_annotations:
+              summary: "The standby bad has no current copy of its source. The log of its leader has the cause."
+      - alertname: AiKvStandbyStopped
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: bad, kind: standby_stopped}
+            exp_annotations:
+              summary: "The standby bad has stopped following its source. aikv status names the command to run."
+      - alertname: AiKvStandbyUsersDiffer
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: bad, kind: standby_users_differ}
+            exp_annotations:
+              summary: "The users of the standby bad differ from those of its source. Compare ACL LIST."
+      - alertname: AiKvReplicaMissing
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: bad, kind: replica_missing}
+            exp_annotations:
+              summary: "bad lacks a replica or standby that expected-replicas requires."
+      - alertname: AiKvBacklogShort
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: bad, kind: backlog_short}
+            exp_annotations:
+              summary: "The backlog of bad is too short for its standby. aikv status suggests a size."

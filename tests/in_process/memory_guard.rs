@@ -557,3 +557,28 @@ fn unfinished_input_before_auth_shares_a_budget_and_spares_honest_clients() {
     assert!(strangers[..60].iter().all(|it| test.is_closed(*it)) && !test.is_closed(strangers[99]));
     assert!(!pipelines.iter().chain(&split_logins).any(|it| test.is_closed(*it)));
 }
+
+#[test]
+fn backlog_for_a_standby_evicts_nothing_and_yields_to_a_full_container() {
+    let mut test = Fixture::in_container(LARGE, &[("maxmemory", "1gb")]);
+    test.server.repl_stream.set_backlog_size(MIB as u64);
+    let (standby, id) = (test.server.connect(), test.info("master_replid"));
+    test.server.request(standby, "REPLCONF standby 0");
+    test.server.send(standby, &format!("PSYNC {id} 1"));
+    test.advance(1000);
+    assert_eq!(test.request("CLIENT KILL TYPE replica"), ":1\r\n");
+    for _ in 0..20 {
+        test.run("EVAL \"redis.call('set', 'k', string.rep('x', 1e6))\" 0");
+        test.advance(1);
+    }
+    let bytes = |test: &mut Fixture, field| test.info(field).parse::<usize>().unwrap();
+    assert_eq!(bytes(&mut test, "repl_backlog_size"), 64 * MIB);
+    assert!(bytes(&mut test, "repl_backlog_histlen") > 20_000_000);
+    assert!(bytes(&mut test, "mem_not_counted_for_evict") > 18_000_000);
+    test.set_free(OUT);
+    assert!(bytes(&mut test, "repl_backlog_histlen") < 3 * MIB);
+    test.set_free(AMPLE);
+    assert_eq!(bytes(&mut test, "repl_backlog_size"), 64 * MIB);
+    test.run("CONFIG SET repl-backlog-size 1mb");
+    assert_eq!(bytes(&mut test, "repl_backlog_size"), MIB);
+}

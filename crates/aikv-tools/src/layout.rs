@@ -95,7 +95,7 @@ impl Info {
 
     /// Returns true on any port of a standby cluster.
     pub(super) fn is_standby(&self) -> bool {
-        !self.field("standby_state").is_empty()
+        !self.field("standby_source").is_empty()
     }
 
     /// Returns true while the server waits for its replicas or a successor, before it exits.

@@ -98,6 +98,17 @@ impl Side {
         self.info().map_err(Fault::Temporary)
     }
 
+    /// Like [`Side::poll`], but a majority has the writes that the result counts. A read waits for that.
+    fn poll_committed(&mut self) -> Result<Info, Fault> {
+        let fetch = |connection: &mut Connection| {
+            connection.send_bytes(b"INFO\r\nDBSIZE\r\n")?;
+            let replies = [connection.read_value()?, connection.read_value()?];
+            let checked = connection.require_success(&[b"DBSIZE"], Value::Array(replies.into()))?;
+            Ok(Info::from(checked.into_text()))
+        };
+        self.with_connection(fetch).map_err(Fault::Temporary)
+    }
+
     /// Runs a command that changes the role. If the reply is lost, only the next INFO shows the outcome.
     fn change_role(&mut self, args: &[&[u8]]) -> Result<(), Fault> {
         match self.with_connection(|connection| connection.try_call(args)).map_err(Fault::Temporary)? {
@@ -195,7 +206,7 @@ impl Switchover {
     /// Proves that the link is alive while the source still takes writes.
     fn catch_up(&mut self) -> ToolResult<()> {
         let source = self.source.info()?;
-        poll(|| require_writes_of(&source, &self.target.poll()?))
+        poll(|| require_writes_of(&source, &self.target.poll_committed()?))
     }
 
     /// Stops the writes of the source, and promotes the target once it has them all.
@@ -213,7 +224,7 @@ impl Switchover {
             return Err(refusal);
         }
         poll(|| {
-            let target = self.target.poll()?;
+            let target = self.target.poll_committed()?;
             if target.is_primary() {
                 return Ok(());
             }

@@ -48,6 +48,13 @@ shards: 1
 # names the leader's pod, so the clients must be inside Kubernetes. 0 disables it.
 sentinelPort: 0
 
+# In HA mode, lets this cluster follow another one, or Redis. REPLICAOF sets its role, which is not a value.
+standby:
+  # Set this in both regions, because a switchover makes the source the standby.
+  enabled: false
+  # A Secret with the other side's password in the key `password`. The default is this release's password.
+  existingSecret: ""
+
 # Options of the server, by their names in docs/reference/config.md.
 config:
   # Disk space for undoing mistakes, within persistence.size. 0 deletes the history.

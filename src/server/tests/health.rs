@@ -7,6 +7,8 @@ use super::routing::node;
 use crate::cluster::Cluster;
 use crate::testing::{START_MS, TestServer, config_with};
 use aikv_clients::client::ConnInfo;
+use aikv_db::client_id::ClientIndex;
+use aikv_db::propagation::ReplOffset;
 use aikv_metrics::routes::Router;
 use aikv_sys::clock::MonoMs;
 use aikv_sys::file::DiskSpace;
@@ -137,6 +139,59 @@ fn long_pause_and_import_mode_warn_until_they_end() {
         let gauge = metric(server, "aikv_warnings{kind=\"clients_paused\"}");
         assert_eq!(gauge, f64::from(expected == "clients_paused"));
     }
+}
+
+/// Attaches a standby that has all writes.
+fn attach_standby(server: &mut TestServer) -> ClientIndex {
+    server.repl_stream.set_backlog_size(16384);
+    query(server, "SET key value");
+    let (standby, id) = (server.connect(), field(server, "master_replid"));
+    server.request(standby, "REPLCONF standby 0");
+    server.send(standby, &format!("PSYNC {id} 1"));
+    standby
+}
+
+#[test]
+fn replica_is_missing_while_it_is_absent_silent_or_behind() {
+    let server = &mut TestServer::new(config_with(&[("expected-replicas", "1")]));
+    assert_eq!([0, 60_000, 1000].map(|ms| warnings_after(server, ms)), ["", "", "replica_missing"]);
+    let standby = attach_standby(server);
+    let acknowledge = |server: &mut TestServer, offset: ReplOffset| {
+        server.send(standby, &format!("REPLCONF ACK {}", offset.0));
+        warnings_after(server, 1000)
+    };
+    assert_eq!(acknowledge(server, ReplOffset(0)), "replica_missing");
+    let old_end = server.repl_stream.end_offset();
+    assert_eq!(acknowledge(server, old_end), "");
+    query(server, "SET key other");
+    server.with_primary(|primary| primary.replicas_cron());
+    assert_eq!(warnings_after(server, 61_000), "replica_missing");
+    assert_eq!(acknowledge(server, old_end), "replica_missing");
+    let end = server.repl_stream.end_offset();
+    assert_eq!(acknowledge(server, end), "");
+    query(server, "CONFIG SET expected-replicas 2");
+    assert_eq!(warnings_after(server, 61_000), "replica_missing");
+}
+
+#[test]
+fn backlog_is_short_while_five_minutes_of_writes_exceed_it() {
+    let server = &mut TestServer::new(config_with(&[("repl-backlog-size", "16384")]));
+    attach_standby(server);
+    let warnings = [0, 299_000, 2000, 299_000].map(|ms| {
+        let before = warnings_after(server, ms);
+        query(server, &format!("SET key {}", "x".repeat(if ms == 0 { 20_000 } else { 5000 })));
+        before
+    });
+    assert_eq!(warnings, ["", "backlog_short", "", ""]);
+}
+
+#[test]
+fn source_neither_lists_nor_promotes_a_standby() {
+    let server = &mut TestServer::new(config_with(&[]));
+    attach_standby(server);
+    assert_eq!(["connected_slaves", "connected_standbys"].map(|name| field(server, name)), ["0", "1"]);
+    assert!(query(server, "ROLE").ends_with("*0\r\n"));
+    assert!(query(server, "FAILOVER").contains("requires connected replicas"));
 }
 
 #[test]

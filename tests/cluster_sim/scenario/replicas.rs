@@ -68,6 +68,31 @@ fn followers_keep_a_backlog_only_while_there_are_replicas() {
     run_seeds(1, |seed| run_in_ha_cluster(seed, 3, prepare, scenario));
 }
 
+#[test]
+fn replica_resumes_after_three_missed_terms_but_not_after_seventeen() {
+    let scenario = || {
+        let resyncs = |idx| ["sync_partial_ok", "sync_full"].map(|field| info_field(idx, field));
+        let (id, offset) = (info_field(0, "master_replid"), next_offset(0));
+        let replica = send_command(0, &["PSYNC", &id, &offset]);
+        sleep_ms(500);
+        world(|world| world.close_connection(replica));
+        for term in 1..=17 {
+            let leader = term % 3;
+            call(leader, &["CLUSTER", "FAILOVER"])?;
+            append_to_all(leader)?;
+            if let Some(expected) =
+                [(3, ["2", "0"]), (16, ["1", "0"]), (17, ["0", "1"])].iter().find(|it| it.0 == term)
+            {
+                send_command(leader, &["PSYNC", &id, &offset]);
+                sleep_ms(100);
+                assert_eq!(resyncs(leader), expected.1, "after {term} terms");
+            }
+        }
+        Ok(())
+    };
+    run_seeds(1, |seed| run_in_ha_cluster(seed, 3, |_| {}, scenario));
+}
+
 fn next_offset(idx: usize) -> String {
     (info_field(idx, "master_repl_offset").parse::<u64>().unwrap() + 1).to_string()
 }

@@ -200,6 +200,12 @@ const TABLES = [
       ["Last I/O", info.master_last_io_seconds_ago < 0 ? "–" : info.master_last_io_seconds_ago + " s ago"],
       ...(info.master_sync_in_progress === "1" ? [["Full resync", (info.master_sync_perc || 0) + "%"]] : []),
     ] },
+  { id: "standby", title: "Standby", note: "this cluster is a read-only copy", columns: FACTS,
+    rows: () => !info.standby_source ? [] : [
+      ["Source", info.standby_source],
+      ["State", info.standby_state || "see the leader"],
+      ["Age of the copy", info.standby_copy_age_ms >= 0 ? duration(1000 * info.standby_copy_age_ms) : "–"],
+    ] },
   { id: "commands", title: "Top commands", note: "by execution time", empty: "No commands executed yet.",
     columns: [["Command", "key"], ["Calls/s", "number"], ["p50", "number wide"], ["p99", "number"],
       ["Time", "number"]],

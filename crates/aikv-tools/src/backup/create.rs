@@ -11,7 +11,7 @@ use crate::connection::{Access, Address, Connection};
 use crate::full_resync::Stream;
 use crate::layout::{Info, Layout, Primary};
 use crate::replay::generation::Loss;
-use crate::{ToolResult, full_resync};
+use crate::{ToolResult, full_resync, warn};
 use aikv_persistence::rdb::skim::{RdbSummary, skim};
 use aikv_sys::util::hash_slot::{SLOTS, key_slot};
 use aikv_sys::util::memsize::human_bytes;
@@ -204,7 +204,8 @@ impl Job {
                 "{address} has resharded or failed over during the backup. Repeat the backup later"
             )));
         }
-        if info.field("role") != "master" && info.field("master_link_status") != "up" {
+        // A standby that has lost its source may have the only copy of some writes.
+        if !info.is_primary() && !info.is_standby() && info.field("master_link_status") != "up" {
             return Err(Failure::Other(format!(
                 "{address} is a replica without a link to its primary, so its data may be outdated. Repair \
                  the link, or back up the primary"
@@ -216,6 +217,12 @@ impl Job {
     fn save_shard(&self, primary: &Primary, mut writer: FileWriter<'_>) -> Result<Shard, Failure> {
         let mut link = self.connect(&primary.address)?;
         let info = Job::check_shard(&mut link, primary)?;
+        if info.is_standby() && info.field("standby_state") != "streaming" {
+            warn(&format!(
+                "{} is a standby that is not streaming, so its data may be outdated",
+                primary.address
+            ));
+        }
         let summary = self.transfer(link, primary, &mut writer);
         let reconnected = self.connect(&primary.address).map_err(Failure::from);
         let summary = match reconnected.and_then(|mut server| Job::check_shard(&mut server, primary)) {

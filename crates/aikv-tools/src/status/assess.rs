@@ -16,6 +16,8 @@ const NO_SPARE_NODE: &str = "tolerates no failure; it needs three running voters
 const BROKEN_LINK: &str = "broken_link";
 /// These warnings are problems too, but hold up no restart, because the link to another region may be down.
 const LINK_WARNINGS: [&str; 3] = ["standby_behind", "standby_stopped", "replica_missing"];
+/// The state of a standby whose leader has not replied.
+pub(super) const UNKNOWN: &str = "unknown";
 /// In a large cluster, every node repeats the same warning. Only `--json` then names them all.
 const MAX_NAMED_SUBJECTS: usize = 5;
 const MAX_NAMED_OVERRIDES: usize = 10;
@@ -133,7 +135,10 @@ impl Standby {
     fn new(info: &Info) -> Option<Standby> {
         info.is_standby().then(|| Standby {
             source: info.field("standby_source").to_owned(),
-            state: info.field("standby_state").to_owned(),
+            state: Some(info.field("standby_state"))
+                .filter(|it| !it.is_empty())
+                .unwrap_or(UNKNOWN)
+                .to_owned(),
             copy_age_ms: info.field("standby_copy_age_ms").parse().ok(),
         })
     }

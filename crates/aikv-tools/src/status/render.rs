@@ -1,6 +1,6 @@
 //! Formats a [`Status`] for a person.
 
-use super::assess::{Data, Node, NodeStats, Overrides, Standby, Status, Verdict};
+use super::assess::{Data, Node, NodeStats, Overrides, Standby, Status, UNKNOWN, Verdict};
 use crate::{count, describe_duration};
 use aikv_sys::util::memsize::human_bytes;
 use jiff::Timestamp;
@@ -100,6 +100,7 @@ fn memory(stats: &NodeStats) -> String {
 fn standby_line(Standby { source, state, copy_age_ms }: &Standby) -> String {
     let copy = match copy_age_ms {
         Some(age_ms) => format!("Has the writes up to {} ago", describe_duration(age_ms.div_ceil(1000))),
+        None if state == UNKNOWN => "Only its leader knows the link".to_owned(),
         None => "Has no complete copy".to_owned(),
     };
     format!("Standby of {source}, {state}. {copy}.")

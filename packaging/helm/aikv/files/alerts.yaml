@@ -307,3 +307,40 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} cannot save Raft snapshots, so its log grows. Check its disk."
+
+  # Only a leader raises these warnings, so the rules must outlast a leader change.
+  - name: aikv-standby
+    rules:
+      - alert: AiKvStandbyBehind
+        expr: max without (instance, pod) (max_over_time(aikv_warnings{kind="standby_behind"}[1m])) > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "The standby {{ $labels.job }} has no current copy of its source. The log of its leader has the cause."
+
+      - alert: AiKvStandbyStopped
+        expr: max without (instance, pod) (max_over_time(aikv_warnings{kind="standby_stopped"}[1m])) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "The standby {{ $labels.job }} has stopped following its source. aikv status names the command to run."
+
+      - alert: AiKvStandbyUsersDiffer
+        expr: max without (instance, pod) (max_over_time(aikv_warnings{kind="standby_users_differ"}[1m])) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The users of the standby {{ $labels.job }} differ from those of its source. Compare ACL LIST."
+
+      - alert: AiKvReplicaMissing
+        expr: max without (instance, pod) (max_over_time(aikv_warnings{kind="replica_missing"}[1m])) > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.job }} lacks a replica or standby that expected-replicas requires."
+
+      - alert: AiKvBacklogShort
+        expr: max without (instance, pod) (max_over_time(aikv_warnings{kind="backlog_short"}[1m])) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The backlog of {{ $labels.job }} is too short for its standby. aikv status suggests a size."

@@ -6,12 +6,18 @@ for ((n = 0; n < REPLICAS; n++)); do
 done
 client() { call "$NAME.$DOMAIN" "$SERVICE_PORT" -c "$@"; }
 key=aikv-helm-test:$RANDOM$RANDOM
+if [ -n "${REDISCLI_AUTH_FILE:-}" ] && (unset REDISCLI_AUTH && client GET "$key" 2>/dev/null); then
+    fail "the Service accepts clients without the password. Check ACL GETUSER default"
+fi
+state=$(client INFO replication | sed -n 's/^standby_state://p')
+if [ -n "$state" ]; then
+    client GET "$key" >/dev/null
+    echo "All $REPLICAS nodes are healthy, and the Service can read. The standby's state is $state"
+    exit 0
+fi
 client SET "$key" written NX EX 60
 if [ -n "${READERS:-}" ] && [ "$(call "$READERS.$DOMAIN" "$SERVICE_PORT" GET "$key")" != written ]; then
     fail "the key $key cannot be read through $READERS. Look for a closed reader port in aikv status"
 fi
 [ "$(client GETDEL "$key")" = written ] || fail "the key $key was written, but cannot be read"
-if [ -n "${REDISCLI_AUTH_FILE:-}" ] && (unset REDISCLI_AUTH && client GET "$key" 2>/dev/null); then
-    fail "the Service accepts clients without the password. Check ACL GETUSER default"
-fi
 echo "All $REPLICAS nodes are healthy, and the Service can write and read"

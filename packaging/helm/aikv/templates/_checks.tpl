@@ -8,7 +8,7 @@ Without a parent, they are mistakes. So are the keys that shape the servers in B
     fullnameOverride global image initContainers jobs livenessProbe mode nameOverride networkPolicy
     nodeSelector pdb persistence podAnnotations podLabels podSecurityContext priorityClassName prometheusRule
     readinessProbe replicas resources restore sentinelPort service serviceAccount serviceMonitor shards
-    sidecars startupProbe tls tolerations zones` -}}
+    sidecars standby startupProbe tls tolerations zones` -}}
 {{- $bitnami := splitList " " "architecture commonConfiguration existingConfigmap master replica sentinel" -}}
 {{- range $key, $_ := .Values -}}
 {{- if has $key $bitnami -}}
@@ -25,6 +25,7 @@ Without a parent, they are mistakes. So are the keys that shape the servers in B
 {{- include "aikv.checkKeys" . -}}
 {{- $values := .Values -}}
 {{- $replicas := int (include "aikv.replicas" .) -}}
+{{- $standby := $values.standby | default dict -}}
 {{- $hasDirectory := or (hasPrefix "/" $values.backup.to) (hasPrefix "/" $values.restore.from) -}}
 {{- if and (eq $values.mode "standalone") (ne $replicas 1) -}}
 {{- fail "replicas must be 1 in standalone mode; set mode=ha for failover" -}}
@@ -40,6 +41,10 @@ Without a parent, they are mistakes. So are the keys that shape the servers in B
 {{- fail "service.perPod.firstPort leaves too few ports for the pods" -}}
 {{- else if and $values.service.readers.enabled (ne $values.mode "ha") -}}
 {{- fail "service.readers needs mode=ha" -}}
+{{- else if and $standby.enabled (ne $values.mode "ha") -}}
+{{- fail "standby needs mode=ha" -}}
+{{- else if and $standby.existingSecret (not $standby.enabled) -}}
+{{- fail "standby.existingSecret has no effect without standby.enabled=true" -}}
 {{- else if and $values.sentinelPort (ne $values.mode "ha") -}}
 {{- fail "sentinelPort needs mode=ha" -}}
 {{- else if has (int $values.sentinelPort) (list 6379 6390 7000 8379 17000 (int $values.service.port)) -}}

@@ -4,6 +4,7 @@
 {{- $name := include "aikv.name" . -}}
 {{- $isCluster := ne .Values.mode "standalone" -}}
 {{- $tls := .Values.tls -}}
+{{- $standby := .Values.standby | default dict -}}
 {{- $portSuffix := ternary "tls-port" "port" $tls.enabled -}}
 {{- $acl := .Values.auth.acl -}}
 {{- $aclSecret := $acl.existingSecret | default (ternary "" (print $name "-acl") (empty $acl.users)) -}}
@@ -102,6 +103,10 @@ spec:
             - "yes"
             - --tls-auto-reload-interval
             - "10"
+            {{- if $standby.enabled }}
+            - --tls-replication
+            - "yes"
+            {{- end }}
             {{- end }}
             - {{ print "--" $portSuffix }}
             - {{ include "aikv.nodePort" . | quote }}
@@ -169,6 +174,13 @@ spec:
             {{- if .Values.auth.enabled }}
             - {name: AIKV_REQUIREPASS_FILE, value: /etc/aikv/auth/{{ include "aikv.passwordKey" . }}}
             - {name: AIKV_SECOND_PASSWORD_FILE, value: /etc/aikv/auth/second-password}
+            {{- end }}
+            {{- if $standby.existingSecret }}
+            - name: AIKV_MASTERAUTH
+              valueFrom:
+                secretKeyRef: {name: {{ $standby.existingSecret | quote }}, key: password}
+            {{- else if and $standby.enabled .Values.auth.enabled }}
+            - {name: AIKV_MASTERAUTH_FILE, value: /etc/aikv/auth/{{ include "aikv.passwordKey" . }}}
             {{- end }}
             {{- with dig "limits" "memory" "" (.Values.resources | default dict) }}
             # The last quarter of the limit is for snapshots, logs and client buffers.

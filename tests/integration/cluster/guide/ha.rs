@@ -9,7 +9,7 @@ use crate::cluster::harness::text;
 use aikv_testkit::{reference, wait_until};
 
 const NODES: [Node; 3] = [node(1, 7000), node(2, 7000), node(3, 7000)];
-const SERVICE: [Node; 3] = [node(1, 6379), node(2, 6379), node(3, 6379)];
+pub(super) const SERVICE: [Node; 3] = [node(1, 6379), node(2, 6379), node(3, 6379)];
 const REDIS: Node = node(11, 6379);
 
 fn set_up_machine(machines: &Machines, machine: u8, more_toml: &str) {
@@ -19,7 +19,7 @@ fn set_up_machine(machines: &Machines, machine: u8, more_toml: &str) {
     machines.run(machine, start);
 }
 
-fn set_up_cluster(more_toml: &str) -> Machines {
+pub(super) fn set_up_cluster(more_toml: &str) -> Machines {
     let machines = Machines::new();
     let [create_secret, _, status] = steps("Set up three machines");
     machines.run(1, create_secret);
@@ -215,14 +215,14 @@ fn start_redis(machines: &Machines, machine: u8, program: &str, more_lines: &str
 }
 
 fn move_into_ha_mode_and_back(program: &str) {
-    let machines = &set_up_cluster("");
+    let machines = &set_up_cluster(config("toml", "Set up a standby"));
     start_redis(machines, REDIS.machine, program, "");
     machines.run(REDIS.machine, "redis-cli -n 5 SET other 1");
     let mut application = Application::new(machines, &[REDIS]);
     assert!(application.write_key());
     let output = application.write_during(|| {
-        let [import, disable] = steps("Move from Redis");
-        machines.run(REDIS.machine, &format!("{import} --yes\n{disable}"))
+        let [follow, switch, disable] = steps("Move from Redis");
+        machines.run(REDIS.machine, &format!("{follow}\n{switch} --yes\n{disable}"))
     });
     assert_output("Move from Redis", &output);
     application.switch_to(&SERVICE);

@@ -1,5 +1,6 @@
 //! Simulates the machines of the guides. Machine N has the address 127.0.0.N and a directory as its file
 //! system, and `machine.sh` replaces systemd. `db-N` is machine N, and `redis-N` or `ha-N` is machine 10 + N.
+//! The balancers `east` and `west` are machines 1 and 11.
 
 use super::sandbox::Sandbox;
 use aikv_testkit::{Client, Reply, TEST_TIMEOUT};
@@ -51,6 +52,8 @@ impl Machines {
         let text = self.sandbox.move_ports(text);
         OWN_HOST
             .replace_all(&OTHER_HOST.replace_all(&text, " 127.0.0.1$1"), "127.0.0.")
+            .replace(" east", " 127.0.0.1")
+            .replace(" west", " 127.0.0.11")
             .replace("10.0.0.", "127.0.0.")
             .replace("0.0.0.0", &ip)
             .replace("localhost", &ip)

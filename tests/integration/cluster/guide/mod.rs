@@ -10,6 +10,7 @@ mod pages;
 mod sandbox;
 mod sharded;
 mod standalone;
+mod standby;
 
 use super::harness::call;
 use crate::AIKV;

@@ -6,8 +6,15 @@ use std::sync::LazyLock;
 static PAGES: LazyLock<String> = LazyLock::new(|| {
     let read =
         |name| std::fs::read_to_string(format!("{}/docs/guides/{name}.md", env!("CARGO_MANIFEST_DIR")));
-    let names =
-        ["high-availability", "replace-sentinel", "cluster", "cluster-recovery", "tls", "replication"];
+    let names = [
+        "high-availability",
+        "standby",
+        "replace-sentinel",
+        "cluster",
+        "cluster-recovery",
+        "tls",
+        "replication",
+    ];
     names.map(|name| read(name).unwrap()).concat()
 });
 
@@ -64,7 +71,8 @@ fn every_section_with_commands_has_a_test() {
         include_str!("moving.rs"),
         include_str!("operator.rs"),
         include_str!("sharded.rs"),
-        include_str!("standalone.rs")
+        include_str!("standalone.rs"),
+        include_str!("standby.rs")
     );
     for Block { heading, .. } in all_blocks("bash") {
         let is_run = ["step", "steps"].iter().any(|name| tests.contains(&format!("{name}({heading:?})")));

@@ -94,3 +94,22 @@ fn index_that_the_target_refuses_fails_the_import_before_it_follows() {
     run(&target, &["ACL SETUSER default -ft.create"]);
     Import::start(&address(&source[0]), &target[0], &["--follow"]).expect(false, "'i' could not be created");
 }
+
+#[test]
+fn end_of_import_mode_fences_the_import() {
+    let (standalone, cluster) = (start(""), ServiceCluster::start(&[]));
+    let node_port = cluster.cluster.nodes[0].port;
+    for (import_port, mut target) in [
+        (standalone.port, standalone.connect()),
+        (cluster.service_ports[0], cluster.connect(0)),
+        (node_port, cluster.connect(0)),
+    ] {
+        let source = [start("")];
+        let import = Import::follow_ports(source[0].port, import_port);
+        assert_eq!(target.line("CONFIG SET import-mode no"), ok());
+        assert_eq!(target.line("SET owner target"), ok());
+        run(&source, &["SET owner source"]);
+        import.expect(false, "incomplete");
+        assert_eq!(text(target.line("GETDEL owner")), "target");
+    }
+}

@@ -513,8 +513,6 @@ fn import_outlives_a_stopped_primary_of_the_target_only_in_import_mode() {
     wait_until("the write", || target.cluster.run(second, "EXISTS count") == Reply::Int(1));
 
     target.cluster.run_ok(second, "CONFIG SET import-mode no");
-    promote(&target.cluster, 3 - first - second);
-    run(&source, &["INCR count"]);
     import.expect(false, "import-mode was off");
 }
 
