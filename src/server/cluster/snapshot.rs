@@ -22,6 +22,7 @@ use aikv_cluster::wal;
 use aikv_db::propagation::ReplOffset;
 use aikv_db::resp::OwnedArgs;
 use aikv_persistence::manager::rdb::load::RdbLoad;
+use aikv_persistence::replication::BacklogUse;
 use aikv_sys::log;
 use aikv_sys::util::quote::{join_args, split_args};
 use std::fs::File;
@@ -57,7 +58,7 @@ impl Server {
         let Some(mut file) = file else {
             // The whole log follows, so the offsets must start where they did on the other members.
             self.reset_repl_stream(new_repl_id(), ReplOffset(0));
-            self.with_primary(|primary| primary.apply_backlog_change(false));
+            self.apply_backlog_use(BacklogUse::None);
             self.with_users(|users| users.restore_replicated_users(ReplicatedUsers::default()));
             adopt_options(self, OptionValues::default());
             self.adopt_role(ClusterRole::default());
@@ -152,8 +153,8 @@ fn snapshot_fields(server: &Server) -> Vec<(&'static str, String)> {
             PrivateRecord::Options(options.clone()).encode_as_ack(|args| join_args(args.iter().copied()));
         fields.push((OPTIONS_FIELD, text(line)));
     }
-    if server.replication.is_backlog_on_followers {
-        fields.push((BACKLOG_FIELD, "1".to_owned()));
+    if server.replication.backlog_use != BacklogUse::None {
+        fields.push((BACKLOG_FIELD, server.replication.backlog_use.encode()));
     }
     if *server.cluster.role() != ClusterRole::default() {
         fields.push((ROLE_FIELD, to_json(server.cluster.role())));
@@ -171,9 +172,11 @@ fn restore_from_snapshot(server: &mut Server, file: &File, path: &Path) -> io::R
         drop(cache.flush());
     }
     let mut options = OptionValues::default();
-    let (mut is_backlog_kept, mut role) = (false, ClusterRole::default());
+    let (mut backlog_use, mut role) = (BacklogUse::None, ClusterRole::default());
     for field in read_aux_fields(&server.config, file) {
-        is_backlog_kept |= field.name == BACKLOG_FIELD;
+        if field.name == BACKLOG_FIELD {
+            backlog_use = BacklogUse::decode(&field.value).unwrap_or(BacklogUse::Replicas);
+        }
         let words = split_args(&field.value).unwrap_or_default();
         let words: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
         if field.name == OPTIONS_FIELD
@@ -190,7 +193,7 @@ fn restore_from_snapshot(server: &mut Server, file: &File, path: &Path) -> io::R
         }
     }
     adopt_options(server, options);
-    server.with_primary(|primary| primary.apply_backlog_change(is_backlog_kept));
+    server.apply_backlog_use(backlog_use);
     server.adopt_role(role);
     Ok(())
 }
