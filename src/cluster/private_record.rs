@@ -33,6 +33,8 @@ const TIME: &[u8] = b"aikv-time";
 const REPL_ID: &[u8] = b"aikv-repl-id";
 const BACKLOG: &[u8] = b"aikv-backlog";
 const UNDONE: &[u8] = b"aikv-undone";
+const USERS_DIGEST: &[u8] = b"aikv-users-digest";
+const USERS_MATCH: &[u8] = b"aikv-users-match";
 const ROLE: &[u8] = b"aikv-role";
 const POSITION: &[u8] = b"aikv-position";
 const JSON: &[u8] = b"json";
@@ -52,7 +54,7 @@ pub(crate) enum PrivateRecord<'a> {
     ImportMode,
     /// `aikv-scripts <handover ID> [<body> ...]`. An empty body completes the last pair.
     Scripts(MovedScripts<'a>),
-    /// `aikv-backup unix-ms <time>`: the last backup. The only record that a replica may send.
+    /// `aikv-backup unix-ms <time>`: the last backup. A replica may send this record too.
     Backup(UnixMs),
     /// `aikv-time unix-ms <time>`: all earlier writes were made by this time. For `aikv restore` and standbys.
     Time(UnixMs),
@@ -68,6 +70,10 @@ pub(crate) enum PrivateRecord<'a> {
     Role(ClusterRole),
     /// `aikv-position json <position>`: ends each execution unit of a standby that has writes of its source.
     Position(Position),
+    /// `aikv-users-digest <check ID> <digest>`: a standby sends the digest of its users to its source.
+    UsersDigest { id: u64, digest: &'a [u8] },
+    /// `aikv-users-match <check ID> <0 | 1>`: the source's answer.
+    UsersMatch { id: u64, are_equal: bool },
 }
 
 /// A private record that this release cannot apply. Holds only the kind, because the other arguments can be
@@ -142,6 +148,16 @@ impl<'a> PrivateRecord<'a> {
                 digest.to_string().as_bytes(),
                 at.as_ms().to_string().as_bytes(),
             ]),
+            PrivateRecord::UsersDigest { id, digest } => {
+                write(&[REPLCONF, option, USERS_DIGEST, id.to_string().as_bytes(), digest])
+            }
+            PrivateRecord::UsersMatch { id, are_equal } => write(&[
+                REPLCONF,
+                option,
+                USERS_MATCH,
+                id.to_string().as_bytes(),
+                if *are_equal { b"1" } else { b"0" },
+            ]),
             PrivateRecord::Role(role) => write(&[REPLCONF, option, ROLE, JSON, to_json(role).as_bytes()]),
             PrivateRecord::Position(at) => write(&[REPLCONF, option, POSITION, JSON, to_json(at).as_bytes()]),
             PrivateRecord::Backup(time) => {
@@ -204,6 +220,12 @@ impl<'a> PrivateRecord<'a> {
                 digest: number(3)?,
                 at: UnixMs::from_ms(aikv_sys::util::num::parse_i64(args.get(4))?),
             },
+            USERS_DIGEST if has_one_pair => {
+                PrivateRecord::UsersDigest { id: number(3)?, digest: args.get(4) }
+            }
+            USERS_MATCH if has_one_pair => {
+                PrivateRecord::UsersMatch { id: number(3)?, are_equal: number(4)? != 0 }
+            }
             ROLE if has_one_pair && args.get(3) == JSON => {
                 PrivateRecord::Role(serde_json::from_slice(args.get(4)).ok()?)
             }

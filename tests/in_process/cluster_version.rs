@@ -16,6 +16,8 @@ const FROZEN_VERSION: ClusterVersion = ClusterVersion(5);
 /// the list, with the version that the code checks before the addition reaches a log or a snapshot.
 const GATED_IN_CODE: &[(&str, ClusterVersion)] = &[
     ("record aikv-undone: <digest> <time>", ClusterVersion::V6),
+    ("record aikv-users-digest: <check ID> <digest>", ClusterVersion::V6),
+    ("record aikv-users-match: <check ID> <0 | 1>", ClusterVersion::V6),
     ("record aikv-role: json <role>", ClusterVersion::V6),
     ("record aikv-position: json <position>", ClusterVersion::V6),
 ];

@@ -578,6 +578,7 @@ fn backlog_for_a_standby_evicts_nothing_and_yields_to_a_full_container() {
     test.set_free(OUT);
     assert!(bytes(&mut test, "repl_backlog_histlen") < 3 * MIB);
     test.set_free(AMPLE);
+    test.advance(1000);
     assert_eq!(bytes(&mut test, "repl_backlog_size"), 64 * MIB);
     test.run("CONFIG SET repl-backlog-size 1mb");
     assert_eq!(bytes(&mut test, "repl_backlog_size"), MIB);

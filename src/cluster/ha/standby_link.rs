@@ -14,6 +14,15 @@ pub(crate) enum Stop {
     Halted(String),
 }
 
+/// The periodic comparison of this cluster's ACL users with those of the source.
+#[derive(Default)]
+pub(crate) struct UsersCheck {
+    /// Salts the digest, and identifies the source's answers. `None` before the first comparison.
+    pub id: Option<u64>,
+    pub due: MonoMs,
+    pub are_different: bool,
+}
+
 #[derive(Default)]
 pub(crate) struct StandbyLink {
     /// The position of the dataset. It is ahead of the logged one only by commands that changed nothing.
@@ -28,4 +37,5 @@ pub(crate) struct StandbyLink {
     pub copy_as_of_ms: i64,
     pub copy: Option<Box<FullCopy>>,
     pub stop: Option<Stop>,
+    pub users: UsersCheck,
 }

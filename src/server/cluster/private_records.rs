@@ -28,11 +28,13 @@ pub(in crate::server) fn apply_private_record(ctx: &mut ServerCtx<'_>, record: P
             ctx.server.with_primary(|primary| primary.switch_repl_id(replid.to_owned(), offset));
         }
         PrivateRecord::Backlog(backlog_use) if is_follower => ctx.server.apply_backlog_use(backlog_use),
+        PrivateRecord::UsersDigest { id, digest } => ctx.server.compare_standby_users(ctx.client, id, digest),
         PrivateRecord::Role(role) if is_follower => ctx.server.adopt_role(role),
         PrivateRecord::Position(position) if is_follower => ctx.server.adopt_position(position),
         PrivateRecord::Time(_)
         | PrivateRecord::ReplId { .. }
         | PrivateRecord::Backlog(_)
+        | PrivateRecord::UsersMatch { .. }
         | PrivateRecord::Role(_)
         | PrivateRecord::Position(_) => {}
     }

@@ -144,7 +144,7 @@ impl Server {
 
     fn check_replicas(&mut self) -> [Option<Warning>; 2] {
         let (watch, now) = (&mut self.warnings.replicas, self.time.now.mono());
-        if self.lifecycle.is_replica() || self.lifecycle.is_loading() {
+        if self.lifecycle.is_replica() || self.lifecycle.is_standby() || self.lifecycle.is_loading() {
             *watch = ReplicaWatch::default();
             return [None, None];
         }

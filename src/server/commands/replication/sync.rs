@@ -79,7 +79,8 @@ pub(super) fn replconf(ctx: &mut ServerCtx<'_>) -> CmdResult {
         return Err(CmdError::text(format!("ERR {unreadable}")));
     }
     if let Ok(Some(record)) = record
-        && (ctx.client.role == ClientRole::Primary || matches!(record, PrivateRecord::Backup(_)))
+        && (ctx.client.role == ClientRole::Primary
+            || matches!(record, PrivateRecord::Backup(_) | PrivateRecord::UsersDigest { .. }))
     {
         apply_private_record(ctx, record);
         return Ok(Outcome::Done);

@@ -7,12 +7,14 @@
 //! - `stream`: applies the source's stream.
 //! - `copy`: runs a full copy.
 //! - `source`: what a source answers to a standby.
+//! - `users`: compares the users of both sides.
 //! - `report`: INFO and the warnings.
 
 mod copy;
 pub(in crate::server) mod report;
 pub(in crate::server) mod source;
 mod stream;
+mod users;
 
 use crate::cluster::ha::standby::{ClusterRole, Promotion, Standby, StandbyData, new_token};
 use crate::cluster::ha::standby_link::{StandbyLink, Stop};

@@ -56,7 +56,7 @@ impl Server {
         });
         let stop = self.cluster.primary_term().and_then(|primary| primary.standby.stop.as_ref());
         let stopped = stop.map(|it| WarningKind::StandbyStopped.warn(describe_stop(it, self.cluster.role())));
-        behind.into_iter().chain(stopped).collect()
+        behind.into_iter().chain(stopped).chain(self.users_warning()).collect()
     }
 }
 

@@ -146,6 +146,9 @@ impl Server {
             (Ok(None), Some(link)) => link.ack_requested = true,
             _ if client.multi.is_some() => {}
             (Ok(Some(PrivateRecord::Time(time))), _) => found.marked_ms = Some(time.as_ms()),
+            (Ok(Some(PrivateRecord::UsersMatch { id, are_equal })), _) => {
+                self.record_users_match(id, are_equal)
+            }
             (Ok(Some(PrivateRecord::Role(role))), _) => {
                 if let Some(token) = role.token() {
                     found.end = Some(BatchEnd::Demoted(token));

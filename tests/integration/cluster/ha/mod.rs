@@ -16,6 +16,7 @@ mod scope;
 mod search;
 mod sentinel;
 mod standby;
+mod switchover;
 
 use super::harness::{Cluster, ELECTION_TIMEOUT, text};
 use crate::AIKV;
