@@ -62,7 +62,7 @@ pub(crate) enum PrivateRecord<'a> {
     /// record starts in the leader's stream.
     ReplId { replid: &'a str, offset: ReplOffset },
     /// `aikv-backlog keep <0 | 1>`: whether the followers keep a backlog for the leader's replicas. From
-    /// cluster version 6 on, 2 stands for a standby cluster.
+    /// cluster version 6 on, 2 means a standby cluster.
     Backlog(BacklogUse),
     /// `aikv-undone <digest> <time>`: a transaction or script that the next leader must refuse too.
     Undone { digest: u64, at: UnixMs },
@@ -72,7 +72,7 @@ pub(crate) enum PrivateRecord<'a> {
     Position(Position),
     /// `aikv-users-digest <check ID> <digest>`: a standby sends the digest of its users to its source.
     UsersDigest { id: u64, digest: &'a [u8] },
-    /// `aikv-users-match <check ID> <0 | 1>`: the source's answer.
+    /// `aikv-users-match <check ID> <0 | 1>`: the source's reply.
     UsersMatch { id: u64, are_equal: bool },
 }
 

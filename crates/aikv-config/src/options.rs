@@ -713,7 +713,7 @@ options_with_ignored! {
         /// Free the replication backlog after this many seconds without replicas. 0 never frees it.
         "repl-backlog-ttl" repl_backlog_ttl: u64 = 3600, int(0, LONG_MAX), MODIFIABLE, scope: Scope::Cluster;
         /// Warn if fewer than this many replicas and standby clusters have kept up for `repl-timeout`.
-        /// Raft followers do not count, and a standby ignores the option. Above 0, the backlog is never freed.
+        /// Raft followers do not count, and a standby ignores the option. Above 0, the backlog is kept.
         "expected-replicas" expected_replicas: u32 = 0, int(0, INT_MAX), MODIFIABLE, scope: Scope::Cluster,
             min_cluster_version: ClusterVersion::V6;
         /// Disable TCP_NODELAY on replica connections, so that the kernel coalesces small packets.

@@ -153,8 +153,8 @@ impl Switchover {
         let (from, to) = (&self.source.endpoint.address, &self.target.endpoint.address);
         if !target.is_standby() {
             return Err(format!(
-                "{to} is no standby cluster, so nothing was changed. If an earlier run has promoted it, point \
-                 the clients there"
+                "{to} is no standby cluster, so nothing was changed. If an earlier run has promoted it, \
+                 point the clients there"
             ));
         }
         if source.is_standby() {
@@ -246,8 +246,8 @@ impl Switchover {
             SourceKind::Standalone => "CLIENT UNPAUSE",
         });
         format!(
-            "{error}\nBoth sides may refuse writes now. To finish the switchover, repeat this command. To stay \
-             with {from}, first check that ROLE on {to} replies slave, and then run:\n{resume}"
+            "{error}\nBoth sides may refuse writes now. To finish the switchover, repeat this command. To \
+             stay with {from}, first check that ROLE on {to} replies slave, and then run:\n{resume}"
         )
     }
 

@@ -17,7 +17,7 @@ pub(crate) enum Stop {
 /// The periodic comparison of this cluster's ACL users with those of the source.
 #[derive(Default)]
 pub(crate) struct UsersCheck {
-    /// Salts the digest, and identifies the source's answers. `None` before the first comparison.
+    /// Salts the digest, and identifies the source's replies. `None` before the first comparison.
     pub id: Option<u64>,
     pub due: MonoMs,
     pub are_different: bool,

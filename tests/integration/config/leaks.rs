@@ -144,6 +144,7 @@ fn password_that_another_server_echoes_or_rejects_is_not_shown() {
     for port in [echoing.port, rejecting.port] {
         for line in [
             format!("backup redis://:marked@127.0.0.1:{port} --to backups"),
+            format!("switchover 127.0.0.1:{port} --to 127.0.0.1:{port} -a marked"),
             format!("rebalance 127.0.0.1:{port} -a marked"),
             format!("undo 127.0.0.1:{port} -a marked"),
             format!("import 127.0.0.1:{port} --from-password marked --to 127.0.0.1:{}", replica.port),

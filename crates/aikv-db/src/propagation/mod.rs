@@ -304,7 +304,7 @@ impl ReplStream {
         self.update_durable_offset();
     }
 
-    /// Continues the stream under a new ID. The earlier ones stay valid up to the offsets at which they ended.
+    /// Continues the stream under a new ID. The earlier ones stay valid up to their last offsets.
     pub fn push_repl_id(&mut self, replid: ReplId) {
         let (end, mut older_ids) = (self.end_offset(), std::mem::take(&mut self.older_ids));
         if let Some(previous) = self.repl_ids.previous.take() {

@@ -1,5 +1,5 @@
 //! Compares the ACL users of a standby with those of its source. The standby sends a digest, and the source
-//! only says whether it matches. A digest in the stream would let any replica guess passwords offline.
+//! only reports whether it matches. A digest in the stream would let any replica guess passwords offline.
 
 use crate::cluster::ha::standby::new_token;
 use crate::cluster::private_record::PrivateRecord;
@@ -10,8 +10,8 @@ use aikv_db::resp::push_request;
 use aikv_metrics::health::{Warning, WarningKind};
 use aikv_sys::util::digest::hmac_sha256_hex;
 
-const DIFFER: &str = "the ACL users of this standby differ from those of its source; compare ACL LIST, and make \
-    each change on both";
+const DIFFER: &str = "the ACL users of this standby differ from those of its source; compare ACL LIST, and \
+    make each change on both";
 
 impl Server {
     fn users_digest(&self, check_id: u64) -> String {
@@ -35,7 +35,7 @@ impl Server {
         self.clients.send(index, &bytes);
     }
 
-    /// Answers the digest of a standby in the stream, which must not advance during a pause or a load.
+    /// Replies to the digest of a standby in the stream, which must not advance during a pause or a load.
     pub(in crate::server) fn compare_standby_users(&mut self, client: &Client, id: u64, digest: &[u8]) {
         let lifecycle = &self.lifecycle;
         let is_primary = !lifecycle.is_replica() && !lifecycle.is_standby();
@@ -48,7 +48,7 @@ impl Server {
         }
     }
 
-    /// Ignores the answers to other standbys, and to earlier leaders of this one.
+    /// Ignores the replies to other standbys, and to earlier leaders of this one.
     pub(super) fn record_users_match(&mut self, id: u64, are_equal: bool) {
         let check = &mut self.standby_link().users;
         if check.id == Some(id) {
