@@ -6,12 +6,14 @@
 //! `server::cluster::private_records` applies the records.
 
 use crate::cluster::ha::session_move::{Announcement, HandoverId, MovedScripts};
+use crate::cluster::ha::standby::{ClusterRole, Position, to_json};
 use crate::cluster::settings::options::OptionValues;
 use aikv_clients::acl::CommandCounts;
 use aikv_cluster::ids::NodeId;
 use aikv_db::propagation::{ReplOffset, ReplStream};
 use aikv_db::resp::Args;
 use aikv_persistence::manager::last_backup::LastBackup;
+use aikv_persistence::replication::BacklogUse;
 use aikv_sys::clock::UnixMs;
 use std::fmt;
 
@@ -31,6 +33,11 @@ const TIME: &[u8] = b"aikv-time";
 const REPL_ID: &[u8] = b"aikv-repl-id";
 const BACKLOG: &[u8] = b"aikv-backlog";
 const UNDONE: &[u8] = b"aikv-undone";
+const USERS_DIGEST: &[u8] = b"aikv-users-digest";
+const USERS_MATCH: &[u8] = b"aikv-users-match";
+const ROLE: &[u8] = b"aikv-role";
+const POSITION: &[u8] = b"aikv-position";
+const JSON: &[u8] = b"json";
 const KEEP: &[u8] = b"keep";
 const UNIX_MS: &[u8] = b"unix-ms";
 
@@ -47,17 +54,26 @@ pub(crate) enum PrivateRecord<'a> {
     ImportMode,
     /// `aikv-scripts <handover ID> [<body> ...]`. An empty body completes the last pair.
     Scripts(MovedScripts<'a>),
-    /// `aikv-backup unix-ms <time>`: the last backup. The only record that a replica may send.
+    /// `aikv-backup unix-ms <time>`: the last backup. A replica may send this record too.
     Backup(UnixMs),
-    /// `aikv-time unix-ms <time>`: all earlier writes were made by this time. Only `aikv restore` uses it.
+    /// `aikv-time unix-ms <time>`: all earlier writes were made by this time. For `aikv restore` and standbys.
     Time(UnixMs),
     /// `aikv-repl-id <replication ID> <offset>`: the first record of a term, with the offset at which that
     /// record starts in the leader's stream.
     ReplId { replid: &'a str, offset: ReplOffset },
-    /// `aikv-backlog keep <0 | 1>`: whether the followers keep a backlog for the leader's replicas.
-    Backlog { is_kept: bool },
+    /// `aikv-backlog keep <0 | 1>`: whether the followers keep a backlog for the leader's replicas. From
+    /// cluster version 6 on, 2 means a standby cluster.
+    Backlog(BacklogUse),
     /// `aikv-undone <digest> <time>`: a transaction or script that the next leader must refuse too.
     Undone { digest: u64, at: UnixMs },
+    /// `aikv-role json <role>`: whether the cluster is a standby, with all its state.
+    Role(ClusterRole),
+    /// `aikv-position json <position>`: ends each execution unit of a standby that has writes of its source.
+    Position(Position),
+    /// `aikv-users-digest <check ID> <digest>`: a standby sends the digest of its users to its source.
+    UsersDigest { id: u64, digest: &'a [u8] },
+    /// `aikv-users-match <check ID> <0 | 1>`: the source's reply.
+    UsersMatch { id: u64, are_equal: bool },
 }
 
 /// A private record that this release cannot apply. Holds only the kind, because the other arguments can be
@@ -122,8 +138,8 @@ impl<'a> PrivateRecord<'a> {
             PrivateRecord::ReplId { replid, offset } => {
                 write(&[REPLCONF, option, REPL_ID, replid.as_bytes(), offset.0.to_string().as_bytes()])
             }
-            PrivateRecord::Backlog { is_kept } => {
-                write(&[REPLCONF, option, BACKLOG, KEEP, if *is_kept { b"1" } else { b"0" }])
+            PrivateRecord::Backlog(backlog_use) => {
+                write(&[REPLCONF, option, BACKLOG, KEEP, backlog_use.encode().as_bytes()])
             }
             PrivateRecord::Undone { digest, at } => write(&[
                 REPLCONF,
@@ -132,6 +148,18 @@ impl<'a> PrivateRecord<'a> {
                 digest.to_string().as_bytes(),
                 at.as_ms().to_string().as_bytes(),
             ]),
+            PrivateRecord::UsersDigest { id, digest } => {
+                write(&[REPLCONF, option, USERS_DIGEST, id.to_string().as_bytes(), digest])
+            }
+            PrivateRecord::UsersMatch { id, are_equal } => write(&[
+                REPLCONF,
+                option,
+                USERS_MATCH,
+                id.to_string().as_bytes(),
+                if *are_equal { b"1" } else { b"0" },
+            ]),
+            PrivateRecord::Role(role) => write(&[REPLCONF, option, ROLE, JSON, to_json(role).as_bytes()]),
+            PrivateRecord::Position(at) => write(&[REPLCONF, option, POSITION, JSON, to_json(at).as_bytes()]),
             PrivateRecord::Backup(time) => {
                 write(&[REPLCONF, option, BACKUP, UNIX_MS, time.as_ms().to_string().as_bytes()])
             }
@@ -186,12 +214,24 @@ impl<'a> PrivateRecord<'a> {
                 offset: ReplOffset(number(4)?),
             },
             BACKLOG if has_one_pair && args.get(3) == KEEP => {
-                PrivateRecord::Backlog { is_kept: number(4)? != 0 }
+                PrivateRecord::Backlog(BacklogUse::decode(args.get(4))?)
             }
             UNDONE if has_one_pair => PrivateRecord::Undone {
                 digest: number(3)?,
                 at: UnixMs::from_ms(aikv_sys::util::num::parse_i64(args.get(4))?),
             },
+            USERS_DIGEST if has_one_pair => {
+                PrivateRecord::UsersDigest { id: number(3)?, digest: args.get(4) }
+            }
+            USERS_MATCH if has_one_pair => {
+                PrivateRecord::UsersMatch { id: number(3)?, are_equal: number(4)? != 0 }
+            }
+            ROLE if has_one_pair && args.get(3) == JSON => {
+                PrivateRecord::Role(serde_json::from_slice(args.get(4)).ok()?)
+            }
+            POSITION if has_one_pair && args.get(3) == JSON => {
+                PrivateRecord::Position(serde_json::from_slice(args.get(4)).ok()?)
+            }
             _ => return None,
         })
     }
@@ -254,8 +294,24 @@ mod tests {
         assert_encoding(PrivateRecord::Backup(UnixMs::from_ms(7000)), "aikv-backup|unix-ms|7000");
         assert_encoding(PrivateRecord::Time(UnixMs::from_ms(7000)), "aikv-time|unix-ms|7000");
         assert_encoding(PrivateRecord::ReplId { replid: "ab", offset: ReplOffset(7) }, "aikv-repl-id|ab|7");
-        assert_encoding(PrivateRecord::Backlog { is_kept: true }, "aikv-backlog|keep|1");
+        assert_encoding(PrivateRecord::Backlog(BacklogUse::Replicas), "aikv-backlog|keep|1");
         assert_encoding(PrivateRecord::Undone { digest: 5, at: UnixMs::from_ms(7000) }, "aikv-undone|5|7000");
+    }
+
+    #[test]
+    fn standby_encodings_are_stable() {
+        let position = r#"{"replid":"ab","offset":7,"db":1,"as_of_ms":9,"source_token":5}"#;
+        let role = |data: &str| {
+            let standby =
+                format!(r#"{{"host":"h","port":1,"demoted_at":2,"must_replace":true,"data":{data}}}"#);
+            format!(
+                r#"aikv-role|json|{{"standby":{standby},"promotion":{{"token":3,"replid":"cd","offset":4}}}}"#
+            )
+        };
+        let roles = [r#"{"own":6}"#, r#""incomplete""#, &format!(r#"{{"at":{position}}}"#)].map(role);
+        for rest in roles.into_iter().chain([format!("aikv-position|json|{position}")]) {
+            assert_eq!(reencode(&format!("GETACK|{rest}")), Ok(Some(format!("REPLCONF|GETACK|{rest}"))));
+        }
     }
 
     #[test]

@@ -95,10 +95,20 @@ pub enum WarningKind {
     OpenSlot,
     /// An atomic slot migration from this node has made no progress for a minute.
     MigrationStalled,
+    /// A standby cluster has no complete copy, or one that is older than `repl-timeout`.
+    StandbyBehind,
+    /// A standby cluster follows its source no further until an operator acts.
+    StandbyStopped,
+    /// The ACL users of a standby cluster are not those of its source.
+    StandbyUsersDiffer,
+    /// Fewer replicas keep up than `expected-replicas`.
+    ReplicaMissing,
+    /// A standby cluster is attached, and the backlog holds only a few minutes of writes.
+    BacklogShort,
 }
 
 impl WarningKind {
-    pub(crate) const ALL: [WarningKind; 22] = [
+    pub(crate) const ALL: [WarningKind; 27] = [
         Self::WritesRefused,
         Self::ClientsPaused,
         Self::ImportMode,
@@ -121,6 +131,11 @@ impl WarningKind {
         Self::UsersNotApplied,
         Self::OpenSlot,
         Self::MigrationStalled,
+        Self::StandbyBehind,
+        Self::StandbyStopped,
+        Self::StandbyUsersDiffer,
+        Self::ReplicaMissing,
+        Self::BacklogShort,
     ];
 
     /// Returns the name that operators see. Scripts match it, so it must not change.
@@ -148,6 +163,11 @@ impl WarningKind {
             WarningKind::UsersNotApplied => "users_not_applied",
             WarningKind::OpenSlot => "open_slot",
             WarningKind::MigrationStalled => "migration_stalled",
+            WarningKind::StandbyBehind => "standby_behind",
+            WarningKind::StandbyStopped => "standby_stopped",
+            WarningKind::StandbyUsersDiffer => "standby_users_differ",
+            WarningKind::ReplicaMissing => "replica_missing",
+            WarningKind::BacklogShort => "backlog_short",
         }
     }
 

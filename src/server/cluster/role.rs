@@ -136,6 +136,7 @@ impl Server {
         self.cluster.expect_node().send_message_position();
         self.cluster.expect_node().find_slots_to_trim(&self.keyspace);
         self.with_users(|users| users.update_stored_users());
+        self.open_standby_link();
         self.start_serving(term);
     }
 
@@ -171,6 +172,12 @@ impl Server {
             let option = (&b"import-mode"[..], &b"yes"[..]);
             put_into_effect(self, &OptionValues::from_pairs([option].into_iter()));
         }
+        self.fence_imports();
+    }
+
+    /// Closes the connections of an import unless `import-mode` is on, so that the import cannot overwrite
+    /// the writes of this server's own clients.
+    pub(in crate::server) fn fence_imports(&mut self) {
         if !self.config.import_mode {
             let imports = self.clients.iter().filter(|client| client.flags.is_import_source);
             for index in Vec::from_iter(imports.map(|client| client.index)) {
@@ -252,6 +259,7 @@ impl Server {
         let EndedTerm { sink, held_messages, migrations, session_pause, is_planned, has_unresolved_writes } =
             ended;
         migrations.end(&mut self.keyspace);
+        self.close_standby_link();
         self.cluster.expect_node().drop_held_messages(held_messages);
         self.close_clients_of_term(has_unresolved_writes);
         self.end_temporary_modes();

@@ -1,6 +1,9 @@
 //! Saves and loads Raft snapshots, which hold the dataset and the other replicated state.
 
-use crate::cluster::data_files::{BACKLOG_FIELD, OPTIONS_FIELD, SCRIPT_FIELD, USER_FIELD, read_aux_fields};
+use crate::cluster::data_files::{
+    BACKLOG_FIELD, OPTIONS_FIELD, ROLE_FIELD, SCRIPT_FIELD, USER_FIELD, read_aux_fields,
+};
+use crate::cluster::ha::standby::{ClusterRole, to_json};
 use crate::cluster::handover::Handover;
 use crate::cluster::private_record::PrivateRecord;
 use crate::cluster::settings::options::OptionValues;
@@ -19,6 +22,7 @@ use aikv_cluster::wal;
 use aikv_db::propagation::ReplOffset;
 use aikv_db::resp::OwnedArgs;
 use aikv_persistence::manager::rdb::load::RdbLoad;
+use aikv_persistence::replication::BacklogUse;
 use aikv_sys::log;
 use aikv_sys::util::quote::{join_args, split_args};
 use std::fs::File;
@@ -54,16 +58,16 @@ impl Server {
         let Some(mut file) = file else {
             // The whole log follows, so the offsets must start where they did on the other members.
             self.reset_repl_stream(new_repl_id(), ReplOffset(0));
-            self.with_primary(|primary| primary.apply_backlog_change(false));
+            self.apply_backlog_use(BacklogUse::None);
             self.with_users(|users| users.restore_replicated_users(ReplicatedUsers::default()));
             adopt_options(self, OptionValues::default());
+            self.adopt_role(ClusterRole::default());
             self.with_node(ClusterState::impose_definitions);
             self.restart_aof_if_stopped();
             return self.cluster.expect_node().send_apply_result(ApplyResult::SnapshotLoaded);
         };
-        restore_from_snapshot(self, &file, &path);
-        match file
-            .rewind()
+        match restore_from_snapshot(self, &file, &path)
+            .and_then(|()| file.rewind())
             .and_then(|()| self.with_persistence(|_, ctx| RdbLoad::from_file(file, &path, ctx)))
         {
             Ok(loading) => {
@@ -149,15 +153,18 @@ fn snapshot_fields(server: &Server) -> Vec<(&'static str, String)> {
             PrivateRecord::Options(options.clone()).encode_as_ack(|args| join_args(args.iter().copied()));
         fields.push((OPTIONS_FIELD, text(line)));
     }
-    if server.replication.is_backlog_on_followers {
-        fields.push((BACKLOG_FIELD, "1".to_owned()));
+    if server.replication.backlog_use != BacklogUse::None {
+        fields.push((BACKLOG_FIELD, server.replication.backlog_use.encode()));
+    }
+    if *server.cluster.role() != ClusterRole::default() {
+        fields.push((ROLE_FIELD, to_json(server.cluster.role())));
     }
     fields
 }
 
-/// Switches to the options and scripts of a Raft snapshot, which also undoes uncommitted changes. Runs before
+/// Switches to the options, scripts and role of a Raft snapshot, which also undoes uncommitted changes. Runs before
 /// the keys are loaded, because options determine their encodings.
-fn restore_from_snapshot(server: &mut Server, file: &File, path: &Path) {
+fn restore_from_snapshot(server: &mut Server, file: &File, path: &Path) -> io::Result<()> {
     let cache = &mut server.scripting.scripts.cache;
     // The limit is that of the last scripting command, and the next one sets it again.
     cache.set_limit(0);
@@ -165,9 +172,11 @@ fn restore_from_snapshot(server: &mut Server, file: &File, path: &Path) {
         drop(cache.flush());
     }
     let mut options = OptionValues::default();
-    let mut is_backlog_kept = false;
+    let (mut backlog_use, mut role) = (BacklogUse::None, ClusterRole::default());
     for field in read_aux_fields(&server.config, file) {
-        is_backlog_kept |= field.name == BACKLOG_FIELD;
+        if field.name == BACKLOG_FIELD {
+            backlog_use = BacklogUse::decode(&field.value).unwrap_or(BacklogUse::Replicas);
+        }
         let words = split_args(&field.value).unwrap_or_default();
         let words: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
         if field.name == OPTIONS_FIELD
@@ -175,6 +184,8 @@ fn restore_from_snapshot(server: &mut Server, file: &File, path: &Path) {
                 PrivateRecord::parse(OwnedArgs::from_slices(&words).as_args())
         {
             options = values;
+        } else if field.name == ROLE_FIELD {
+            role = serde_json::from_slice(&field.value)?;
         } else if field.name == SCRIPT_FIELD
             && let Err(error) = cache.load(&words.concat())
         {
@@ -182,7 +193,9 @@ fn restore_from_snapshot(server: &mut Server, file: &File, path: &Path) {
         }
     }
     adopt_options(server, options);
-    server.with_primary(|primary| primary.apply_backlog_change(is_backlog_kept));
+    server.apply_backlog_use(backlog_use);
+    server.adopt_role(role);
+    Ok(())
 }
 
 fn load_failure(path: &Path, error: &io::Error) -> String {

@@ -7,6 +7,7 @@ use crate::cluster::state::ClusterState;
 use crate::environment::{Environment, NetOp};
 use crate::server::crash_report::apply_crash_log;
 use crate::server::exec::cold::check_tier_dir;
+use crate::server::ha::standby::NEEDS_QUORUM;
 use crate::server::process::{apply_jemalloc_thread, apply_watchdog};
 use crate::server::settings::options::{check_scope, propagate_options, replicate_options};
 use crate::server::{Server, ServerCtx, ServerHandler};
@@ -176,6 +177,11 @@ fn config_set(ctx: &mut ServerCtx<'_>) -> CmdResult {
         local: ctx.client.conn.is_local,
         loading: ctx.server.is_loading() || ctx.server.lifecycle.is_async_loading(),
     };
+    let drops_quorum =
+        |(name, value): &(&[u8], &[u8])| is_keyword(name, "cluster-write-acks") && is_keyword(value, "local");
+    if ctx.server.lifecycle.is_standby() && pairs.iter().any(drops_quorum) {
+        return Err(CmdError::text(format!("ERR CONFIG SET failed, because {NEEDS_QUORUM}")));
+    }
     let names = Vec::from_iter(options.iter().map(|option| option.name));
     if ctx.has_cluster_wide_settings() && options.iter().any(|option| option.is_cluster_wide()) {
         check_cluster_wide(&ctx.server.config, &pairs, caller)?;
@@ -186,6 +192,9 @@ fn config_set(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let pending = set_options(ctx.server, &pairs, caller).map_err(|error| set_error(&error))?;
     ctx.log_change(&names);
     replicate_options(ctx, &options);
+    if names.contains(&"import-mode") {
+        ctx.server.fence_imports();
+    }
     let has_hook = |apply| pending.iter().any(|hook| hook.apply == apply);
     ctx.server.with_users(|users| {
         // The cluster's password may differ from this node's `requirepass`, so an unchanged value counts too.
@@ -429,6 +438,7 @@ impl Server {
         self.memory.cache_limit.apply(&mut self.keyspace, &self.config);
         self.keyspace.lazy_free = LazyFreeOptions::from_config(&self.config);
         self.memory.guard.request_measurement();
+        self.fit_standby_backlog();
         self.refresh_derived_state();
         self.evict_clients();
         self.with_persistence(Persistence::update_durability);

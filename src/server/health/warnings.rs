@@ -3,6 +3,7 @@
 
 use super::migrations::MigrationWatch;
 use super::overrides::check_overrides;
+use super::replicas::ReplicaWatch;
 use super::risks::{impaired_nodes, node_risks, placement_risks};
 use crate::lifecycle::PauseReason;
 use crate::memory::cache_limit::can_evict;
@@ -86,6 +87,7 @@ pub(in crate::server) struct Warnings {
     fsyncs: VecDeque<FsyncTotals>,
     placement: Option<Placement>,
     migrations: MigrationWatch,
+    replicas: ReplicaWatch,
     /// The start of the period in which every estimate has found `maxmemory` nearly full.
     full_since: Option<MonoMs>,
     /// The latest CLIENT PAUSE, or one that it overlaps, has requested over [`MAX_SHORT_PAUSE_MS`].
@@ -123,6 +125,7 @@ impl Server {
             let boot_time = MonoMs::from_ms(self.time.clock.boot_time_us() / 1000);
             let relay_failure = service.relay_status().warning(boot_time);
             found.extend(relay_failure.map(|text| WarningKind::RelayFailing.warn(text)));
+            found.extend(self.standby_warnings());
             found.extend(impaired_nodes(node));
             found.extend_from_slice(self.warnings.check_placement(node.topology()));
             found.extend(node_risks(node));
@@ -135,7 +138,18 @@ impl Server {
                 WarningKind::ReaderPortClosed.warn(format!("the reader port is closed, because {reason}")),
             );
         }
+        found.extend(self.check_replicas().into_iter().flatten());
         self.warnings.replace(found, &self.config, &self.clients, now.mono());
+    }
+
+    fn check_replicas(&mut self) -> [Option<Warning>; 2] {
+        let (watch, now) = (&mut self.warnings.replicas, self.time.now.mono());
+        if self.lifecycle.is_replica() || self.lifecycle.is_standby() || self.lifecycle.is_loading() {
+            *watch = ReplicaWatch::default();
+            return [None, None];
+        }
+        let (replicas, stream) = (&self.replication.replicas, &self.repl_stream);
+        [watch.check_count(replicas, stream, &self.config, now), watch.check_backlog(replicas, stream, now)]
     }
 }
 

@@ -3,6 +3,7 @@
 use crate::cluster::private_record::PrivateRecord;
 use crate::server::ServerCtx;
 use crate::server::cluster::private_records::apply_private_record;
+use crate::server::ha::standby::source::greet_standby;
 use crate::server::replication::primary::psync::PENDING_OUTPUT;
 use aikv_clients::client::ClientRole;
 use aikv_config::{OptionSpec, lookup};
@@ -44,6 +45,7 @@ pub(super) fn sync(ctx: &mut ServerCtx<'_>) -> CmdResult {
         return Ok(Outcome::Done);
     }
     check_can_sync(ctx)?;
+    ctx.server.check_standby_can_serve(ctx.client, None)?;
     ctx.server.attach_replica(ctx.client, None);
     Ok(Outcome::Done)
 }
@@ -62,6 +64,7 @@ pub(super) fn psync(ctx: &mut ServerCtx<'_>) -> CmdResult {
         log::warn!("Replica {name} asks for synchronization but with a wrong offset");
         return Err(error::NOT_INTEGER);
     };
+    ctx.server.check_standby_can_serve(ctx.client, Some((id, offset)))?;
     ctx.server.attach_replica(ctx.client, Some((id, offset)));
     Ok(Outcome::Done)
 }
@@ -76,7 +79,8 @@ pub(super) fn replconf(ctx: &mut ServerCtx<'_>) -> CmdResult {
         return Err(CmdError::text(format!("ERR {unreadable}")));
     }
     if let Ok(Some(record)) = record
-        && (ctx.client.role == ClientRole::Primary || matches!(record, PrivateRecord::Backup(_)))
+        && (ctx.client.role == ClientRole::Primary
+            || matches!(record, PrivateRecord::Backup(_) | PrivateRecord::UsersDigest { .. }))
     {
         apply_private_record(ctx, record);
         return Ok(Outcome::Done);
@@ -103,6 +107,7 @@ pub(super) fn replconf(ctx: &mut ServerCtx<'_>) -> CmdResult {
                 return Ok(Outcome::Done);
             }
             _ if is_keyword(option, "aikv-list") && is_keyword(value, "options") => return list_options(ctx),
+            _ if is_keyword(option, "standby") => return greet_standby(ctx, value),
             _ => replconf_option(ctx, option, value)?,
         }
     }

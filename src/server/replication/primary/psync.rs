@@ -5,7 +5,7 @@ use super::change_repl_id;
 use crate::environment::NetOp;
 use aikv_clients::client::{AdmissionFlags, Client, ClientRole, ReplyMode};
 use aikv_db::command::error::CmdError;
-use aikv_db::propagation::{ReplOffset, ReplStream, SinkKind};
+use aikv_db::propagation::{ReplOffset, ReplStream, SinkAck, SinkKind};
 use aikv_persistence::replication::replicas::{Replica, ReplicaState};
 use aikv_sys::log;
 
@@ -56,6 +56,19 @@ impl Primary<'_> {
         Resync::Full
     }
 
+    /// Returns the offset at which a `PSYNC` with these arguments would continue without a full resync.
+    pub(crate) fn partial_start(
+        &mut self,
+        client: &Client,
+        (id, offset): (&[u8], i64),
+    ) -> Option<ReplOffset> {
+        let name = self.replica_name(client);
+        let start = resolve_psync_offset(self.repl_stream, &name, id, offset)?;
+        let sink = self.repl_stream.add_sink(SinkKind::Replica, start)?;
+        self.repl_stream.ack(sink, SinkAck::Closed);
+        Some(start)
+    }
+
     /// Creates the backlog if there is none. A stream with neither a backlog nor a consumer (sink) does not
     /// record writes, so a partial resync could miss them. In that case this function also changes the
     /// replication ID, which forces a full resync. A cluster node counts every write, and shares its ID.
@@ -98,7 +111,7 @@ fn resolve_psync_offset(repl_stream: &ReplStream, name: &str, id: &[u8], offset:
     let repl_ids = repl_stream.repl_ids();
     let requested = ReplOffset(u64::try_from(offset.checked_sub(1)?).ok()?);
     let matches_id = |known: &str| known.as_bytes().eq_ignore_ascii_case(id);
-    let previous = repl_ids.previous.as_ref().filter(|(known, _)| matches_id(known));
+    let previous = repl_stream.earlier_ids().find(|(known, _)| matches_id(known));
     if !matches_id(&repl_ids.replid) && previous.is_none_or(|(_, end)| requested > *end) {
         let id = String::from_utf8_lossy(id);
         match previous {

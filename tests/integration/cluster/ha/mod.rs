@@ -15,6 +15,8 @@ mod relay;
 mod scope;
 mod search;
 mod sentinel;
+mod standby;
+mod switchover;
 
 use super::harness::{Cluster, ELECTION_TIMEOUT, text};
 use crate::AIKV;
