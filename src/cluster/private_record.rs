@@ -56,7 +56,7 @@ pub(crate) enum PrivateRecord<'a> {
     Scripts(MovedScripts<'a>),
     /// `aikv-backup unix-ms <time>`: the last backup. A replica may send this record too.
     Backup(UnixMs),
-    /// `aikv-time unix-ms <time>`: all earlier writes were made by this time. For `aikv restore` and standbys.
+    /// `aikv-time unix-ms <time>`: all earlier writes were made by this time. For restores and standbys.
     Time(UnixMs),
     /// `aikv-repl-id <replication ID> <offset>`: the first record of a term, with the offset at which that
     /// record starts in the leader's stream.

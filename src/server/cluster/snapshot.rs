@@ -162,8 +162,8 @@ fn snapshot_fields(server: &Server) -> Vec<(&'static str, String)> {
     fields
 }
 
-/// Switches to the options, scripts and role of a Raft snapshot, which also undoes uncommitted changes. Runs before
-/// the keys are loaded, because options determine their encodings.
+/// Switches to the options, scripts and role of a Raft snapshot, which also undoes uncommitted changes. Runs
+/// before the keys are loaded, because options determine their encodings.
 fn restore_from_snapshot(server: &mut Server, file: &File, path: &Path) -> io::Result<()> {
     let cache = &mut server.scripting.scripts.cache;
     // The limit is that of the last scripting command, and the next one sets it again.

@@ -206,7 +206,8 @@ fn change_cluster_role(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let is_leader = ctx.server.cluster.node().is_some_and(|node| node.is_primary());
     if !ctx.client.conn.is_service() || !is_leader || ctx.client.role != ClientRole::Normal {
         return Err(CmdError::new(
-            "ERR REPLICAOF not allowed in cluster mode. To make the whole cluster a standby, use its service port",
+            "ERR REPLICAOF not allowed in cluster mode. To make the whole cluster a standby, use its \
+             service port",
         ));
     }
     let (host, port) = (ctx.args.get(1), ctx.args.get(2));

@@ -28,8 +28,8 @@ use aikv_sys::log;
 
 pub(in crate::server) const NEEDS_QUORUM: &str = "a standby requires cluster-write-acks quorum";
 const INCOMPLETE: CmdError = CmdError::new(
-    "ERR This standby has only a part of its source's data. Wait for the copy. If the source is lost, get the \
-     previous copy back with aikv restore --until, or accept the loss with REPLICAOF NO ONE FORCE",
+    "ERR This standby has only a part of its source's data. Wait for the copy. If the source is lost, get \
+     the previous copy back with aikv restore --until, or accept the loss with REPLICAOF NO ONE FORCE",
 );
 
 /// The last argument of `REPLICAOF`, which permits a loss of data: `REPLACE` or `FORCE`.
@@ -94,8 +94,8 @@ impl Server {
         Ok(())
     }
 
-    /// Logs a change of role. Its record shares an entry with an fsync barrier, so that nobody learns of the
-    /// change before a majority has it on disk.
+    /// Logs a change of role. Its record shares an entry with an fsync barrier, so that neither the reply
+    /// nor the record leaves before a majority has it on disk.
     fn log_role(&mut self, role: ClusterRole) {
         self.with_node(ClusterState::submit_writes);
         PrivateRecord::Role(role.clone()).append_to(&mut self.repl_stream);

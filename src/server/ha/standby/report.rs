@@ -65,8 +65,8 @@ pub(super) fn describe_stop(stop: &Stop, role: &ClusterRole) -> String {
     let command = format!("REPLICAOF {} {}", standby.host.escape_debug(), standby.port);
     match stop {
         Stop::NeedsCopy => format!(
-            "this standby has stopped, because its source offers only a full copy, which would delete the data \
-             here; check the source, keep this data with aikv backup, and run {command} REPLACE"
+            "this standby has stopped, because its source offers only a full copy, which would delete the \
+             data here; check the source, keep this data with aikv backup, and run {command} REPLACE"
         ),
         Stop::Halted(cause) => {
             let option = if standby.must_replace { " REPLACE" } else { "" };

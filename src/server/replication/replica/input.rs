@@ -89,8 +89,8 @@ impl Server {
         }
     }
 
-    /// Returns true if a persistence error must stop the replica from applying the primary's writes. A standby
-    /// also stops without memory, because the source's backlog keeps the writes.
+    /// Returns true if a persistence error must stop the replica from applying the primary's writes. A
+    /// standby also stops without memory, because the source's backlog keeps the writes.
     pub(in crate::server) fn is_replica_stalled_on_disk(&self) -> bool {
         if self.lifecycle.is_standby() {
             return self.active_checks.contains(AdmissionFlags::DISK)

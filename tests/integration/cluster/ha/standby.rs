@@ -150,8 +150,8 @@ fn standby_neither_expires_nor_evicts_until_its_promotion() {
     wait_until("the deletion", || client.line("DBSIZE") == Reply::Int(2));
 }
 
-/// Sends every type that `program` has, in a full copy and in the stream. The digest of a module type differs
-/// between programs, so an ordinary replica is the reference.
+/// Sends every type that `program` has, in a full copy and in the stream. A digest can depend on the program
+/// that has built the value, so the reference is an ordinary replica that starts at the same offset.
 fn check_all_types(program: &str) {
     let (source, standby) = (start_source(program, &["--appendonly", "no"]), ServiceCluster::start(ARGS));
     let mut writer = source.connect();
@@ -165,14 +165,14 @@ fn check_all_types(program: &str) {
     // The stream continues in this database without a SELECT.
     run(&mut writer, &["SELECT 5", "SET other 1"]);
     let mut client = follow(&standby, source.port);
+    let replica = start_source(AIKV, &["--replicaof", &format!("127.0.0.1 {}", source.port)]);
+    wait_until("the replica", || replica.connect().info("master_link_status") == "up");
     run(&mut writer, &["INCR other", "SELECT 0"]);
     write(&mut writer, 1);
     wait_until("the last write", || {
         assert_eq!(client.info("standby_state"), "streaming", "{}", text(client.line("INFO health")));
-        writer.line("WAIT 1 100") == Reply::Int(1)
+        writer.line("WAIT 2 100") == Reply::Int(2)
     });
-    let replica = start_source(AIKV, &["--replicaof", &format!("127.0.0.1 {}", source.port)]);
-    wait_until("the replica", || replica.connect().info("master_link_status") == "up");
     wait_for_digest(&standby, &replica.connect().line("DEBUG DIGEST"));
     assert_eq!(client.line("DBSIZE"), writer.line("DBSIZE"));
 }
