@@ -78,8 +78,12 @@ const VALKEY_9_2: &[(&str, &str, &str)] = &[
 ];
 
 /// Values that differ because AiKv has additional options, as (command, column, value).
-const AIKV_OPTIONS: &[(&str, &str, &str)] =
-    &[("CLUSTER FORGET", "arity", "-3"), ("CLUSTER NODES", "arity", "-2")];
+const AIKV_OPTIONS: &[(&str, &str, &str)] = &[
+    ("CLUSTER FORGET", "arity", "-3"),
+    ("CLUSTER NODES", "arity", "-2"),
+    ("REPLICAOF", "arity", "-3"),
+    ("SLAVEOF", "arity", "-3"),
+];
 
 /// Commands whose arity differs from what their usage line implies, with the reason.
 const OTHER_ARITY: &[(&str, &str)] = &[
