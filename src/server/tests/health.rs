@@ -141,13 +141,13 @@ fn long_pause_and_import_mode_warn_until_they_end() {
     }
 }
 
-/// Attaches a standby that has all writes.
+/// Attaches a standby, and makes one write.
 fn attach_standby(server: &mut TestServer) -> ClientIndex {
     server.repl_stream.set_backlog_size(16384);
-    query(server, "SET key value");
     let (standby, id) = (server.connect(), field(server, "master_replid"));
     server.request(standby, "REPLCONF standby 0");
     server.send(standby, &format!("PSYNC {id} 1"));
+    query(server, "SET key value");
     standby
 }
 
@@ -157,6 +157,7 @@ fn replica_is_missing_while_it_is_absent_silent_or_behind() {
     assert_eq!([0, 60_000, 1000].map(|ms| warnings_after(server, ms)), ["", "", "replica_missing"]);
     let standby = attach_standby(server);
     let acknowledge = |server: &mut TestServer, offset: ReplOffset| {
+        server.feed_replicas();
         server.send(standby, &format!("REPLCONF ACK {}", offset.0));
         warnings_after(server, 1000)
     };
