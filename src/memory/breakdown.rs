@@ -27,6 +27,10 @@ const MAX_REPORTED_GROUPS: usize = 12;
 
 /// Returns true for a number, a hash, a UUID, a random token or an email address.
 fn is_id(part: &[u8]) -> bool {
+    // Most parts are plain words, and `aikv inspect` tests those of every key.
+    if part.len() < MIN_TOKEN_BYTES && part.iter().all(u8::is_ascii_alphabetic) {
+        return false;
+    }
     let count = |is_counted: fn(&u8) -> bool| part.iter().filter(|byte| is_counted(byte)).count();
     let digits = count(u8::is_ascii_digit);
     if digits >= MIN_ID_DIGITS || 2 * digits > part.len() || part.contains(&b'@') {
