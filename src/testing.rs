@@ -62,11 +62,6 @@ impl TestServer {
         self.accept(ConnInfo { is_local: true, ..ConnInfo::default() }).expect("the client is accepted")
     }
 
-    /// Completes a replica's `NetOp::Connect`, which starts the handshake with the primary.
-    pub fn on_primary_connected(&mut self, link: ClientIndex) {
-        self.with_primary_conn(|conn| conn.on_primary_connected(link, ConnInfo::default()));
-    }
-
     /// Appends to a client's input without executing anything.
     pub fn feed(&mut self, client: ClientIndex, bytes: &[u8]) {
         self.clients.get_mut(client).expect("the client exists").query_buf.feed(bytes);
@@ -108,6 +103,13 @@ impl TestServer {
     /// Advances the fake clock. The server reads the new time in its next iteration.
     pub fn advance_ms(&mut self, ms: u64) {
         self.time.clock.advance(ms * 1_000_000);
+    }
+}
+
+impl Server {
+    /// Completes a `NetOp::Connect` in a test, which starts the handshake with the primary.
+    pub fn on_primary_connected(&mut self, link: ClientIndex) {
+        self.with_primary_conn(|conn| conn.on_primary_connected(link, ConnInfo::default()));
     }
 }
 

@@ -120,7 +120,11 @@ impl World {
             bytes.extend(encode_request(&["ASKING"]));
             skip += 1;
         }
-        let args = command_for(key, append);
+        let mut args = command_for(key, append);
+        if self.second_region.is_some() && append.is_none() && !self.reads_replicas(worker) {
+            // A standby would return an old list. SORT counts as a write, so only the source accepts it.
+            args = ["SORT", KEYS[key as usize], "BY", "nosort"].map(str::to_owned).to_vec();
+        }
         bytes.extend(encode_request(&args.iter().map(String::as_str).collect::<Vec<_>>()));
         self.workers[worker].awaiting = Some((connection, skip));
         self.log_trace(|| format!("worker {worker} sends to node {idx} ({connection}): {}", args.join(" ")));

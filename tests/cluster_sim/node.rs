@@ -1,5 +1,5 @@
 //! Runs one event loop iteration of a simulated server, in place of the `net` module, and simulates its
-//! outgoing connections for MIGRATE.
+//! outgoing connections for MIGRATE and to the source of a standby.
 
 use crate::service_port::ServicePort;
 use crate::world::relay::RelayInput;
@@ -95,22 +95,25 @@ pub struct SimServer {
     pub server: Server,
     client_indexes: BTreeMap<u64, ClientIndex>,
     ready_again: Vec<ClientIndex>,
+    /// The connections to the source of a standby, which are also in `client_indexes`.
+    source_links: Vec<u64>,
     host: String,
     service_port: Option<ServicePort>,
 }
 
 impl SimServer {
-    /// Starts a server in cluster mode.
+    /// Starts a cluster node or, without a `mode`, a standalone server.
     pub fn start(
         idx: usize,
         node: &SimNode,
-        mode: ClusterMode,
+        mode: Option<ClusterMode>,
         options: &[(&str, &str)],
         clock: Clock,
         bootstrap: NodeBootstrap,
     ) -> SimServer {
         let mut config = config_with(options);
-        let options = [("save", ""), ("cluster-enabled", "yes"), ("cluster-node-timeout", "1500")];
+        let is_node = if mode.is_some() { "yes" } else { "no" };
+        let options = [("save", ""), ("cluster-enabled", is_node), ("cluster-node-timeout", "1500")];
         let options = options.map(|(name, value)| (name.as_bytes(), value.as_bytes()));
         config.set(&options).expect("known options");
         // Shorten the failover timeout. A failover blocks the operator, who would otherwise have little time
@@ -128,7 +131,7 @@ impl SimServer {
         config.repl_diskless_sync_delay = 0;
         config.cluster_stuck_timeout = STUCK_TIMEOUT_MS;
         config.cluster_election_timeout = node.election_timeout_ms;
-        config.cluster_mode = mode;
+        config.cluster_mode = mode.unwrap_or(config.cluster_mode);
         config.debug.release = Some(node.release);
         config.renamed_commands.clone_from(&node.renamed_commands);
         let seed = bootstrap.seed;
@@ -141,10 +144,12 @@ impl SimServer {
         server.persistence.inline_child = true;
         server.env.process.port = PORT;
         server.env.dial = dial;
-        server.with_mode_switch(|switch| switch.prepare_keyspace());
-        server.start_cluster_node(bootstrap);
-        let (client_indexes, ready_again) = (BTreeMap::new(), Vec::new());
-        SimServer { server, client_indexes, ready_again, host: host(idx), service_port: None }
+        if mode.is_some() {
+            server.with_mode_switch(|switch| switch.prepare_keyspace());
+            server.start_cluster_node(bootstrap);
+        }
+        let (client_indexes, ready_again, source_links) = Default::default();
+        SimServer { server, client_indexes, ready_again, source_links, host: host(idx), service_port: None }
     }
 
     pub fn open_service_port(&mut self, seed: u64) {
@@ -197,6 +202,7 @@ impl SimServer {
                 ready.push(index);
             }
         }
+        ready.extend(self.read_source_links());
         let served = self.service_port.as_mut().map(|port| port.receive(&mut self.server, input.arrivals));
         // More input may follow without an event.
         let has_read = served.as_ref().is_some_and(|indexes| !indexes.is_empty());
@@ -215,6 +221,11 @@ impl SimServer {
         self.server.before_sleep();
         self.ready_again.extend(self.server.clients.take_woken());
         let net_ops = self.server.env.take_net_requests();
+        for op in &net_ops {
+            if let NetOp::Connect(index, address) = op {
+                self.connect_to_source(*index, &address.host);
+            }
+        }
         if let Some(port) = &mut self.service_port {
             port.send(&mut self.server);
             port.move_sessions(&mut self.server);
@@ -225,9 +236,46 @@ impl SimServer {
         let closed = self.close();
         let relay_input = self.service_port.as_mut().and_then(|port| port.take_relay_input(&self.server));
         self.server.end_iteration(start_ns);
-        let busy = has_read || !self.ready_again.is_empty() || self.server.has_urgent_work();
+        let has_unread = self.source_links.iter().any(|conn_id| self.can_read(*conn_id));
+        let busy = has_read || has_unread || !self.ready_again.is_empty() || self.server.has_urgent_work();
         let next_us = if busy { 50 } else { self.server.sleep_ms().clamp(1, 100) * 1000 };
         LoopOutput { cluster_requests, net_ops, replies, closed, relay_input, next_us }
+    }
+
+    fn connect_to_source(&mut self, index: ClientIndex, host: &str) {
+        let Some(conn_id) = world(|world| world.connect_to_source(host)) else {
+            return self.server.close_client(index, CloseMode::Now);
+        };
+        self.client_indexes.insert(conn_id, index);
+        self.source_links.push(conn_id);
+        self.server.on_primary_connected(index);
+    }
+
+    /// Returns true if a link to the source has input or has ended, and its client wants to read.
+    fn can_read(&self, conn_id: u64) -> bool {
+        let client = self.client_indexes.get(&conn_id).and_then(|index| self.server.clients.get(*index));
+        client.is_some_and(|client| client.close.is_none() && client.wants_input())
+            && world(|world| {
+                world.connections[&conn_id].ended || !world.connections[&conn_id].input.is_empty()
+            })
+    }
+
+    /// Returns the clients that have new input.
+    fn read_source_links(&mut self) -> Vec<ClientIndex> {
+        self.source_links.retain(|conn_id| self.client_indexes.contains_key(conn_id));
+        let mut ready = Vec::new();
+        for conn_id in Vec::from_iter(self.source_links.iter().copied().filter(|id| self.can_read(*id))) {
+            let index = self.client_indexes[&conn_id];
+            let bytes =
+                world(|world| std::mem::take(&mut world.connections.get_mut(&conn_id).unwrap().input));
+            if bytes.is_empty() {
+                self.server.close_client(index, CloseMode::Now);
+            } else {
+                self.server.clients.get_mut(index).unwrap().query_buf.feed(&bytes);
+                ready.push(index);
+            }
+        }
+        ready
     }
 
     fn replies(&mut self) -> Vec<(u64, Vec<u8>)> {

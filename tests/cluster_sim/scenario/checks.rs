@@ -90,12 +90,20 @@ pub fn final_check(size: usize) -> Result<(), String> {
 
 /// Checks that the history of the workers is linearizable, and that all nodes converge on their lists.
 pub fn check_history(size: usize) -> Result<(), String> {
+    check_convergence(size, &check_linearizable(0)?)
+}
+
+/// Reads every list, starting each request at node `first`.
+pub fn read_lists(first: usize) -> Result<Vec<Vec<u32>>, String> {
+    let list = |key| numbers(&call_key_at(first, key, None)?).ok_or_else(|| "no list".to_owned());
+    (0..KEYS.len() as u8).map(list).collect()
+}
+
+/// Checks the history of the workers against the lists in the cluster of node `first`, and returns those.
+pub fn check_linearizable(first: usize) -> Result<Vec<Vec<u32>>, String> {
     step_until(REPLY_TIMEOUT, || world(|world| world.workers.iter().all(Worker::is_idle)));
-    let mut lists = Vec::new();
-    append_to_all(0)?;
-    for key in 0..KEYS.len() as u8 {
-        lists.push(numbers(&call_key(key, None)?).ok_or("no list")?);
-    }
+    append_to_all(first)?;
+    let lists = read_lists(first)?;
     step_until(Duration::from_secs(2), || false);
     world(|world| {
         for (key, last) in lists.iter().enumerate() {
@@ -110,7 +118,7 @@ pub fn check_history(size: usize) -> Result<(), String> {
             None => Ok(()),
         }
     })?;
-    check_convergence(size, &lists)
+    Ok(lists)
 }
 
 /// Checks that all members of a shard reach the same data, and that no node keeps a pause or unfinished work.
@@ -142,7 +150,7 @@ fn check_node_at_rest(idx: usize) -> Result<(), String> {
 }
 
 /// The count includes the keys that are hidden from commands.
-fn summarize_data(idx: usize) -> Result<String, String> {
+pub fn summarize_data(idx: usize) -> Result<String, String> {
     let digest = call(idx, &["DEBUG", "DIGEST"])?.text();
     let keys = world(|world| world.server(idx).map_or(0, |server| server.keyspace.total_keys()));
     Ok(format!("{keys} keys with the digest {digest}"))
@@ -152,9 +160,7 @@ fn summarize_data(idx: usize) -> Result<String, String> {
 pub fn check_agreement(size: usize) -> Result<(), String> {
     step_until(REPLY_TIMEOUT, || world(|world| world.workers.iter().all(Worker::is_idle)));
     append_to_all(0)?;
-    let list = |key| numbers(&call_key(key, None)?).ok_or_else(|| "no list".to_owned());
-    let lists = (0..KEYS.len() as u8).map(list).collect::<Result<Vec<_>, _>>()?;
-    check_convergence(size, &lists)
+    check_convergence(size, &read_lists(0)?)
 }
 
 /// Checks that all nodes converge on one topology, and all members of a shard and any attached replica on

@@ -41,7 +41,7 @@ fn run_workers() {
 /// Waits until no node is marked as failed, and all groups have the voters that the topology plans for them.
 pub fn wait_for_placement() -> Result<(), String> {
     let is_placed = |world: &mut World| {
-        let rafts = world.nodes.iter().map(|node| node.raft.as_deref());
+        let rafts = world.cluster_nodes().map(|idx| world.nodes[idx].raft.as_deref());
         let is_done = |raft: &MultiRaft| {
             raft.is_placement_done() && raft.topology().nodes.values().all(|node| !node.failed)
         };

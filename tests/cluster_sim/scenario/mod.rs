@@ -22,6 +22,7 @@ mod sessions;
 mod settings;
 mod size;
 mod slowness;
+mod standby;
 mod swarm;
 mod upgrades;
 mod waiting_clients;
@@ -57,6 +58,7 @@ pub const RANDOM_SCENARIOS: &[RandomScenario] = &[
     RandomScenario { name: "halts", share: 1, run: halts::run_under_faults },
     RandomScenario { name: "settings", share: 1, run: settings::run_under_faults },
     RandomScenario { name: "forming", share: 1, run: forming::run_meets_under_faults },
+    RandomScenario { name: "standby", share: 3, run: standby::run },
     RandomScenario { name: "event-loop", share: 1, run: crate::event_loop::run },
 ];
 

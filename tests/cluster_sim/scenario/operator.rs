@@ -8,6 +8,7 @@ use aikv_clients::client::PortKind;
 use aikv_cluster::ids::ShardId;
 use aikv_sys::util::hash_slot::key_slot;
 use aikv_testkit::encode_request;
+use std::ops::Range;
 use std::time::Duration;
 
 /// Sends a command to a node and waits for the reply.
@@ -90,6 +91,11 @@ impl Conn {
         world(|world| !world.connections[&self.0].input.is_empty())
     }
 
+    /// Sends a last command, and closes the connection like [`call`].
+    pub fn finish(self, line: &str) -> Result<RespReply, String> {
+        wait_for_reply(self.send(line).0, world(|world| world.connections[&self.0].to), &[line])
+    }
+
     pub fn ask(self, line: &str) -> String {
         self.send(line).reply()
     }
@@ -113,9 +119,9 @@ pub fn merge_clusters(config: &ScenarioConfig, size: usize) -> Result<(), String
     for idx in 1..config.shards {
         call(idx, &["CLUSTER", "MEET", &host(0), &PORT.to_string()])?;
     }
-    wait_for_cluster_info("cluster_state:ok", size)?;
-    wait_for_cluster_info(&format!("cluster_known_nodes:{size}"), size)?;
-    wait_for_cluster_info(&format!("cluster_size:{}", config.shards), size)
+    wait_for_cluster_info("cluster_state:ok", 0..size)?;
+    wait_for_cluster_info(&format!("cluster_known_nodes:{size}"), 0..size)?;
+    wait_for_cluster_info(&format!("cluster_size:{}", config.shards), 0..size)
 }
 
 /// Starts all nodes and forms a cluster.
@@ -127,26 +133,30 @@ pub fn make_cluster(config: &ScenarioConfig, size: usize) -> Result<(), String> 
         make_clusters(config, size)?;
         return merge_clusters(config, size);
     }
-    for idx in 1..size {
-        call(0, &["CLUSTER", "MEET", &host(idx), &PORT.to_string()])?;
-    }
-    for idx in 0..config.shards {
-        let (first, last) = (16384 * idx / config.shards, 16384 * (idx + 1) / config.shards - 1);
-        call(idx, &["CLUSTER", "ADDSLOTSRANGE", &first.to_string(), &last.to_string()])?;
-    }
-    wait_for_cluster_info("cluster_state:ok", size)?;
-    for idx in config.shards..size {
-        let primary = node_id_of(idx % config.shards);
-        call(idx, &["CLUSTER", "REPLICATE", &primary])?;
-    }
-    wait_for_cluster_info(&format!("cluster_size:{}", config.shards), size)
+    form_cluster(config.shards, 0..size)
 }
 
-/// Waits until CLUSTER INFO contains `expected` on all nodes.
-pub fn wait_for_cluster_info(expected: &str, size: usize) -> Result<(), String> {
+/// Forms a cluster of running nodes. The first ones become the primaries.
+pub fn form_cluster(shards: usize, nodes: Range<usize>) -> Result<(), String> {
+    for idx in nodes.clone().skip(1) {
+        call(nodes.start, &["CLUSTER", "MEET", &host(idx), &PORT.to_string()])?;
+    }
+    for shard in 0..shards {
+        let (first, last) = (16384 * shard / shards, 16384 * (shard + 1) / shards - 1);
+        call(nodes.start + shard, &["CLUSTER", "ADDSLOTSRANGE", &first.to_string(), &last.to_string()])?;
+    }
+    wait_for_cluster_info("cluster_state:ok", nodes.clone())?;
+    for (rank, idx) in nodes.clone().enumerate().skip(shards) {
+        call(idx, &["CLUSTER", "REPLICATE", &node_id_of(nodes.start + rank % shards)])?;
+    }
+    wait_for_cluster_info(&format!("cluster_size:{shards}"), nodes)
+}
+
+/// Waits until CLUSTER INFO contains `expected` on all `nodes`.
+fn wait_for_cluster_info(expected: &str, nodes: Range<usize>) -> Result<(), String> {
     let reports =
         |idx: usize| call(idx, &["CLUSTER", "INFO"]).is_ok_and(|info| info.text().contains(expected));
-    if (0..100).any(|_| (0..size).all(reports) || step_until(Duration::from_millis(20), || false)) {
+    if (0..100).any(|_| nodes.clone().all(reports) || step_until(Duration::from_millis(20), || false)) {
         Ok(())
     } else {
         Err(format!("not all nodes report {expected}"))
@@ -180,12 +190,13 @@ pub struct Operator {
 }
 
 fn shard_of(idx: usize) -> Option<ShardId> {
-    world(|world| Some(world.newest_topology()?.nodes.get(&world.nodes[idx].node_id)?.shard_id))
+    world(|world| Some(world.newest_topology_around(idx)?.nodes.get(&world.nodes[idx].node_id)?.shard_id))
 }
 
-fn primary_of(shard_id: ShardId) -> Option<usize> {
+/// Returns the primary of a shard in the region of node `near`.
+fn primary_of(near: usize, shard_id: ShardId) -> Option<usize> {
     world(|world| {
-        let topology = world.newest_topology()?;
+        let topology = world.newest_topology_around(near)?;
         let primary = topology.primary_of(shard_id)?;
         world.nodes.iter().position(|node| node.node_id == *primary)
     })
@@ -193,7 +204,7 @@ fn primary_of(shard_id: ShardId) -> Option<usize> {
 
 /// Returns the primary of a node's shard, according to the newest topology.
 pub fn shard_primary_of(idx: usize) -> Option<usize> {
-    primary_of(shard_of(idx)?)
+    primary_of(idx, shard_of(idx)?)
 }
 
 pub fn owner_of(slot: u16) -> Option<usize> {
@@ -268,7 +279,7 @@ impl Operator {
     /// retried on the next call if one fails.
     pub fn advance_migration(&mut self) {
         let Some(moving) = self.moving else { return };
-        let (Some(from), Some(to)) = (primary_of(moving.from), primary_of(moving.to)) else {
+        let (Some(from), Some(to)) = (primary_of(0, moving.from), primary_of(0, moving.to)) else {
             // A shard without slots ends when its last node has joined another one.
             let has_ended = |world: &mut World| {
                 let topology = world.newest_topology();

@@ -19,7 +19,7 @@ use aikv_sys::util::hash_slot::key_slot;
 use std::collections::VecDeque;
 
 /// The commands whose replies are not checked. `@` stands for one of [`TAGS`], and `#` for a random digit.
-const COMMANDS: [&str; 27] = [
+pub const COMMANDS: [&str; 27] = [
     "SET @s# v# PX #00",
     "SET @s# v# EX #000",
     "INCRBYFLOAT @f 0.#",
@@ -74,8 +74,13 @@ impl Background {
     }
 
     pub fn send_command(&mut self) {
+        self.send_command_to(owner_of);
+    }
+
+    /// Like [`Background::send_command`], with another way to find the owner of a slot.
+    pub fn send_command_to(&mut self, find_owner: impl FnOnce(u16) -> Option<usize>) {
         let tag = TAGS[random(TAGS.len())];
-        let Some(owner) = owner_of(key_slot(tag.as_bytes())) else { return };
+        let Some(owner) = find_owner(key_slot(tag.as_bytes())) else { return };
         let mut line = self.commands[random(self.commands.len())].replace('@', tag);
         while line.contains('#') {
             line = line.replacen('#', &(1 + random(9)).to_string(), 1);

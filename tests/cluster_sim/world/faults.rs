@@ -47,9 +47,13 @@ pub const COMMON_FAULTS: [Fault; 20] = {
 impl World {
     /// Returns the newest topology that any running node has.
     pub fn newest_topology(&self) -> Option<Arc<Topology>> {
-        let topologies =
-            self.nodes.iter().filter_map(|node| Some(Arc::clone(node.raft.as_ref()?.topology())));
-        topologies.max_by_key(|topology| topology.version)
+        self.newest_topology_around(0)
+    }
+
+    /// Like [`World::newest_topology`], in the region of node `idx`.
+    pub fn newest_topology_around(&self, idx: usize) -> Option<Arc<Topology>> {
+        let topologies = self.region_of(idx).filter_map(|idx| self.topology_of(idx));
+        topologies.max_by_key(|topology| topology.version).cloned()
     }
 
     pub fn topology_of(&self, idx: usize) -> Option<&Arc<Topology>> {
@@ -75,7 +79,8 @@ impl World {
         if self.healed {
             return;
         }
-        let size = self.nodes.len();
+        // A standalone server would lose its data.
+        let size = self.cluster_nodes().len();
         let victim = self.rng.below(size as u64) as usize;
         let fault = self.faults[self.rng.below(self.faults.len() as u64) as usize];
         self.log_trace(|| format!("fault {fault:?} for node {victim}"));

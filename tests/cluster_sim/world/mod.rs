@@ -11,6 +11,7 @@ mod links;
 mod network;
 pub mod outages;
 mod process;
+mod regions;
 pub mod relay;
 mod replica;
 pub mod tcp;
@@ -35,6 +36,7 @@ use aikv_sys::clock::Clock;
 use aikv_sys::util::rng::{Rng, random_hex};
 use faults::{COMMON_FAULTS, Fault};
 use links::Links;
+pub use process::small_raft_config;
 use relay::{ServiceNetwork, SimRelay};
 use replica::SimReplica;
 use std::cell::RefCell;
@@ -94,6 +96,8 @@ pub enum SimEvent {
     /// Runs one iteration of the attached replica.
     ReplicaTick,
     Fault,
+    /// Runs [`World::heal`].
+    Heal,
     Boot(usize),
     /// Completes `CLUSTER RESET`.
     Reset(usize, ResetMode),
@@ -105,6 +109,8 @@ pub enum ConnOwner {
     Worker(usize),
     /// A node that runs MIGRATE. Like the operator, it polls the connection for replies.
     Node(usize),
+    /// The leader of a standby, which replicates from its source.
+    Standby(usize),
     Operator,
     /// `(node, meet_id)`: a node that runs the CLUSTER MEET handshake.
     Meet(usize, MeetId),
@@ -118,6 +124,8 @@ pub struct Connection {
     pub port: PortKind,
     pub input: Vec<u8>,
     pub ended: bool,
+    /// The connection of a standby has lost bytes, and delivers no more. Both ends must time out.
+    has_gap: bool,
     /// Arrival time of the last reply bytes.
     last_reply_at: u64,
 }
@@ -256,6 +264,9 @@ pub struct SimStats {
     pub reader_replies: u64,
     /// The checked operations that have succeeded through a relay.
     pub relayed_replies: u64,
+    pub switchovers: u64,
+    /// The writes for which `WAIT` has counted a standby.
+    pub confirmed_writes: u64,
 }
 
 impl SimStats {
@@ -278,6 +289,8 @@ impl SimStats {
         self.partial_resyncs += other.partial_resyncs;
         self.reader_replies += other.reader_replies;
         self.relayed_replies += other.relayed_replies;
+        self.switchovers += other.switchovers;
+        self.confirmed_writes += other.confirmed_writes;
     }
 }
 
@@ -291,6 +304,10 @@ pub struct World {
     pub everysec: bool,
     /// The nodes start with `cluster-mode ha`, and the keys are in several databases.
     pub is_ha_mode: bool,
+    /// The first node of a second region, which forms its own cluster. A single node is a standalone server.
+    pub second_region: Option<usize>,
+    /// No packet passes between the regions. [`World::heal`] does not change that.
+    pub are_regions_split: bool,
     /// `None` unless the nodes have relays.
     pub service: Option<ServiceNetwork>,
     pub replica: Option<Box<SimReplica>>,
@@ -413,6 +430,8 @@ impl World {
             rng: Rng::from_seed(seed),
             everysec,
             is_ha_mode: false,
+            second_region: None,
+            are_regions_split: false,
             service: None,
             replica: None,
             options: Vec::new(),
@@ -572,6 +591,7 @@ impl World {
             SimEvent::RelayTick => self.run_relays(),
             SimEvent::ReplicaTick => self.run_replica(),
             SimEvent::Fault => self.inject_fault(),
+            SimEvent::Heal => self.heal(),
             SimEvent::Boot(idx) => self.boot(idx),
             SimEvent::Reset(idx, mode) => self.reset(idx, mode),
             SimEvent::MainThread(..) => {}

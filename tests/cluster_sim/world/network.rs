@@ -96,8 +96,8 @@ impl World {
     pub fn connect_to_port(&mut self, to: usize, port: PortKind, owner: ConnOwner) -> u64 {
         self.last_connection += 1;
         let incarnation = self.nodes[to].incarnation;
-        let connection =
-            Connection { to, incarnation, owner, port, input: Vec::new(), ended: false, last_reply_at: 0 };
+        let (input, ended, has_gap) = (Vec::new(), false, false);
+        let connection = Connection { to, incarnation, owner, port, input, ended, has_gap, last_reply_at: 0 };
         self.connections.insert(self.last_connection, connection);
         self.last_connection
     }
@@ -105,7 +105,7 @@ impl World {
     /// Returns the IP address of a connection's client.
     pub fn client_host(&self, conn_id: u64) -> String {
         match self.connections.get(&conn_id).map(|connection| connection.owner) {
-            Some(ConnOwner::Node(idx) | ConnOwner::Meet(idx, _)) => host(idx),
+            Some(ConnOwner::Node(idx) | ConnOwner::Standby(idx) | ConnOwner::Meet(idx, _)) => host(idx),
             _ => "10.0.1.1".to_owned(),
         }
     }
@@ -114,9 +114,9 @@ impl World {
     pub fn send_request(&mut self, conn_id: u64, bytes: Vec<u8>) {
         let Some(connection) = self.connections.get(&conn_id) else { return };
         let (to, from) = (connection.to, connection.owner);
-        let after = 50 + self.rng.below(200);
+        let after = self.delay_us(conn_id) + 50 + self.rng.below(200);
         let time = match from {
-            ConnOwner::Node(from) => {
+            ConnOwner::Node(from) | ConnOwner::Standby(from) => {
                 let last = self.last_request_at.entry((from, to)).or_insert(0);
                 *last = (*last + 1).max(self.now + after);
                 *last
@@ -124,6 +124,33 @@ impl World {
             _ => self.now + after,
         };
         self.schedule(time - self.now, SimEvent::RequestBytes(conn_id, bytes));
+    }
+
+    /// Sends reply bytes on a connection, and keeps them in order.
+    pub(super) fn send_reply(&mut self, conn_id: u64, mut bytes: Vec<u8>) {
+        let earliest = self.now + self.delay_us(conn_id) + 50 + self.rng.below(200);
+        let Some(connection) = self.connections.get_mut(&conn_id) else { return };
+        connection.last_reply_at = earliest.max(connection.last_reply_at + 1);
+        let mut after = connection.last_reply_at - self.now;
+        // A standby also receives parts of commands and transactions.
+        if matches!(connection.owner, ConnOwner::Standby(_)) && self.rng.below(2) == 0 {
+            let first = bytes.drain(..self.rng.below(bytes.len() as u64) as usize).collect();
+            let gap_us = self.rng.below(2_000);
+            connection.last_reply_at += gap_us;
+            self.schedule(after, SimEvent::ReplyBytes(conn_id, first));
+            after += gap_us;
+        }
+        self.schedule(after, SimEvent::ReplyBytes(conn_id, bytes));
+    }
+
+    /// Returns the one-way delay that a connection has because it leads to another region.
+    pub(super) fn delay_us(&self, conn_id: u64) -> u64 {
+        match self.connections.get(&conn_id) {
+            Some(Connection { owner: ConnOwner::Standby(from), to, .. }) => {
+                self.link_us.get(&(*from, *to)).copied().unwrap_or(0)
+            }
+            _ => 0,
+        }
     }
 
     /// Closes a connection from the client side.
@@ -134,9 +161,16 @@ impl World {
         }
     }
 
-    pub(super) fn is_cut(&self, connection: &Connection) -> bool {
-        match connection.owner {
-            ConnOwner::Node(from) | ConnOwner::Meet(from, _) => !self.can_reach(from, connection.to),
+    /// Returns true if the bytes that arrive on a connection now are lost.
+    fn loses_bytes(&mut self, conn_id: u64) -> bool {
+        let Connection { owner, to, has_gap, .. } = self.connections[&conn_id];
+        match owner {
+            ConnOwner::Standby(from) => {
+                let has_gap = has_gap || self.are_regions_split || !self.can_reach(from, to);
+                self.connections.get_mut(&conn_id).expect("the connection exists").has_gap = has_gap;
+                has_gap
+            }
+            ConnOwner::Node(from) | ConnOwner::Meet(from, _) => !self.can_reach(from, to),
             ConnOwner::Worker(_) | ConnOwner::Operator => false,
         }
     }
@@ -147,7 +181,7 @@ impl World {
         if !node.up || node.incarnation != connection.incarnation {
             return self.schedule(50, SimEvent::ServerClosed(conn_id));
         }
-        if !self.is_cut(connection) {
+        if !self.loses_bytes(conn_id) {
             self.nodes[to].input.requests.push((conn_id, bytes));
             let after = self.rng.below(100);
             self.wake_main_thread(to, after);
@@ -156,14 +190,15 @@ impl World {
 
     pub(super) fn on_reply_bytes(&mut self, conn_id: u64, bytes: &[u8]) {
         let Some(connection) = self.connections.get(&conn_id) else { return };
-        if self.is_cut(connection) || connection.ended {
+        let owner = connection.owner;
+        if connection.ended || self.loses_bytes(conn_id) {
             return;
         }
-        let owner = connection.owner;
         self.connections.get_mut(&conn_id).expect("the connection exists").input.extend_from_slice(bytes);
         match owner {
             ConnOwner::Worker(worker) => self.on_worker_input(worker, conn_id),
             ConnOwner::Meet(idx, id) => self.on_exchange_input(idx, id, conn_id),
+            ConnOwner::Standby(idx) => self.wake_main_thread(idx, 0),
             ConnOwner::Node(_) | ConnOwner::Operator => {}
         }
     }
@@ -178,6 +213,7 @@ impl World {
                 let error = MeetError::Disconnected("connection closed".to_owned());
                 self.finish_exchange(idx, id, conn_id, Err(error));
             }
+            ConnOwner::Standby(idx) => self.wake_main_thread(idx, 0),
             _ => {}
         }
     }

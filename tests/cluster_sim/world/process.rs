@@ -50,12 +50,31 @@ fn assert_nothing_delayed(ready: &MultiRaftReady) {
     );
 }
 
+/// Returns limits that a short run reaches, and a coarse timing.
+pub fn small_raft_config(seed: u64) -> RaftConfig {
+    RaftConfig {
+        tick_us: TICK_US,
+        heartbeat_ticks: 2,
+        election_ticks: 15,
+        max_election_ticks: 27,
+        retained_entries: 20,
+        snapshot_threshold_bytes: 2_000,
+        max_witness_log_bytes: u64::MAX,
+        max_pending_bytes: 4_000,
+        max_apply_queue_bytes: 1_000,
+        max_idle_commits_per_tick: if seed.is_multiple_of(2) { 0 } else { 8 },
+        max_paced_commit_us: 5_000,
+        ..RaftConfig::default()
+    }
+}
+
 impl World {
     /// Starts a node's process, unless it is running.
     pub fn boot(&mut self, idx: usize) {
         let seed = self.rng.next_u64();
         self.set_clock(idx);
         let node_dir = self.dir.join(format!("node-{idx}"));
+        let is_standalone = self.is_standalone(idx);
         let node = &mut self.nodes[idx];
         if node.up || node.is_absent {
             return;
@@ -82,26 +101,12 @@ impl World {
             incarnation: node.incarnation,
             boot_id: String::new(),
         };
-        let config = RaftConfig {
-            tick_us: TICK_US,
-            heartbeat_ticks: 2,
-            election_ticks: 15,
-            max_election_ticks: 27,
-            retained_entries: 20,
-            snapshot_threshold_bytes: 2_000,
-            max_witness_log_bytes: u64::MAX,
-            max_pending_bytes: 4_000,
-            max_apply_queue_bytes: 1_000,
-            max_idle_commits_per_tick: if seed.is_multiple_of(2) { 0 } else { 8 },
-            max_paced_commit_us: 5_000,
-            ..RaftConfig::default()
-        };
         let bootstrap = NodeBootstrap {
             identity,
             recovered: members,
             format: claim_node_dir(&node_dir, node.release).expect("the release runs on the directory"),
             dir: node_dir,
-            raft_config: self.raft_config.unwrap_or(config),
+            raft_config: self.raft_config.unwrap_or_else(|| small_raft_config(seed)),
             rules: self.rules,
             seed,
         };
@@ -109,6 +114,7 @@ impl World {
         let mode = if self.is_ha_mode { ClusterMode::Ha } else { ClusterMode::Sharded };
         let policy = ("appendfsync", if self.everysec { "everysec" } else { "always" });
         let options = [&[policy], &self.options[..]].concat();
+        let mode = (!is_standalone).then_some(mode);
         let mut server = Box::new(SimServer::start(idx, node, mode, &options, clock, bootstrap));
         if let Some(network) = &self.service {
             server.open_service_port(seed);
@@ -151,7 +157,8 @@ impl World {
         for conn_id in broken {
             self.schedule(100, SimEvent::ServerClosed(conn_id));
         }
-        let is_outgoing = |connection: &Connection| connection.owner == ConnOwner::Node(idx);
+        let is_outgoing =
+            |it: &Connection| [ConnOwner::Node(idx), ConnOwner::Standby(idx)].contains(&it.owner);
         let outgoing: Vec<u64> =
             self.connections.iter().filter(|(_, c)| is_outgoing(c)).map(|(conn_id, _)| *conn_id).collect();
         for conn_id in outgoing {
@@ -284,16 +291,22 @@ impl World {
             let after = self.rng.below(100);
             self.wake_raft_thread(idx, after);
         }
+        let is_outgoing = |world: &World, conn_id| {
+            world.connections.get(&conn_id).is_some_and(|it| it.owner == ConnOwner::Standby(idx))
+        };
         for (conn_id, bytes) in output.replies {
-            let earliest = self.now + 50 + self.rng.below(200);
-            let Some(connection) = self.connections.get_mut(&conn_id) else { continue };
-            // Keep the bytes of a connection in order.
-            connection.last_reply_at = earliest.max(connection.last_reply_at + 1);
-            let after = connection.last_reply_at - self.now;
-            self.schedule(after, SimEvent::ReplyBytes(conn_id, bytes));
+            if is_outgoing(self, conn_id) {
+                self.send_request(conn_id, bytes);
+            } else {
+                self.send_reply(conn_id, bytes);
+            }
         }
-        for connection in output.closed {
-            self.schedule(300, SimEvent::ServerClosed(connection));
+        for conn_id in output.closed {
+            if is_outgoing(self, conn_id) {
+                self.close_connection(conn_id);
+            } else {
+                self.schedule(self.delay_us(conn_id) + 300, SimEvent::ServerClosed(conn_id));
+            }
         }
         let next_us = if self.nodes[idx].input.is_empty() { output.next_us } else { 50 };
         let busy_iterations = if output.next_us == 50 { self.nodes[idx].busy_iterations + 1 } else { 0 };
