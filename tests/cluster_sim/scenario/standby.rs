@@ -65,7 +65,8 @@ fn ask(region: usize, line: &str) -> Result<RespReply, String> {
 fn service_info(region: usize, field: &str) -> Option<String> {
     let info = ask(region, "INFO replication cluster").ok()?.text();
     let value = |field: &str| info.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':'));
-    (value("service_state") == Some("serving")).then(|| value(field).unwrap_or_default().to_owned())
+    // A node that has just stepped down treats the connection as one of its node port, which has this field.
+    value("service_state").is_none().then(|| value(field).unwrap_or_default().to_owned())
 }
 
 fn replicaof(region: usize) -> String {
