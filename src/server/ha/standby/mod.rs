@@ -21,7 +21,7 @@ use crate::cluster::state::ClusterState;
 use crate::server::Server;
 use aikv_config::{ClusterVersion, PrimaryAddress, WriteAcks};
 use aikv_db::command::error::{CmdError, check_cluster_version};
-use aikv_persistence::replication::PrimaryLink;
+use aikv_persistence::replication::{BacklogUse, PrimaryLink};
 use aikv_sys::log;
 
 pub(in crate::server) const NEEDS_QUORUM: &str = "a standby requires cluster-write-acks quorum";
@@ -79,7 +79,9 @@ impl Server {
         let mut promotion = role.promotion.clone();
         if let Some(token) = role.position().and_then(|position| position.source_token) {
             // The former source continues from here, on whichever member leads by then.
-            self.with_primary(|primary| primary.keep_backlog());
+            self.with_primary(|primary| primary.set_backlog_use(BacklogUse::Standby));
+            self.apply_backlog_use(BacklogUse::Standby);
+            self.replication.no_replicas_since = self.time.now.mono();
             self.repl_stream.reset_selected_db();
             let (replid, offset) =
                 (self.repl_stream.repl_ids().replid.clone(), self.repl_stream.end_offset());
