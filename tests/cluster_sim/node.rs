@@ -171,10 +171,15 @@ impl SimServer {
             // Workers bypass the relay, so only a primary has them on its service port.
             let is_primary = server.cluster.node().is_some_and(|cluster| cluster.shard.term().is_some());
             let port = world(|world| world.connections.get(&connection).map(|connection| connection.port));
-            let port = port.filter(|port| is_primary || *port != PortKind::Service).unwrap_or_default();
-            server
+            let is_misrouted = !is_primary && port == Some(PortKind::Service);
+            let port = port.filter(|_| !is_misrouted).unwrap_or_default();
+            let index = server
                 .accept(ConnInfo { addr, laddr, port, is_local: true, ..ConnInfo::default() })
-                .expect("maxclients is not reached")
+                .expect("maxclients is not reached");
+            if is_misrouted && world(|world| world.needs_service_port(connection)) {
+                server.close_client(index, CloseMode::Now);
+            }
+            index
         })
     }
 

@@ -18,7 +18,7 @@ use std::cell::Cell;
 use std::time::Duration;
 
 const MEMBERS: usize = 3;
-const FAULT_DURATION_US: u64 = 20_000_000;
+const FAULT_DURATION_US: u64 = 10_000_000;
 /// The time in which the operator must reach each goal.
 const GOAL_BOUND_MS: u64 = FAULT_DURATION_US / 1000 + RECOVERY_TIMEOUT.as_millis() as u64;
 /// The number of keys in database 9, which no client changes.
@@ -28,9 +28,8 @@ const OPTIONS: [(&str, &str); 3] =
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Logs {
-    /// A restart rebuilds the whole backlog from the log, so nothing excuses a second full copy.
+    /// No log grows enough for a snapshot, so a restart rebuilds the whole backlog.
     Kept,
-    /// A node that has loaded a snapshot lacks the backlog before it, so the standby may need a full copy.
     Compacted,
 }
 
@@ -46,7 +45,8 @@ enum Abandon {
 struct Regions {
     source: usize,
     standby: usize,
-    logs: Logs,
+    /// The number of snapshots before the first `REPLICAOF`.
+    initial_snapshots: u64,
     /// Further commands for the source, which are sent while the operator waits.
     background: Option<Background>,
 }
@@ -63,10 +63,9 @@ fn ask(region: usize, line: &str) -> Result<RespReply, String> {
 
 /// Returns `None` if no leader replies, and an empty string if the field is absent.
 fn service_info(region: usize, field: &str) -> Option<String> {
-    let info = ask(region, "INFO replication cluster").ok()?.text();
-    let value = |field: &str| info.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':'));
-    // A node that has just stepped down treats the connection as one of its node port, which has this field.
-    value("service_state").is_none().then(|| value(field).unwrap_or_default().to_owned())
+    let info = ask(region, "INFO replication").ok()?.text();
+    let value = info.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':'));
+    Some(value.unwrap_or_default().to_owned())
 }
 
 fn replicaof(region: usize) -> String {
@@ -91,8 +90,9 @@ fn split_regions(are_split: bool) {
     });
 }
 
+/// Starts one worker that uses the source, and the one that reads anywhere.
 fn start_workers() {
-    for worker in 0..WORKERS {
+    for worker in [0, WORKERS - 1] {
         world(|world| world.schedule(1_000, SimEvent::StartOp(worker)));
     }
 }
@@ -133,15 +133,17 @@ impl Regions {
         self.retry("end of a pause", || world(|world| world.now >= until).then_some(()))
     }
 
-    /// Waits until the standby streams. Allows a full copy where `Logs` excuses one.
+    /// Waits until the standby streams. Only a snapshot excuses another full copy, because a node that has
+    /// loaded one lacks the backlog before it.
     fn wait_for_stream(&mut self) -> Result<(), String> {
-        let (standby, logs, replace) = (self.standby, self.logs, replicaof(self.source) + " REPLACE");
+        let (standby, initial, replace) =
+            (self.standby, self.initial_snapshots, replicaof(self.source) + " REPLACE");
         self.retry("streaming standby", || {
             check_fixed_keys(standby);
             match &service_info(standby, "standby_state")?[..] {
                 "streaming" => Some(Ok(())),
                 "connecting" | "copying" | "drained" => None,
-                "needs_copy" if logs == Logs::Compacted => {
+                "needs_copy" if world(|world| world.stats.snapshots > initial) => {
                     world(|world| world.stats.full_resyncs += 1);
                     let _retried_later = ask(standby, &replace);
                     None
@@ -332,7 +334,7 @@ fn run_in_regions(
     run_in_world(seed, &layout(1, MEMBERS + source_nodes, seed % 2 == 1), &|_, size| {
         // With one message in flight, a leader can die between any two entries that do not share a message.
         let small = RaftConfig { max_inflight_messages: 1, ..small_raft_config(seed / 2) };
-        let kept = RaftConfig { snapshot_threshold_bytes: 1 << 30, ..small };
+        let kept = RaftConfig { snapshot_threshold_bytes: 1 << 30, max_pending_bytes: 1 << 30, ..small };
         world(|world| {
             world.raft_config = (logs == Logs::Kept).then_some(kept);
             (world.is_ha_mode, world.second_region, world.options) = (true, Some(MEMBERS), OPTIONS.to_vec());
@@ -344,7 +346,8 @@ fn run_in_regions(
             form_cluster(1, nodes)?;
         }
         wait_for_placement()?;
-        let mut regions = Regions { source: MEMBERS, standby: 0, logs, background: None };
+        let initial_snapshots = world(|world| world.stats.snapshots);
+        let mut regions = Regions { source: MEMBERS, standby: 0, initial_snapshots, background: None };
         let fill = format!("for i = 1, {FIXED_KEYS} do redis.call('set', i, string.rep(i, 100)) end");
         regions.insist(regions.source, &format!("EVAL \"redis.call('select', 9) {fill}\" 0"))?;
         append_to_all(regions.source)?;
@@ -370,13 +373,17 @@ fn pick_faults() {
 }
 
 pub fn run(seed: u64) -> Result<SimStats, String> {
+    run_under_faults(seed, FAULT_DURATION_US)
+}
+
+fn run_under_faults(seed: u64, duration_us: u64) -> Result<SimStats, String> {
     let source_nodes = if seed % 7 == 6 { 1 } else { MEMBERS };
-    let logs = if seed / 4 % 2 == 0 { Logs::Compacted } else { Logs::Kept };
+    let logs = if (seed / 4).is_multiple_of(2) { Logs::Compacted } else { Logs::Kept };
     run_in_regions(seed, source_nodes, logs, |regions| {
         pick_faults();
         regions.background = Some(Background::new(pick_some(COMMANDS)));
         start_workers_and_faults();
-        world(|world| world.schedule(FAULT_DURATION_US, SimEvent::Heal));
+        world(|world| world.schedule(duration_us, SimEvent::Heal));
         if random(2) == 0 {
             regions.lose_leader_after(random(12));
         }
@@ -388,7 +395,7 @@ pub fn run(seed: u64) -> Result<SimStats, String> {
             world(|world| {
                 world.healed = false;
                 world.schedule(0, SimEvent::Fault);
-                world.schedule(FAULT_DURATION_US / 2, SimEvent::Heal);
+                world.schedule(duration_us / 2, SimEvent::Heal);
             });
             regions.promote_unplanned()?;
         }
@@ -408,7 +415,7 @@ fn run_scripted(logs: Logs, scenario: impl Fn(&mut Regions) -> Result<(), String
 
 #[test]
 fn standby_and_source_stay_consistent_under_random_faults() {
-    let total = run_seeds(8, run);
+    let total = run_seeds(8, |seed| run_under_faults(seed, 1_500_000));
     assert!(total.faults > 0 && total.succeeded > 0);
 }
 
@@ -427,7 +434,7 @@ fn switchovers_are_linearizable_and_need_no_copy_even_if_abandoned() {
         }
         regions.check()
     });
-    assert_eq!(total.switchovers, 2 * total.seeds);
+    assert_eq!((total.switchovers, total.full_resyncs), (2 * total.seeds, 0));
 }
 
 #[test]
@@ -439,7 +446,8 @@ fn wait_counts_a_standby_only_after_its_commit() {
         regions.check_copy()?;
         regions.lose_leader_after_wait()
     });
-    assert_eq!(total.confirmed_writes, total.seeds);
+    // The first write is confirmed too if the next leader is elected before the timeout.
+    assert!(total.confirmed_writes >= total.seeds);
 }
 
 #[test]

@@ -40,6 +40,11 @@ impl World {
         Some(self.connect_to_port(to, self.service_port_of(to), ConnOwner::Standby(self.running())))
     }
 
+    /// Returns true if a node port cannot stand in for the service port, because it has other roles.
+    pub fn needs_service_port(&self, conn_id: u64) -> bool {
+        self.second_region.is_some() && !matches!(self.connections[&conn_id].owner, ConnOwner::Worker(_))
+    }
+
     pub fn service_port_of(&self, idx: usize) -> PortKind {
         if self.is_standalone(idx) { PortKind::Node } else { PortKind::Service }
     }
