@@ -56,7 +56,7 @@ impl Server {
         });
         let stop = self.cluster.primary_term().and_then(|primary| primary.standby.stop.as_ref());
         let stopped = stop.map(|it| WarningKind::StandbyStopped.warn(describe_stop(it, self.cluster.role())));
-        behind.into_iter().chain(stopped).collect()
+        behind.into_iter().chain(stopped).chain(self.users_warning()).collect()
     }
 }
 
@@ -65,8 +65,8 @@ pub(super) fn describe_stop(stop: &Stop, role: &ClusterRole) -> String {
     let command = format!("REPLICAOF {} {}", standby.host.escape_debug(), standby.port);
     match stop {
         Stop::NeedsCopy => format!(
-            "this standby has stopped, because its source offers only a full copy, which would delete the data \
-             here; check the source, keep this data with aikv backup, and run {command} REPLACE"
+            "this standby has stopped, because its source offers only a full copy, which would delete the \
+             data here; check the source, keep this data with aikv backup, and run {command} REPLACE"
         ),
         Stop::Halted(cause) => {
             let option = if standby.must_replace { " REPLACE" } else { "" };
