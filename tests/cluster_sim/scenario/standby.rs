@@ -33,7 +33,7 @@ enum Logs {
     Compacted,
 }
 
-/// The point at which the operator gives up a switchover.
+/// The point at which the operator abandons a switchover.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Abandon {
     AfterDemotion,
@@ -134,7 +134,7 @@ impl Regions {
     }
 
     /// Waits until the standby streams. Only a snapshot excuses another full copy, because a node that has
-    /// loaded one lacks the backlog before it.
+    /// loaded one has no backlog before it.
     fn wait_for_stream(&mut self) -> Result<(), String> {
         let (standby, initial, replace) =
             (self.standby, self.initial_snapshots, replicaof(self.source) + " REPLACE");
@@ -178,7 +178,7 @@ impl Regions {
         check_settled(world(|world| world.cluster_nodes().len()))
     }
 
-    /// Follows the steps of `aikv switchover`, and the advice that it gives when it fails.
+    /// Follows the steps of `aikv switchover`, and its advice after a failure.
     fn switch_over(&mut self, abandon: Abandon) -> Result<(), String> {
         let (source, target) = (self.source, self.standby);
         self.wait_for_stream()?;

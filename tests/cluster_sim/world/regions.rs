@@ -33,7 +33,7 @@ impl World {
         self.server(leader)?.cluster.node()?.shard.term().map(|_| leader)
     }
 
-    /// Connects the running node to its source. The address of any node stands for the load balancer of its
+    /// Connects the running node to its source. The address of any node selects the load balancer of its
     /// region. Returns `None` if the attempt fails.
     pub fn connect_to_source(&mut self, host: &str) -> Option<u64> {
         let to = self.pick_leader(self.node_at(host)?)?;
