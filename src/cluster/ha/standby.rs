@@ -29,7 +29,7 @@ pub(crate) struct Standby {
     pub port: u16,
     /// The offset in this cluster's own stream at which the record of its demotion starts.
     pub demoted_at: u64,
-    /// The operator has asked for a full copy with `REPLACE`, and that copy is not complete yet.
+    /// The operator has requested a full copy with `REPLACE`, and that copy is not complete yet.
     pub must_replace: bool,
     pub data: StandbyData,
 }

@@ -5,10 +5,10 @@ use crate::cluster::slot_migration::key_command::restore_command;
 use crate::scripting::functions::Functions;
 use aikv_cluster::raft_group::storage::MAX_ENTRY_BYTES;
 use aikv_config::Config;
-use aikv_db::resp::{QueryBuffer, push_request};
+use aikv_db::resp::{QueryBuffer, push_request, request_len};
 use aikv_db::search::Catalog;
 use aikv_db::search::saved::{SavedCatalog, redisearch};
-use aikv_db::value::{self, EncodingLimits, Entry};
+use aikv_db::value::{self, EncodingLimits, Entry, ValueType, string};
 use aikv_persistence::rdb::read::{ChecksumMode, RejectReason};
 use aikv_persistence::rdb::{AccessInfo, RdbLoadStatus, RdbLoader, RdbVisitor};
 use aikv_sys::util::memsize::human_bytes;
@@ -97,6 +97,10 @@ impl FullCopy {
         Ok(())
     }
 
+    pub(crate) fn is_checking(&self) -> bool {
+        self.contents.commands.is_none()
+    }
+
     /// Returns the commands that have not run yet, or `None` during the check.
     pub(crate) fn commands(&mut self) -> Option<&mut QueryBuffer> {
         self.contents.commands.as_mut()
@@ -120,9 +124,19 @@ impl Contents {
 
     fn encode(&mut self, args: &[&[u8]]) {
         if let Some(commands) = &mut self.commands {
-            let mut bytes = Vec::new();
+            let mut bytes = Vec::with_capacity(request_len(args.iter().copied()));
             push_request(&mut bytes, args.iter().copied());
             commands.feed(&bytes);
+        }
+    }
+
+    /// Encodes a string as `SET`, which costs each member half as much as `RESTORE`.
+    fn encode_string(&mut self, entry: &Entry) {
+        let mut digits = string::Digits::default();
+        let (key, value) = (entry.key(), string::bytes(entry, &mut digits));
+        match entry.expiry() {
+            None => self.encode(&[b"SET", key, value]),
+            Some(at_ms) => self.encode(&[b"SET", key, value, b"PXAT", at_ms.max(1).to_string().as_bytes()]),
         }
     }
 }
@@ -142,7 +156,10 @@ impl RdbVisitor for Contents {
 
     fn on_entry(&mut self, entry: Entry, _: AccessInfo) -> Result<(), RejectReason> {
         if let Some(commands) = &mut self.commands {
-            commands.feed(&restore_command(&entry).map_err(RejectReason::Other)?);
+            match value::entry_type(&entry) {
+                ValueType::String => self.encode_string(&entry),
+                _ => commands.feed(&restore_command(&entry).map_err(RejectReason::Other)?),
+            }
             return Ok(());
         }
         let bytes = value::memory_bytes(&entry);

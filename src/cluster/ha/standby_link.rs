@@ -1,4 +1,4 @@
-//! What the leader of a standby cluster knows beyond the log. The connection itself is the `PrimaryLink` of
+//! The state of a standby's leader that is not in the log. The connection itself is the `PrimaryLink` of
 //! `Replication`, as on a replica.
 
 use super::standby::Position;

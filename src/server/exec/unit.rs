@@ -62,9 +62,9 @@ impl Server {
             !self.lifecycle.is_standby()
                 || self.lifecycle.is_applying()
                 || self.lifecycle.is_replica()
-                || changes
-                    .iter()
-                    .all(|it| matches!(it, KeyspaceChange::Key { kind: ChangeKind::EventOnly, .. })),
+                || !changes.iter().any(
+                    |it| matches!(it, KeyspaceChange::Key { kind, .. } if *kind != ChangeKind::EventOnly)
+                ),
             "only its link changes the data of a standby"
         );
         // Each unit may do only a limited amount of indexing. A load gets no new allowance for each command,

@@ -122,18 +122,12 @@ impl Server {
     }
 
     fn run_import_commands(&mut self, import: &mut SlotImport, chunk: &MigrationChunk) -> Result<(), String> {
-        let errors = self.stats.counters.unexpected_error_replies;
         let used_before = alloc::used_memory();
         import.append_chunk(chunk);
-        loop {
-            self.apply_replicated_batch(&mut import.client, &mut import.input);
-            if import.client.close.is_some() || !import.input.has_more() {
-                break;
-            }
-        }
+        let is_applied = self.try_apply_all(&mut import.client, &mut import.input);
         let chunk_bytes = alloc::used_memory().saturating_sub(used_before);
         self.cluster.expect_node().expect_migrations().reserve_import_headroom(chunk_bytes);
-        if import.client.close.is_some() || errors != self.stats.counters.unexpected_error_replies {
+        if !is_applied {
             // Keys may be missing here, and a cutover would make the source delete its copies of them.
             return Err("an imported command has failed; see the server log".to_owned());
         }

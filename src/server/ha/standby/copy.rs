@@ -1,28 +1,34 @@
 //! Runs the full copy of a standby as ordinary writes, so that the followers get it through the Raft log. The
-//! link buffers the source's stream meanwhile.
+//! link buffers the source's stream until the copy is complete.
 
 use crate::cluster::ha::standby::{Position, StandbyData};
 use crate::cluster::ha::standby_copy::{CopyStep, FullCopy};
 use crate::cluster::ha::standby_link::Stop;
 use crate::server::Server;
 use crate::server::scheduler::Due;
-use aikv_clients::client::{Client, ClientRole, Clients};
+use aikv_clients::client::{AdmissionFlags, Client, ClientRole, Clients};
 use aikv_persistence::replication::rdb_receiver::RdbReceiver;
 use aikv_sys::log;
 use std::fs::{self, File};
 use std::io;
 
 impl Server {
-    /// Stops at `+FULLRESYNC`, unless the copy destroys nothing or the operator has asked for it.
+    /// Stops at `+FULLRESYNC`, unless the copy destroys nothing or the operator has requested it.
     pub(in crate::server) fn on_full_copy_offered(&mut self, client: &mut Client) {
         let role = self.cluster.role();
         let must_replace = role.standby.as_ref().is_some_and(|standby| standby.must_replace);
-        if must_replace || role.is_incomplete() || self.is_dataset_empty() {
+        let replid = self.replication.link.as_ref().and_then(|link| link.full_resync_id());
+        let stop = if replid == Some(&self.repl_stream.repl_ids().replid) {
+            // Each write, starting with the copy's FLUSHALL, would circulate forever.
+            Stop::Halted("its source is a replica of this cluster; promote that source".to_owned())
+        } else if must_replace || role.is_incomplete() || self.is_dataset_empty() {
             self.standby_link().copy_as_of_ms = self.time.now.wall_ms;
+            return;
         } else {
-            client.close_now();
-            self.stop_standby(Stop::NeedsCopy);
-        }
+            Stop::NeedsCopy
+        };
+        client.close_now();
+        self.stop_standby(stop);
     }
 
     /// Starts checking an RDB that has arrived completely.
@@ -45,12 +51,15 @@ impl Server {
         }
     }
 
-    pub(in crate::server) fn has_full_copy(&self) -> bool {
-        self.lifecycle.is_standby() && self.cluster.primary_term().is_some_and(|it| it.standby.copy.is_some())
+    pub(in crate::server) fn full_copy(&self) -> Option<&FullCopy> {
+        self.lifecycle.is_standby().then(|| self.cluster.primary_term()?.standby.copy.as_deref())?
     }
 
     pub(in crate::server) fn full_copy_due(&self) -> Due {
-        Due::now_if(self.has_full_copy() && self.can_log_source_writes(), Due::Never)
+        let Some(copy) = self.full_copy() else { return Due::Never };
+        // The check needs no free memory, because it ends by deleting the old data.
+        let can_check = !self.active_checks.intersects(AdmissionFlags::PAUSE | AdmissionFlags::DISK);
+        Due::now_if(if copy.is_checking() { can_check } else { self.can_log_source_writes() }, Due::Never)
     }
 
     pub(in crate::server) fn continue_full_copy(&mut self) {
@@ -74,15 +83,8 @@ impl Server {
         }
         let mut client = Clients::internal(self.time.now.mono());
         (client.role, client.db) = (ClientRole::Primary, copy.db);
-        let errors = self.stats.counters.unexpected_error_replies;
-        while let Some(commands) = copy.commands() {
-            self.apply_replicated_batch(&mut client, commands);
-            if client.close.is_some() || errors != self.stats.counters.unexpected_error_replies {
-                return Err("a command has failed, as the server log shows".to_owned());
-            }
-            if !commands.has_more() {
-                break;
-            }
+        if copy.commands().is_some_and(|commands| !self.try_apply_all(&mut client, commands)) {
+            return Err("a command has failed, as the server log shows".to_owned());
         }
         copy.db = client.db;
         Ok(if let CopyStep::Done(stream_db) = step { Some(stream_db) } else { None })

@@ -6,7 +6,7 @@
 //!
 //! - `stream`: applies the source's stream.
 //! - `copy`: runs a full copy.
-//! - `source`: what a source answers to a standby.
+//! - `source`: a source's replies to a standby.
 //! - `users`: compares the users of both sides.
 //! - `report`: INFO and the warnings.
 
@@ -40,7 +40,7 @@ pub(in crate::server) enum DataLoss {
 }
 
 impl Server {
-    /// Makes this cluster a standby of `source`, or restarts the link of a standby.
+    /// Makes this cluster a standby of `source`. On a standby, this restarts a link that has stopped.
     pub(in crate::server) fn demote_cluster(
         &mut self,
         source: PrimaryAddress,
@@ -50,7 +50,9 @@ impl Server {
         if self.config.cluster_write_acks != WriteAcks::Quorum {
             return Err(CmdError::text(format!("ERR REPLICAOF not allowed, because {NEEDS_QUORUM}")));
         }
-        self.close_standby_link();
+        if source.host.is_empty() || source.port == 0 {
+            return Err(CmdError::new("ERR REPLICAOF needs the host and the port of the source"));
+        }
         let ClusterRole { standby, promotion } = self.cluster.role().clone();
         let was_primary = standby.is_none();
         let (demoted_at, data) = match standby {
@@ -59,6 +61,12 @@ impl Server {
         };
         let (PrimaryAddress { host, port }, must_replace) = (source, loss == DataLoss::Accepted);
         let standby = Some(Standby { host, port, demoted_at, must_replace, data });
+        if standby == self.cluster.role().standby && self.replication.link.is_some() {
+            // A new link would abandon a running copy. The reply waits for the earlier command's commit.
+            self.submit_with_fsync();
+            return Ok(());
+        }
+        self.close_standby_link();
         self.log_role(ClusterRole { standby, promotion });
         if was_primary {
             self.unblock_clients_on_role_change();

@@ -42,16 +42,16 @@ impl Server {
 
     pub(in crate::server) fn standby_warnings(&self) -> Vec<Warning> {
         let Some(StandbyReport { state, age_ms, .. }) = self.standby_report() else { return Vec::new() };
-        let lack = match age_ms.map(|ms| ms / 1000) {
+        let problem = match age_ms.map(|ms| ms / 1000) {
             None => Some("has no complete copy of its source".to_owned()),
             Some(age_s) if age_s >= u64::from(self.config.repl_timeout) => {
-                Some(format!("lacks its source's writes of the last {age_s} seconds"))
+                Some(format!("is missing its source's writes of the last {age_s} seconds"))
             }
             Some(_) => None,
         };
-        let behind = lack.map(|lack| {
+        let behind = problem.map(|problem| {
             let text =
-                format!("this standby {lack} (state {state}); check the link and the leader's server log");
+                format!("this standby {problem} (state {state}); check the link and the leader's server log");
             WarningKind::StandbyBehind.warn(text)
         });
         let stop = self.cluster.primary_term().and_then(|primary| primary.standby.stop.as_ref());

@@ -1,4 +1,4 @@
-//! What a source answers to a standby. A source that is a standby itself serves another standby only the
+//! The replies of a source to a standby. A source that is a standby itself serves another standby only the
 //! writes from before its own demotion, which rules out chains and cycles.
 
 use crate::server::exec::checks::LOADING;
@@ -18,7 +18,7 @@ pub(in crate::server) fn greet_standby(ctx: &mut ServerCtx<'_>, token: &[u8]) ->
     server.replication.replicas.get_or_insert(ctx.client.id).capa.standby = true;
     let reply = match server.cluster.role().promotion.as_ref().filter(|it| it.token.get() == token) {
         Some(promotion) => format!("{HA_SOURCE} {} {}", promotion.replid, promotion.offset),
-        // A promotion before the PSYNC would be answered with a full copy.
+        // A promotion before the PSYNC would lead to a full copy.
         None if token != 0 && server.lifecycle.is_standby() => return Err(IS_STANDBY),
         None if server.cluster.is_enabled() => HA_SOURCE.to_owned(),
         None => "OK".to_owned(),

@@ -22,7 +22,7 @@ const MAX_BATCH_BYTES: usize = MAX_ENTRY_BYTES - (16 << 20);
 const IDLE_LOG_INTERVAL_MS: u64 = 1000;
 const COPY_AGAIN: &str = "allow a new full copy by adding REPLACE";
 
-/// What a batch has found, apart from writes.
+/// The contents of a batch other than writes.
 #[derive(Default)]
 struct Findings {
     /// The last time mark of the source.

@@ -61,6 +61,18 @@ impl Server {
         self.apply_batch_with(client, input, Server::apply_replicated_command)
     }
 
+    /// Applies all complete commands of `input`. Returns false, and may leave some out, if one fails.
+    pub(in crate::server) fn try_apply_all(&mut self, client: &mut Client, input: &mut QueryBuffer) -> bool {
+        let errors = self.stats.counters.unexpected_error_replies;
+        loop {
+            self.apply_replicated_batch(client, input);
+            let is_ok = client.close.is_none() && errors == self.stats.counters.unexpected_error_replies;
+            if !is_ok || !input.has_more() {
+                return is_ok;
+            }
+        }
+    }
+
     /// Does the work of [`Server::apply_replicated_batch`]. If `apply` returns false, the client is closed.
     #[inline]
     pub(in crate::server) fn apply_batch_with(

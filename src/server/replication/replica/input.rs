@@ -67,7 +67,10 @@ impl Server {
                 LinkStep::Stop
             }
             LinkState::Up if has_disk_error => {
-                if !std::mem::replace(&mut link.stalled_on_disk, true) {
+                let is_new = !std::mem::replace(&mut link.stalled_on_disk, true);
+                if is_new && link.is_standby() {
+                    log::warn!("This standby applies no writes until it has free memory and disk space");
+                } else if is_new {
                     log::warn!(
                         "Replica is unable to write to disk. Replication is paused until the error is \
                          resolved (see replica-ignore-disk-write-errors)"
@@ -112,8 +115,8 @@ impl Server {
             HandshakeEvent::FullResync if link.is_standby() => self.on_full_copy_offered(client),
             HandshakeEvent::Sharded => {
                 client.close_now();
-                let cause = "its source has slots; choose a standalone server or a service port".to_owned();
-                self.stop_standby(Stop::Halted(cause));
+                let cause = "its source has slots; substitute a service port or a standalone server";
+                self.stop_standby(Stop::Halted(cause.to_owned()));
             }
             HandshakeEvent::Continue(id) => {
                 self.on_failover_psync_result(true);

@@ -165,7 +165,7 @@ impl Server {
 
     /// Updates the link after its connection has closed, and schedules a reconnect.
     pub(crate) fn on_primary_disconnected(&mut self, client: &Client) {
-        let is_loading = self.load.is_some() || self.has_full_copy();
+        let is_loading = self.load.is_some() || self.full_copy().is_some();
         let Some(link) = &mut self.replication.link else { return };
         if link.client != Some(client.id) {
             return;

@@ -2,6 +2,7 @@
 //! thread, so they decide when the lease ends and when writes commit.
 
 mod role_changes;
+mod standby;
 
 use crate::fuzz_persistence::generator::{Generator, Request, Timeouts};
 use aikv::testing::server::cluster::NodeBootstrap;

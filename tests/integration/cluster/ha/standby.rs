@@ -69,7 +69,7 @@ impl FakeSource {
         format!("REPLICAOF 127.0.0.1 {}{option}", self.0.local_addr().unwrap().port())
     }
 
-    /// Answers a handshake, and returns the connection with the offset that its `PSYNC` asks for.
+    /// Completes a handshake, and returns the connection with the offset of its `PSYNC`.
     fn accept(&self) -> (Client, String) {
         let mut link = Client::new(self.0.accept().unwrap().0);
         loop {
@@ -143,6 +143,7 @@ fn standby_neither_expires_nor_evicts_until_its_promotion() {
     });
     assert_eq!(client.line("PFCOUNT visitors"), Reply::Int(1));
     client.line("EVAL return(redis.call('del','h')) 0").assert_error("READONLY");
+    run(&mut client, &["DEBUG RELOAD"]);
     assert_eq!((client.line("DBSIZE"), client.line("GET visitors")), (Reply::Int(3), bytes));
     assert_eq!(client.info("expired_subkeys"), "0");
 
@@ -195,7 +196,7 @@ fn all_types_arrive_from_valkey() {
 }
 
 #[test]
-fn only_a_valid_copy_that_was_asked_for_replaces_the_data() {
+fn only_a_valid_copy_that_was_requested_replaces_the_data() {
     let (source, standby) = (FakeSource::new(), ServiceCluster::start(ARGS));
     let mut client = standby.connect(0);
     run(&mut client, &["SET old 1", "FT.CREATE index SCHEMA name TEXT", "FT.DICTADD words a"]);
@@ -236,6 +237,46 @@ fn only_a_valid_copy_that_was_asked_for_replaces_the_data() {
         [Reply::Array(vec![Reply::Text("new".into())]), none(), none(), none()]
     );
     wait_until("the end of the warnings", || !text(client.line("INFO health")).contains("standby_"));
+}
+
+#[test]
+fn repeated_replicaof_keeps_a_running_copy() {
+    let (source, standby) = (FakeSource::new(), ServiceCluster::start(ARGS));
+    let (mut client, rdb) = (standby.connect(0), rdb_of(&["SET n 1", "SET lease 2 PXAT 9000000000000"]));
+    run(&mut client, &[&source.replicaof("")]);
+    let mut link = source.send_copy(rdb.len(), &rdb[..1]);
+    wait_for_state(&mut client, "copying");
+    run(&mut client, &[&source.replicaof("")]);
+    link.send_raw(&rdb[1..]);
+    wait_for_state(&mut client, "streaming");
+    assert_eq!(
+        ["PEXPIRETIME n", "PEXPIRETIME lease", "GET lease"].map(|line| client.line(line)),
+        [Reply::Int(-1), Reply::Int(9_000_000_000_000), Reply::Text("2".into())]
+    );
+}
+
+#[test]
+fn copy_keeps_an_expired_key_for_the_source_to_extend() {
+    let (source, standby) = (start_source(AIKV, &[]), ServiceCluster::start(ARGS));
+    let mut writer = source.connect();
+    run(&mut writer, &["CONFIG SET import-mode yes", "CLIENT IMPORT-SOURCE ON", "SET lease 1 PXAT 1"]);
+    follow(&standby, source.port);
+    run(&mut writer, &["PERSIST lease"]);
+    wait_for_standby(&mut writer);
+    wait_for_digest(&standby, &writer.line("DEBUG DIGEST"));
+    assert_eq!(standby.connect(0).line("GET lease"), Reply::Text("1".into()));
+}
+
+#[test]
+fn standby_does_not_copy_its_own_replica() {
+    let standby = ServiceCluster::start(ARGS);
+    let mut client = standby.connect(0);
+    run(&mut client, &["SET k v"]);
+    let replica = start_source(AIKV, &["--replicaof", &format!("127.0.0.1 {}", standby.service_ports[0])]);
+    wait_until("the replica", || replica.connect().info("master_link_status") == "up");
+    run(&mut client, &[&format!("REPLICAOF 127.0.0.1 {} REPLACE", replica.port)]);
+    wait_for_warning(&mut client, "a replica of this cluster");
+    assert_eq!(client.line("GET k"), Reply::Text("v".into()));
 }
 
 #[test]
@@ -293,6 +334,8 @@ fn replicaof_is_refused_where_it_would_be_unsafe() {
     for line in ["REPLICAOF NO ONE REPLACE", &format!("{replicaof} FORCE")] {
         client.line(line).assert_error("syntax");
     }
+    client.line("REPLICAOF 127.0.0.1 0").assert_error("the port");
+    client.call(&[b"REPLICAOF", b"", sharded.port.to_string().as_bytes()]).assert_error("the host");
     run(&mut client, &["MULTI"]);
     client.line(&replicaof).assert_error("inside a transaction");
     client.line("EXEC").assert_error("EXECABORT");
