@@ -8,7 +8,7 @@ use super::string::{self, Digits};
 use super::{Direction, Entry, ValueType, entry_type, hash, list, module_type, set, stream, zset};
 use aikv_collections::listpack;
 use aikv_sys::util::digest::sha1;
-use aikv_sys::util::num::push_f64;
+use aikv_sys::util::num::push_f64_shortest;
 
 /// A SHA-1 digest.
 pub type Digest = [u8; 20];
@@ -82,7 +82,7 @@ fn mix_value(mix: &mut DigestBuilder, entry: &Entry) {
             for (member, score) in zset::view(entry).iter() {
                 let mut text = Vec::with_capacity(24);
                 // Adding 0.0 turns -0.0 into 0.0, which is the same score.
-                push_f64(&mut text, score + 0.0);
+                push_f64_shortest(&mut text, score + 0.0);
                 mix.add_unordered(
                     &mix_parts(&[member.bytes(&mut listpack::DigitBuffer::default()), &text]).0,
                 );

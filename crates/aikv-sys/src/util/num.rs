@@ -242,6 +242,16 @@ pub fn push_f64(out: &mut Vec<u8>, value: f64) {
     out.extend_from_slice(DoubleText::new(value).as_bytes());
 }
 
+/// Like [`push_f64`], but a round integer also gets an exponent, as in `5e+9`, like `fpconv_dtoa` in Redis.
+pub fn push_f64_shortest(out: &mut Vec<u8>, value: f64) {
+    if !value.is_finite() || value == 0.0 {
+        return push_f64(out, value);
+    }
+    let mut text = DoubleText::default();
+    push_shortest(&mut text, value);
+    out.extend_from_slice(text.as_bytes());
+}
+
 /// Appends a double with `decimals` fractional digits, rounding half to even, like `fixedpoint_d2string` in
 /// Redis. Saturates if the scaled value exceeds 64 bits.
 pub fn push_fixed(out: &mut Vec<u8>, value: f64, decimals: u32) {
