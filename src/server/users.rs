@@ -11,6 +11,7 @@ use aikv_clients::client::{Client, Clients, CloseMode};
 use aikv_config::Config;
 use aikv_db::command::table::CommandTable;
 use aikv_db::propagation::ReplStream;
+use aikv_sys::file::read_user_text;
 use aikv_sys::util::quote::split_args;
 use std::sync::Arc;
 
@@ -195,7 +196,7 @@ fn read_line(acl: &Acl, config: &Config, name: &[u8]) -> Option<Users> {
     let declares_user = |line: &&[u8]| {
         line.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty()).nth(1) == Some(name)
     };
-    let text = std::fs::read(&config.aclfile).ok()?;
+    let text = read_user_text(&config.aclfile).ok()?;
     let lines = Vec::from_iter(text.split(|byte| *byte == b'\n').filter(declares_user)).join(&b'\n');
     acl.parse_file(&config.aclfile, &lines, config.new_users_have_all_channels()).ok()
 }
@@ -203,7 +204,8 @@ fn read_line(acl: &Acl, config: &Config, name: &[u8]) -> Option<Users> {
 /// Reads and parses the ACL file.
 pub(crate) fn read_acl_file(acl: &Acl, config: &Config) -> Result<Users, String> {
     let file = &config.aclfile;
-    let text = std::fs::read(file).map_err(|e| format!("Error loading ACLs, opening file '{file}': {e}"))?;
+    let text = read_user_text(file).map_err(|e| format!("Error loading ACLs, opening file '{file}': {e}"))?;
+    aikv_config::check_line_ends(&text).map_err(|reason| format!("{file}: {reason}"))?;
     let users = acl.parse_file(file, &text, config.new_users_have_all_channels());
     let mut users = users.map_err(|error| error.to_string())?;
     acl.apply_external_password(&mut users, config);

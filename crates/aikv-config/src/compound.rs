@@ -654,6 +654,8 @@ impl SlotStats {
 pub(super) struct SlotMetrics;
 
 impl Setting<SlotStats> for SlotMetrics {
+    const TAKES_BOOLEAN: bool = true;
+
     fn parse(
         &self,
         args: &[&[u8]],

@@ -28,7 +28,11 @@ The `[security]` section also accepts `users = [\"name rules\", ...]` (ACL users
 `include` is supported as well. If two files declare the same user, the later declaration wins.
 
 Relative paths of the log file, the ACL file and the TLS files are resolved against the data directory, as in
-Redis. If `data_dir` contains `{port}`, they are resolved against the startup directory instead.
+Redis. If `data_dir` contains `{port}`, they are resolved against the startup directory instead. A path that
+starts with `~` is an error, unless that directory exists.
+
+Configurations, ACL files and PEM files may have a byte order mark, and with one they may be in UTF-16.
+`CONFIG REWRITE` and `ACL SAVE` write no mark.
 
 This page is generated from `crates/aikv-config/src/options.rs` and `crates/aikv-config/src/ignored.rs`.
 
@@ -57,7 +61,8 @@ Values are written as in redis.conf, without quotes around the whole value.
 - If the default user would have no password, the server refuses to start with an empty `AIKV_REQUIREPASS` or
   `AIKV_REQUIREPASS_FILE`, or with an unknown `AIKV_` variable that has `PASS` in its name.
 - `AIKV_DEFAULT_METRICS_HOST` applies only if `bind` has a wildcard address, as it does by default.
-- An empty or unreadable secret file is an error.
+- An empty or unreadable secret file is an error. A byte order mark, UTF-16, or white space at an end stays
+  part of the secret, and causes a warning.
 - Variables that name no option are ignored, and so are the `tcp://...` values that Kubernetes sets for each
   Service. The server warns if a name resembles an option.
 ";

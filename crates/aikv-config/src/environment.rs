@@ -15,12 +15,10 @@
 use super::error::{ConfigError, Location};
 use super::load::Loader;
 use super::spec::{OptionSpec, SENSITIVE};
-use super::{Config, OPTIONS, Secret, redis_conf};
-use aikv_sys::util::text::io_error_text;
+use super::{Config, OPTIONS, Secret, SecretFile, redis_conf};
 use aikv_sys::util::text::nearest;
 use std::collections::BTreeMap;
 use std::ffi::OsString;
-use std::path::Path;
 
 const PREFIX: &str = "AIKV_";
 const DEFAULT_PREFIX: &str = "AIKV_DEFAULT_";
@@ -173,8 +171,11 @@ impl Variable {
                 if option.name == OPTIONAL_SECRET && matches!(path.try_exists(), Ok(false)) {
                     return Ok(None);
                 }
-                let secret = read_secret(&path).map_err(|reason| ConfigError::at(location, reason))?;
-                return Ok(Some((option, secret)));
+                let file = SecretFile::read(&path).map_err(|reason| ConfigError::at(location, reason))?;
+                if let Some(warning) = file.warning {
+                    loader.warn(location, option.name, warning);
+                }
+                return Ok(Some((option, file.secret)));
             }
             (_, Some(option)) => {
                 format!("only secrets can be read from a file; set {}", variable_name(option))
@@ -226,17 +227,6 @@ fn intended_key(key: &str) -> Option<String> {
     // Allow fewer edits for a short name. A short variable of another program, such as `AIKV_PORTS`, can
     // resemble an option by chance.
     nearest(key, OPTIONS.iter().flat_map(keys), MAX_TYPO_EDITS.min(key.len() / 6))
-}
-
-/// Returns the contents of a file without the line break that editors and `echo` append.
-///
-/// # Errors
-/// Fails if the file is empty or cannot be read.
-pub fn read_secret(path: &Path) -> Result<Vec<u8>, String> {
-    let text =
-        std::fs::read(path).map_err(|error| format!("{}: {}", path.display(), io_error_text(&error)))?;
-    let line = text.strip_suffix(b"\n").map_or(&text[..], |line| line.strip_suffix(b"\r").unwrap_or(line));
-    if line.is_empty() { Err(format!("{}: the file is empty", path.display())) } else { Ok(line.to_vec()) }
 }
 
 /// The value that an option received from the environment or the operating system. CONFIG REWRITE leaves the

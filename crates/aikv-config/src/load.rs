@@ -6,10 +6,12 @@ use super::command_line::CommandLine;
 use super::data_files::Conflict;
 use super::environment::{Precedence, Variables};
 use super::error::{ConfigError, ConfigWarning, Location, redact_value};
-use super::setting::{Occurrence, ValueError};
+use super::secret_file::encoding_warning;
+use super::setting::{Occurrence, ValueError, check_tilde};
 use super::spec::OptionSpec;
 use super::{Config, Defaults, Engine, OPTIONS, Secret, ShutdownFlags, redis_conf, toml_file};
 use aikv_sys::alloc::limit::MemoryLimit;
+use aikv_sys::file::{decode_user_text, read_user_text};
 use aikv_sys::util::digest::sha256_hex;
 use aikv_sys::util::memsize::human_bytes;
 use aikv_sys::util::quote::split_args;
@@ -186,7 +188,7 @@ impl Loader {
     fn read_file(&mut self, path: &Path, cwd: &Path) -> Result<(), ConfigError> {
         let location = Location { file: Some(path.to_owned()), line: None };
         let full = cwd.join(path);
-        let text = std::fs::read(&full).map_err(|error| read_error(&location, &error))?;
+        let text = read_user_text(&full).map_err(|error| read_error(&location, &error))?;
         self.config.config_file = Some(full.canonicalize().unwrap_or(full));
         match ConfigSyntax::detect(path, &text) {
             ConfigSyntax::Toml => match String::from_utf8(text) {
@@ -205,6 +207,7 @@ impl Loader {
     /// Checks constraints between options and adds warnings for ignored options.
     fn finish(mut self) -> Result<(Config, Vec<ConfigWarning>), ConfigError> {
         self.check_reachable()?;
+        self.check_paths()?;
         self.config.expand_dir();
         self.apply_cluster_mode();
         self.confine_metrics_host();
@@ -346,6 +349,9 @@ impl Loader {
             }
             _ => {}
         }
+        if let Some(text) = encoding_warning(&path, &bytes) {
+            self.warn(&self.location_of(option), option, text);
+        }
         self.config.cluster_secret = Secret::from(sha256_hex(secret).as_str());
         Ok(())
     }
@@ -371,6 +377,18 @@ impl Loader {
             }
             _ => Ok(()),
         }
+    }
+
+    /// Runs when all sources have been read, because the paths are relative to the last `dir`.
+    fn check_paths(&self) -> Result<(), ConfigError> {
+        for (option, location) in &self.seen {
+            let value = option.value(&self.config);
+            if value.is_path() {
+                check_tilde(&value.text(), self.config.base_dir())
+                    .map_err(|error| ConfigError::about(option.name, Some(value.text()), &error, location))?;
+            }
+        }
+        Ok(())
     }
 
     fn location_of(&self, name: &str) -> Location {
@@ -421,6 +439,7 @@ impl Config {
             let location = Location::named("standard input");
             let mut text = Vec::new();
             stdin.read_to_end(&mut text).map_err(|error| read_error(&location, &error))?;
+            let text = decode_user_text(text).map_err(|error| read_error(&location, &error))?;
             loader.read_redis_file(&text, &location)?;
         }
         variables.read(&mut loader, Precedence::AboveFile)?;

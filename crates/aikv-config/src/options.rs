@@ -41,7 +41,7 @@ options_with_ignored! {
         /// Maximum number of connections waiting to be accepted (the `listen` backlog).
         "tcp-backlog" tcp_backlog: u32 = 511, int(0, INT_MAX), IMMUTABLE;
         /// Path of a Unix socket to listen on in addition to TCP. Empty disables it.
-        "unixsocket" unixsocket: String = String::new(), TEXT, IMMUTABLE;
+        "unixsocket" unixsocket: String = String::new(), FilePath, IMMUTABLE;
         /// File permissions of the Unix socket. 0 uses the umask.
         "unixsocketperm" unixsocketperm: u32 = 0, OctalMode, IMMUTABLE;
         /// Group that owns the Unix socket. Empty uses the group of the process.
@@ -59,7 +59,7 @@ options_with_ignored! {
         /// Process supervisor to notify when the server is ready.
         "supervised" supervised: Supervised = Supervised::No, OneOf, IMMUTABLE;
         /// Path of the PID file. If empty, a PID file is written only when `daemonize` is enabled.
-        "pidfile" pidfile: String = String::new(), TEXT, IMMUTABLE;
+        "pidfile" pidfile: String = String::new(), FilePath, IMMUTABLE;
         /// Frequency of periodic background tasks, in runs per second.
         "hz" hz: u32 = 10, Int { clamp: Some((1, 500)), ..int(0, INT_MAX) }, MODIFIABLE, apply: ApplyHook::Hz,
             scope: Scope::Cluster;
@@ -251,10 +251,11 @@ options_with_ignored! {
         /// `history-max-age` replaces are kept. In a cluster, set this on every node.
         "history-max-size" history_max_size: u64 = 0, Memory { min: 0, max: SIGNED_MAX }, MODIFIABLE,
             scope: Scope::Node;
-        /// Number of seconds for which the history keeps an AOF or Raft log after its replacement.
+        /// Time for which the history keeps an AOF or Raft log after its replacement.
         /// A log is also replaced once its oldest write has this age, so deleted data leaves the disk within
         /// twice this time. Redis' defaults and `auto-aof-rewrite-percentage 0` turn that replacement off.
-        "history-max-age" history_max_age: u32 = 86400, int(1, INT_MAX), MODIFIABLE, scope: Scope::Node;
+        "history-max-age" history_max_age: u32 = 86400, Seconds(int(1, INT_MAX)), MODIFIABLE,
+            scope: Scope::Node;
         /// Age of the last backup, in hours, at which the server warns. 0 disables the warning.
         /// The default suits a daily backup. The alert `AiKvBackupOverdue` has its own limit.
         "backup-warning-hours" backup_warning_hours: u32 = 26, int(0, INT_MAX), MODIFIABLE;
@@ -283,7 +284,7 @@ options_with_ignored! {
         "loglevel" loglevel: LogLevel = LogLevel::Notice, OneOf, MODIFIABLE, toml: Some("level"),
             apply: ApplyHook::Log, scope: Scope::Cluster;
         /// Path of the server log file. Empty logs to standard output.
-        "logfile" logfile: String = String::new(), TEXT, IMMUTABLE, toml: Some("file");
+        "logfile" logfile: String = String::new(), FilePath, IMMUTABLE, toml: Some("file");
         /// Write the server log to standard output. `auto` does so only if there is no log file.
         "log-console" log_console: YesNoAuto = YesNoAuto::Auto, OneOf, MODIFIABLE, toml: Some("console"),
             apply: ApplyHook::Log;
@@ -323,7 +324,7 @@ options_with_ignored! {
         "watchdog-period" watchdog_period: u32 = 0, int(0, INT_MAX), MODIFIABLE | HIDDEN,
             apply: ApplyHook::Watchdog;
         /// File to which all requests and replies are written. For tests.
-        "req-res-logfile" req_res_logfile: String = String::new(), TEXT, IMMUTABLE | HIDDEN;
+        "req-res-logfile" req_res_logfile: String = String::new(), FilePath, IMMUTABLE | HIDDEN;
     }
     Slowlog(Scope::Cluster) {
         /// Record commands in the slow log if they take longer than this many microseconds.
@@ -384,7 +385,7 @@ options_with_ignored! {
         "second-password" second_password: Password = Password::default(), AnyBytes,
             IMMUTABLE | ALLOW_SAME_VALUE | SENSITIVE;
         /// Path of a file that defines ACL users. Empty means no file.
-        "aclfile" aclfile: String = String::new(), TEXT, IMMUTABLE;
+        "aclfile" aclfile: String = String::new(), FilePath, IMMUTABLE;
         /// Pub/Sub channel permissions of a new ACL user.
         "acl-pubsub-default" acl_pubsub_default: AclPubsubDefault = AclPubsubDefault::Resetchannels, OneOf,
             MODIFIABLE;
@@ -432,7 +433,8 @@ options_with_ignored! {
             apply: ApplyHook::Tier;
         /// Existing directory for the disk tier, absolute or relative to `dir`. Empty selects `dir`.
         /// The tier is rebuilt at each start, so this may be an ephemeral disk.
-        "tier-dir" tier_dir: String = String::new(), TEXT, IMMUTABLE | ALLOW_SAME_VALUE, scope: Scope::Node;
+        "tier-dir" tier_dir: String = String::new(), FilePath, IMMUTABLE | ALLOW_SAME_VALUE,
+            scope: Scope::Node;
         /// For tests: compress each value or move it to disk after every command.
         "debug-cold-values" debug_cold_values: bool = false, YesNo, IMMUTABLE | HIDDEN, scope: Scope::Node;
         /// For tests: the number of elements from which a read is a large read. 0 selects all reads, and the
@@ -904,10 +906,10 @@ options_with_ignored! {
         /// TCP port for TLS connections. 0 disables it.
         "tls-port" tls_port: u16 = 0, int(0, 65535), MODIFIABLE, apply: ApplyHook::TlsPort;
         /// Server certificate file, in PEM format.
-        "tls-cert-file" tls_cert_file: String = String::new(), TEXT, MODIFIABLE | VOLATILE,
+        "tls-cert-file" tls_cert_file: String = String::new(), FilePath, MODIFIABLE | VOLATILE,
             apply: ApplyHook::Tls;
         /// Private key file for the server certificate, in PEM format.
-        "tls-key-file" tls_key_file: String = String::new(), TEXT, MODIFIABLE | VOLATILE,
+        "tls-key-file" tls_key_file: String = String::new(), FilePath, MODIFIABLE | VOLATILE,
             apply: ApplyHook::Tls;
         /// Passphrase for `tls-key-file`.
         "tls-key-file-pass" tls_key_file_pass: Secret = Secret::default(), TEXT, MODIFIABLE | SENSITIVE,
@@ -917,19 +919,19 @@ options_with_ignored! {
         "tls-auto-reload-interval" tls_auto_reload_interval: u64 = 0, int(0, INT_MAX), MODIFIABLE;
         /// Client certificate file for outgoing connections, in PEM format.
         /// Empty uses `tls-cert-file`.
-        "tls-client-cert-file" tls_client_cert_file: String = String::new(), TEXT, MODIFIABLE | VOLATILE,
+        "tls-client-cert-file" tls_client_cert_file: String = String::new(), FilePath, MODIFIABLE | VOLATILE,
             apply: ApplyHook::Tls;
         /// Private key file for `tls-client-cert-file`, in PEM format.
-        "tls-client-key-file" tls_client_key_file: String = String::new(), TEXT, MODIFIABLE | VOLATILE,
+        "tls-client-key-file" tls_client_key_file: String = String::new(), FilePath, MODIFIABLE | VOLATILE,
             apply: ApplyHook::Tls;
         /// Passphrase for `tls-client-key-file`.
         "tls-client-key-file-pass" tls_client_key_file_pass: Secret = Secret::default(), TEXT,
             MODIFIABLE | SENSITIVE, apply: ApplyHook::Tls;
         /// File with trusted CA certificates, in PEM format.
-        "tls-ca-cert-file" tls_ca_cert_file: String = String::new(), TEXT, MODIFIABLE | VOLATILE,
+        "tls-ca-cert-file" tls_ca_cert_file: String = String::new(), FilePath, MODIFIABLE | VOLATILE,
             apply: ApplyHook::Tls;
         /// Directory with trusted CA certificates.
-        "tls-ca-cert-dir" tls_ca_cert_dir: String = String::new(), TEXT, MODIFIABLE | VOLATILE,
+        "tls-ca-cert-dir" tls_ca_cert_dir: String = String::new(), FilePath, MODIFIABLE | VOLATILE,
             apply: ApplyHook::Tls;
         /// Whether TLS clients must present a valid certificate.
         "tls-auth-clients" tls_auth_clients: TlsAuthClients = TlsAuthClients::Yes, OneOf, MODIFIABLE,

@@ -6,7 +6,8 @@ use super::error::{ConfigError, Location, option_names, redact_name, redact_valu
 use super::load::{Loader, read_error};
 use super::setting::ValueError;
 use super::spec::{MULTI_ARG, OptionSpec};
-use super::{Defaults, lookup, lossy};
+use super::{Defaults, check_line_ends, lookup, lossy, modules};
+use aikv_sys::file::read_user_text;
 use aikv_sys::util::glob::{Case, matches};
 use aikv_sys::util::quote::{join_args, split_args};
 use std::path::{Path, PathBuf};
@@ -29,6 +30,7 @@ fn read_at_depth(
     location: &Location,
     depth: usize,
 ) -> Result<(), ConfigError> {
+    check_line_ends(text).map_err(|reason| ConfigError::at(location, reason))?;
     for (index, line) in text.split(|byte| *byte == b'\n').enumerate() {
         let line = line.trim_ascii();
         if line.is_empty() || line.starts_with(b"#") {
@@ -67,7 +69,7 @@ fn redact_line(line: &[u8]) -> String {
     match lookup(bare.as_bytes()) {
         Some(_) if value.is_empty() => lossy(line),
         Some(option) => format!("{} {}", lossy(name), redact_value(option, &value)),
-        None if ["include", "loadmodule"].contains(&bare.as_str()) => lossy(line),
+        None if bare == "include" || (bare == "loadmodule" && !modules::has_password(line)) => lossy(line),
         None if value.is_empty() => redact_name(&bare),
         // The line may declare a user, rename a command, or misspell the option for a password.
         None => format!("{} (hidden)", redact_name(&bare)),
@@ -125,21 +127,7 @@ fn run_directive(
             loader.add_user(directive, location);
             Ok(())
         }
-        ("loadmodule", [path, ..]) => match built_in_module(&lossy(path)) {
-            Some(feature) => {
-                loader.warn(
-                    location,
-                    name,
-                    format!("{} is not loaded, because {feature} is built in", lossy(path)),
-                );
-                Ok(())
-            }
-            None => reject(&format!(
-                "{} cannot be loaded: modules are not supported, and this one is not built in. Remove \
-                 this directive if you do not use the module",
-                lossy(path)
-            )),
-        },
+        ("loadmodule", [path, args @ ..]) => modules::load(loader, &lossy(path), args, location),
         ("sentinel", _) => reject("sentinel mode is not supported. For Sentinel clients, see sentinel-port"),
         (_, [_]) if OBSOLETE_OPTIONS.contains(&name) => {
             loader.warn(location, name, "accepted but ignored: this option is obsolete in Redis");
@@ -157,22 +145,6 @@ fn run_directive(
             let error = ValueError { redis_text, startup_text: Some(startup_text) };
             Err(ConfigError::about("", None, &error, location))
         }
-    }
-}
-
-/// Returns the name of the built-in feature that replaces the module at `path`, or `None` if AiKv has no such
-/// feature.
-fn built_in_module(path: &str) -> Option<&'static str> {
-    let file = Path::new(path).file_name()?.to_str()?.to_ascii_lowercase();
-    // Release archives append the platform and version, as in `rejson.Linux-x86_64.2.8.4.so`.
-    let name = file.strip_prefix("lib").unwrap_or(&file).split(['.', '-', '_']).next()?;
-    match name {
-        "rejson" | "redisjson" | "json" | "valkeyjson" => Some("JSON"),
-        "redisearch" | "search" | "valkeysearch" => Some("search"),
-        "redisbloom" | "rebloom" => Some("RedisBloom"),
-        "redistimeseries" => Some("RedisTimeSeries"),
-        "valkeylua" => Some("Lua"),
-        _ => None,
     }
 }
 
@@ -196,7 +168,7 @@ pub(super) fn include(
     let files = if pattern.contains(['*', '?', '[']) { expand_glob(&path) } else { vec![path] };
     for file in files {
         let location = Location { file: Some(file.clone()), line: None };
-        let text = std::fs::read(&file).map_err(|error| read_error(&location, &error))?;
+        let text = read_user_text(&file).map_err(|error| read_error(&location, &error))?;
         read_at_depth(loader, &text, &location, depth)?;
     }
     Ok(())

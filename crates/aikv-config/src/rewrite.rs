@@ -181,7 +181,10 @@ impl ConfFile {
                 self.move_to_end(kind, to_lines(args));
             }
         } else if self.count(kind) == 0 {
-            if config.should_add(option, scope) {
+            // Without a line of its own, an option is set only by an argument of `loadmodule`.
+            let is_argument = self.loaded.is_set(option.name) && scope == RewriteScope::Changed;
+            let is_needed = if is_argument { !is_current } else { config.should_add(option, scope) };
+            if is_needed {
                 self.move_to_end(kind, to_lines(args));
             }
         } else if !is_current || self.count(kind) > args.len() {

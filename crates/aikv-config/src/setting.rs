@@ -14,6 +14,10 @@ use std::path::{Component, Path, PathBuf};
 pub(super) trait Setting<V> {
     /// True for a size in bytes. As in Redis, an empty text is then a valid 0.
     const IS_SIZE: bool = false;
+    /// True for a path that is relative to the data directory.
+    const IS_PATH: bool = false;
+    /// True if `yes` and `no` are keywords or errors. Only then may TOML's booleans stand for them.
+    const TAKES_BOOLEAN: bool = false;
 
     /// Parses `args`, the arguments after the option name. `old` is the current value. For example,
     /// `client-output-buffer-limit` updates only part of `old`, and a relative `dir` is resolved against
@@ -72,6 +76,10 @@ pub trait OptionValue {
     fn describe(&self) -> String;
     /// Returns true for a size in bytes.
     fn is_size(&self) -> bool;
+    /// Returns true for a path that is relative to the data directory.
+    fn is_path(&self) -> bool;
+    /// Returns true if TOML's `true` and `false` may stand for `yes` and `no`.
+    fn takes_boolean(&self) -> bool;
 }
 
 /// A value and the [`Setting`] that formats it.
@@ -103,6 +111,14 @@ impl<S: Setting<V>, V> OptionValue for Typed<'_, S, V> {
 
     fn is_size(&self) -> bool {
         S::IS_SIZE
+    }
+
+    fn is_path(&self) -> bool {
+        S::IS_PATH
+    }
+
+    fn takes_boolean(&self) -> bool {
+        S::TAKES_BOOLEAN
     }
 }
 
@@ -186,6 +202,8 @@ pub(super) fn utf8(arg: &[u8]) -> Result<&str, ValueError> {
 pub(super) struct YesNo;
 
 impl Setting<bool> for YesNo {
+    const TAKES_BOOLEAN: bool = true;
+
     fn parse(&self, args: &[&[u8]], _old: &bool, _occurrence: Occurrence) -> Result<bool, ValueError> {
         let arg = single(args)?;
         if arg.eq_ignore_ascii_case(b"yes") {
@@ -217,6 +235,8 @@ impl Setting<bool> for YesNo {
 pub(super) struct YesNoOr(pub &'static [&'static str], pub bool);
 
 impl Setting<bool> for YesNoOr {
+    const TAKES_BOOLEAN: bool = true;
+
     fn parse(&self, args: &[&[u8]], old: &bool, occurrence: Occurrence) -> Result<bool, ValueError> {
         let arg = single(args)?;
         let is_synonym = self.0.iter().any(|name| arg.eq_ignore_ascii_case(name.as_bytes()));
@@ -348,6 +368,36 @@ impl<T: Copy + TryFrom<i128> + TryInto<i128>> Setting<T> for Int {
         } else {
             format!("integer from {min} to {max}")
         }
+    }
+}
+
+/// A number of seconds, or a whole number with a unit, such as `24h`.
+pub(super) struct Seconds(pub Int);
+
+impl Setting<u32> for Seconds {
+    fn parse(&self, args: &[&[u8]], old: &u32, occurrence: Occurrence) -> Result<u32, ValueError> {
+        let (digits, unit) = match single(args)? {
+            [digits @ .., b'd'] => (digits, 86_400),
+            [digits @ .., b'h'] => (digits, 3600),
+            [digits @ .., b'm'] => (digits, 60),
+            [digits @ .., b's'] | digits => (digits, 1),
+        };
+        let number = parse_i64(digits).ok_or_else(|| {
+            ValueError::new("argument must be seconds, or a whole number with a unit, such as 90m, 24h or 7d")
+        })?;
+        self.0.parse(&[number.saturating_mul(unit).to_string().as_bytes()], old, occurrence)
+    }
+
+    fn show(&self, value: &u32) -> String {
+        value.to_string()
+    }
+
+    fn literal(&self, value: &u32) -> TomlValue {
+        self.0.literal(value)
+    }
+
+    fn describe(&self) -> String {
+        "seconds, or a whole number with a unit (s, m, h, d)".to_owned()
     }
 }
 
@@ -721,6 +771,37 @@ impl<T: AsRef<str> + for<'a> From<&'a str>> Setting<T> for TextSetting {
     }
 }
 
+/// A path that is relative to the data directory, or an empty text.
+pub(super) struct FilePath;
+
+impl Setting<String> for FilePath {
+    const IS_PATH: bool = true;
+
+    fn parse(&self, args: &[&[u8]], old: &String, occurrence: Occurrence) -> Result<String, ValueError> {
+        TEXT.parse(args, old, occurrence)
+    }
+
+    fn show(&self, value: &String) -> String {
+        value.clone()
+    }
+
+    fn describe(&self) -> String {
+        "a path".to_owned()
+    }
+}
+
+/// Rejects a path such as `~/data`, which would create a directory named `~`, unless `base` has one.
+pub(super) fn check_tilde(path: &str, base: &Path) -> Result<(), ValueError> {
+    let first = path.split('/').next().unwrap_or_default();
+    if !first.starts_with('~') || aikv_sys::file::exists(&base.join(first)).unwrap_or(true) {
+        return Ok(());
+    }
+    Err(ValueError {
+        redis_text: "No such file or directory".to_owned(),
+        startup_text: Some("only a shell expands '~'. Write the full path".to_owned()),
+    })
+}
+
 /// A directory path. As with `cd`, a relative path is resolved against the previous value, which is initially
 /// the working directory.
 pub(super) struct Directory;
@@ -729,7 +810,7 @@ impl Setting<PathBuf> for Directory {
     fn parse(&self, args: &[&[u8]], old: &PathBuf, _occurrence: Occurrence) -> Result<PathBuf, ValueError> {
         match utf8(single(args)?)? {
             "" => Err(ValueError::new("No such file or directory")),
-            path => Ok(normalize(&old.join(path))),
+            path => check_tilde(path, old).map(|()| normalize(&old.join(path))),
         }
     }
 
@@ -784,6 +865,8 @@ pub(super) fn not_one_of(names: impl Iterator<Item = &'static str>) -> ValueErro
 pub(super) struct OneOf;
 
 impl<T: Choice> Setting<T> for OneOf {
+    const TAKES_BOOLEAN: bool = true;
+
     fn parse(&self, args: &[&[u8]], _old: &T, _occurrence: Occurrence) -> Result<T, ValueError> {
         T::by_name(single(args)?).ok_or_else(|| not_one_of(T::NAMES.iter().map(|(name, _)| *name)))
     }

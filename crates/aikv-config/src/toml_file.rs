@@ -4,7 +4,7 @@
 
 use super::error::{ConfigError, Location, redact_name, unknown_name_message};
 use super::load::Loader;
-use super::setting::ValueError;
+use super::setting::{OptionValue, ValueError};
 use super::spec::{OptionSpec, Section};
 use super::{OPTIONS, redis_conf};
 use std::ops::Range;
@@ -121,10 +121,8 @@ fn read_section(
             return Err(ConfigError::about(key, None, &error, &location));
         }
         seen.push((option.name, key));
-        let args = to_args(value).ok_or_else(|| {
-            let error = ValueError::new("must be a string, number, boolean or an array of these");
-            ConfigError::about(key, None, &error, &location)
-        })?;
+        let args = to_args(value, &*option.value(&loader.config))
+            .map_err(|reason| ConfigError::about(key, None, &ValueError::new(reason), &location))?;
         let args = match (value, args.as_slice()) {
             // The digits of a file mode are always interpreted as octal.
             (DeValue::Integer(mode), _) if option.name == "unixsocketperm" => vec![mode.as_str()],
@@ -170,9 +168,12 @@ fn unknown_key_message(key: &str, section: Option<Section>) -> String {
     }
 }
 
-/// Converts a value to redis.conf arguments. Returns `None` for dates and tables.
-fn to_args(value: &DeValue) -> Option<Vec<String>> {
-    Some(match value {
+/// Converts a value to redis.conf arguments for the option whose value is `current`.
+fn to_args(value: &DeValue, current: &dyn OptionValue) -> Result<Vec<String>, String> {
+    Ok(match value {
+        DeValue::Boolean(_) if !current.takes_boolean() => {
+            return Err(format!("is not a boolean option. Its values are: {}", current.describe()));
+        }
         DeValue::String(text) => vec![text.to_string()],
         DeValue::Boolean(value) => vec![if *value { "yes" } else { "no" }.to_owned()],
         DeValue::Integer(number) => {
@@ -181,10 +182,13 @@ fn to_args(value: &DeValue) -> Option<Vec<String>> {
         }
         DeValue::Float(number) => vec![number.as_str().to_owned()],
         DeValue::Array(items) => {
-            let items: Option<Vec<_>> = items.iter().map(|item| to_args(item.get_ref())).collect();
+            let items: Result<Vec<_>, _> =
+                items.iter().map(|item| to_args(item.get_ref(), current)).collect();
             items?.concat()
         }
-        DeValue::Datetime(_) | DeValue::Table(_) => return None,
+        DeValue::Datetime(_) | DeValue::Table(_) => {
+            return Err("must be a string, number, boolean or an array of these".to_owned());
+        }
     })
 }
 

@@ -8,6 +8,7 @@ mod inspect;
 mod lock;
 #[cfg(feature = "test-util")]
 mod sync_probe;
+mod user_text;
 
 pub use crate::platform::is_on_tmpfs;
 pub use capability::{
@@ -19,6 +20,7 @@ pub use inspect::{exists, if_present, is_dir, is_file, list, metadata, oldest_ti
 pub use lock::{LockAttempt, LockProbe, NameLock, lock_until_exit, try_lock};
 #[cfg(feature = "test-util")]
 pub use sync_probe::SyncProbe;
+pub use user_text::{decode_user_text, marked_encoding, read_user_text};
 
 use crate::log;
 use crate::platform::{drop_cache, sync_range};

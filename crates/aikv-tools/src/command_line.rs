@@ -245,8 +245,12 @@ fn default_password() -> ToolResult<Option<String>> {
 }
 
 fn read_password(path: &str) -> ToolResult<String> {
-    let text = |bytes| String::from_utf8(bytes).map_err(|_| format!("{path}: the file is not valid UTF-8"));
-    let password = aikv_config::read_secret(path.as_ref()).and_then(text);
+    let password = aikv_config::SecretFile::read(path.as_ref()).and_then(|file| {
+        if let Some(warning) = &file.warning {
+            super::warn(&format!("REDISCLI_AUTH_FILE: {warning}"));
+        }
+        String::from_utf8(file.secret).map_err(|_| format!("{path}: the file is not valid UTF-8"))
+    });
     password.map_err(|reason| format!("{reason}. Correct the file, or the variable REDISCLI_AUTH_FILE"))
 }
 

@@ -387,7 +387,8 @@ fn rewrite(ctx: &mut ServerCtx<'_>, scope: RewriteScope) -> CmdResult {
     }
     let failed = |reason: String| CmdError::text(format!("ERR Rewriting config file: {reason}"));
     let path = std::path::Path::new(&path);
-    let old = aikv_sys::file::read(path).map_err(|e| failed(e.to_string()))?;
+    let old = aikv_sys::file::read_user_text(path)
+        .map_err(|e| failed(aikv_sys::file::error_at("read", path)(e).to_string()))?;
     let syntax = ConfigSyntax::detect(path, &old);
     ctx.server.config.users = ctx.server.acl.directives(&ctx.server.config);
     let options = ctx.server.cluster.options();

@@ -4,7 +4,7 @@
 use crate::server::settings::options::{check_scope, replicate_options};
 use crate::server::{ServerCtx, ServerHandler};
 use aikv_commands::SEARCH;
-use aikv_config::{IMMUTABLE, OPTIONS, OptionSpec, Section, TomlValue};
+use aikv_config::{IMMUTABLE, OldOption, TomlValue};
 use aikv_db::command::Outcome;
 use aikv_db::command::args::is_keyword;
 use aikv_db::command::error::{CmdError, CmdResult};
@@ -67,45 +67,8 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     ),
 ];
 
-/// The RediSearch 2 names that cannot be derived from the option name. To derive the old name of any other
-/// option, remove `search-`, convert the rest to upper case and replace hyphens with underscores.
-const IRREGULAR_NAMES: &[(&str, &str)] = &[
-    ("search-ext-load", "EXTLOAD"),
-    ("search-fork-gc-sleep-before-exit", "FORKGC_SLEEP_BEFORE_EXIT"),
-    ("search-friso-ini", "FRISOINI"),
-    ("search-gc-scan-size", "GCSCANSIZE"),
-    ("search-max-aggregate-results", "MAXAGGREGATERESULTS"),
-    ("search-max-doctablesize", "MAXDOCTABLESIZE"),
-    ("search-max-prefix-expansions", "MAXEXPANSIONS"),
-    ("search-max-prefix-expansions", "MAXPREFIXEXPANSIONS"),
-    ("search-max-search-results", "MAXSEARCHRESULTS"),
-    ("search-min-prefix", "MINPREFIX"),
-    ("search-min-stem-len", "MINSTEMLEN"),
-    ("search-no-gc", "NOGC"),
-    ("search-threads", "SEARCH_THREADS"),
-];
-
-/// The options for which a negative value selects [`UNLIMITED`].
-const RESULT_LIMITS: [&str; 2] = ["search-max-aggregate-results", "search-max-search-results"];
-const UNLIMITED: &str = "2147483648";
-
-/// A search option under one of its old names.
-struct OldOption {
-    name: String,
-    spec: &'static OptionSpec,
-}
-
 fn old_options() -> Vec<OldOption> {
-    let mut options = Vec::new();
-    for spec in OPTIONS.iter().filter(|spec| spec.section == Section::Search) {
-        let irregular = IRREGULAR_NAMES.iter().filter(|(name, _)| *name == spec.name);
-        let mut names: Vec<String> = irregular.map(|(_, old)| (*old).to_owned()).collect();
-        if names.is_empty() {
-            names.push(spec.name.trim_start_matches("search-").replace('-', "_").to_uppercase());
-        }
-        options.extend(names.into_iter().map(|name| OldOption { name, spec }));
-    }
-    options
+    OldOption::with_prefix("search-")
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -148,25 +111,21 @@ fn write_option(reply: &mut Reply, option: &OldOption, value: &str, detail: Deta
     }
     match value {
         "" => reply.null(),
-        UNLIMITED if RESULT_LIMITS.contains(&option.spec.name) => reply.bulk_str("unlimited"),
+        _ if option.is_unlimited(value) => reply.bulk_str("unlimited"),
         _ => reply.bulk_str(value),
     }
 }
 
 fn set(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let found = old_options().into_iter().find(|option| is_keyword(ctx.args.get(2), &option.name));
-    let OldOption { name, spec } = found.ok_or(CmdError::new("SEARCH_OPTION_INVALID Invalid option"))?;
+    let option = found.ok_or(CmdError::new("SEARCH_OPTION_INVALID Invalid option"))?;
+    let (name, spec) = (&option.name, option.spec);
     if spec.has(IMMUTABLE) {
         return Err(CmdError::new("SEARCH_OPTION_BAD Not modifiable at runtime"));
     }
     check_scope(ctx, &[spec])?;
     let number = parse_i64(ctx.args.get(3));
-    let value = match ctx.args.get(3) {
-        value if is_keyword(value, "true") => &b"yes"[..],
-        value if is_keyword(value, "false") => b"no",
-        _ if number.is_some_and(|n| n < 0) && RESULT_LIMITS.contains(&spec.name) => UNLIMITED.as_bytes(),
-        value => value,
-    };
+    let value = option.convert(ctx.args.get(3));
     let is_numeric = parse_i64(spec.value(&ctx.server.config).text().as_bytes()).is_some();
     // Search options are read where they are used, so there is no hook to run.
     ctx.server.config.set(&[(spec.name.as_bytes(), value)]).map_err(|_| match number {

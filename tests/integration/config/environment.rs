@@ -137,7 +137,7 @@ fn password_variables_of_other_images_count_only_inside_the_image() {
 fn invalid_variables_prevent_startup() {
     let dir = dir_with(&[("a.conf", ""), ("secret", "x"), ("empty", "\n")]);
     let cases: [(&[(&str, &str)], &str); 5] = [
-        (&[("AIKV_HISTORY_MAX_AGE", "")], "must be an integer"),
+        (&[("AIKV_HISTORY_MAX_AGE", "")], "must be seconds"),
         (&[("AIKV_PORT", "many")], "environment variable AIKV_PORT: port = many: must be an integer"),
         (&[("AIKV_REQUIREPASS_FILE", "missing")], "missing: No such file or directory"),
         (&[("AIKV_REQUIREPASS_FILE", "empty")], "empty: the file is empty"),

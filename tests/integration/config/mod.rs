@@ -5,6 +5,7 @@ mod check;
 mod command_line;
 mod effects;
 mod environment;
+mod files;
 mod leaks;
 mod logging;
 mod peers;
