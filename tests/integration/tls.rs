@@ -355,6 +355,110 @@ fn only_valid_cas_can_sign_client_certificates() {
     }
 }
 
+/// Loads the server's files in `dir`, with `ca` as the contents of the CA file, and returns any error.
+fn load_error(dir: &Path, ca: &str) -> Option<String> {
+    std::fs::write(dir.join("bundle.crt"), ca).unwrap();
+    let file = |name: &str| dir.join(name).display().to_string();
+    let config = Config {
+        tls_port: 1,
+        tls_cert_file: file("server.crt"),
+        tls_key_file: file("server.key"),
+        tls_ca_cert_file: file("bundle.crt"),
+        ..Config::default()
+    };
+    TlsContext::load(&config).err().map(|error| error.to_string())
+}
+
+fn run_script(dir: &Path, script: &str) {
+    let output = Command::new("sh").args(["-ec", script]).current_dir(dir).output().unwrap();
+    assert!(output.status.success(), "{script}: {output:?}");
+}
+
+#[test]
+fn pem_files_with_a_byte_order_mark_are_read_whole() {
+    let (dir, _) = certificate_dir();
+    let other = create_ca(dir.path(), "other").pem();
+    for (name, more) in [("ca.crt", other.as_str()), ("server.crt", ""), ("server.key", "")] {
+        let text = std::fs::read_to_string(dir.path().join(name)).unwrap();
+        let utf16 = Vec::from_iter(format!("\u{feff}{text}{more}").encode_utf16().flat_map(u16::to_le_bytes));
+        std::fs::write(dir.path().join(name), utf16).unwrap();
+    }
+    let server = start_tls(dir.path(), &[]);
+    connect_tls(server.tls_port, &client_context(dir.path(), "ca", "client"));
+}
+
+#[test]
+fn unreadable_certificate_section_is_an_error() {
+    let (dir, ca) = certificate_dir();
+    let (first, second) = (ca.pem(), create_ca(dir.path(), "other").pem());
+    for (bundle, reason) in [
+        (format!("{}{second}", first.trim_end()), "cannot be read"),
+        (format!("{first}\u{feff}{second}"), "cannot be read"),
+        (format!("{first}  {second}"), "cannot be read"),
+        (format!("{first}{}", second.replace("CERTIFICATE", "TRUSTED CERTIFICATE")), "TRUSTED CERTIFICATE"),
+    ] {
+        let error = load_error(dir.path(), &bundle).unwrap();
+        assert!(error.contains("bundle.crt") && error.contains(reason), "{error}");
+    }
+    for ignored in
+        [second.replace("CERTIFICATE", "EC PARAMETERS"), format!("# {}", second.replace('\n', "\n# "))]
+    {
+        assert_eq!(load_error(dir.path(), &format!("{first}{ignored}")), None);
+    }
+}
+
+#[test]
+fn chain_is_completed_from_the_ca_file() {
+    let (dir, root) = certificate_dir();
+    let intermediate = |name: &str, issuer: &Issuer| {
+        let mut params = params(name);
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        CertifiedIssuer::signed_by(params, KeyPair::generate().unwrap(), issuer).unwrap()
+    };
+    let upper = intermediate("upper", &root);
+    let [before, lower, after] = [(); 3].map(|()| intermediate("lower", &upper));
+    certificate(dir.path(), &lower, "server", &params("server"));
+    let bundle = [&root, &upper, &before, &lower, &after].map(|ca| ca.pem()).concat();
+    std::fs::write(dir.path().join("bundle.crt"), bundle).unwrap();
+    let server = start_tls(dir.path(), &["--tls-ca-cert-file", "bundle.crt"]);
+    connect_tls(server.tls_port, &client_context(dir.path(), "ca", "client"));
+}
+
+#[test]
+#[ignore = "needs openssl"]
+fn key_without_its_public_part_loads_if_it_matches() {
+    let (dir, ca) = certificate_dir();
+    run_script(dir.path(), "openssl ec -no_public -in server.key -out bare.key");
+    for script in ["cp bare.key server.key", "openssl pkcs8 -topk8 -nocrypt -in bare.key -out server.key"] {
+        run_script(dir.path(), script);
+        let server = start_tls(dir.path(), &[]);
+        connect_tls(server.tls_port, &client_context(dir.path(), "ca", "client"));
+    }
+    run_script(dir.path(), "openssl ec -no_public -in client.key -out server.key");
+    assert!(load_error(dir.path(), &ca.pem()).unwrap().contains("must match the certificate"));
+}
+
+#[test]
+#[ignore = "needs openssl"]
+fn unsupported_algorithms_are_named() {
+    let (dir, ca) = certificate_dir();
+    std::fs::write(dir.path().join("ca.key"), ca.key().serialize_pem()).unwrap();
+    run_script(
+        dir.path(),
+        "mv client.key new.key; openssl req -x509 -config /dev/null -key new.key -subj /CN=a \
+           -addext subjectAltName=DNS:localhost -CA ca.crt -CAkey ca.key -sha512 -out new.crt",
+    );
+    let server = start_tls(dir.path(), &[]);
+    rejection_reason(server.tls_port, &client_context(dir.path(), "ca", "new"));
+    wait_until("the algorithm in the log", || server.process.log().contains("ecdsa-with-SHA512"));
+    run_script(
+        dir.path(),
+        "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-521 -nodes -subj /CN=a \
+           -keyout server.key -out server.crt",
+    );
+    assert!(load_error(dir.path(), &ca.pem()).unwrap().contains("secp521r1"));
+}
+
 #[test]
 fn certificate_common_name_selects_acl_user() {
     let (dir, issuer) = certificate_dir();
@@ -398,10 +502,7 @@ fn certificate_uri_selects_acl_user() {
 #[ignore = "needs openssl"]
 fn errors_for_unusable_keys_contain_a_working_command() {
     let dir = tempfile::tempdir().unwrap();
-    let shell = |script: &str| {
-        let output = Command::new("sh").args(["-ec", script]).current_dir(dir.path()).output().unwrap();
-        assert!(output.status.success(), "{script}: {output:?}");
-    };
+    let shell = |script: &str| run_script(dir.path(), script);
     let load = |key: &str| {
         let file = |name: &str| dir.path().join(name).display().to_string();
         let config = Config {

@@ -1,10 +1,12 @@
 //! A TLS context for tools, which only open connections and may have no certificate of their own.
 
+use super::identity::IdentityFiles;
 use super::pem::PemFile;
 use super::verify::{ServerCheck, ServerVerifier, TrustStore};
 use super::{TlsContext, TlsError, ciphers};
 use rustls::pki_types::CertificateDer;
 use rustls::server::ResolvesServerCertUsingSni;
+use rustls::sign::SingleCertAndKey;
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use std::sync::Arc;
 
@@ -33,6 +35,7 @@ impl TlsContext {
         let provider = Arc::new(ciphers::provider("", "")?);
         let builder = ClientConfig::builder_with_provider(Arc::clone(&provider));
         let builder = builder.with_safe_default_protocol_versions().map_err(TlsError::NoCiphers)?;
+        let mut own_trust = None;
         let builder = if check == ServerCheck::Skip {
             let verifier = ServerVerifier::insecure(provider.signature_verification_algorithms);
             builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier))
@@ -42,6 +45,7 @@ impl TlsContext {
                 .map_err(|(_, error)| {
                     ca_file.error(&format!("invalid certificate ({error})"), "regenerate it")
                 })?;
+            own_trust = Some(trust.clone());
             builder.dangerous().with_custom_certificate_verifier(Arc::new(ServerVerifier::new(trust)))
         } else {
             let mut roots = RootCertStore::empty();
@@ -50,11 +54,14 @@ impl TlsContext {
         };
         let client = match (&files.cert, &files.key) {
             (Some(cert), Some(key)) => {
-                let chain = PemFile { option: "client certificate", path: cert }.certificates()?;
-                let key = PemFile { option: "client key", path: key };
-                builder
-                    .with_client_auth_cert(chain, key.key("openssl pkey, or remove the password", "")?)
-                    .map_err(|error| key.error(&error.to_string(), "use a matching certificate and key"))?
+                let files = IdentityFiles {
+                    certificate: PemFile { option: "client certificate", path: cert },
+                    key: PemFile { option: "client key", path: key },
+                    password_option: "openssl pkey, or remove the password",
+                    password: "",
+                };
+                let identity = files.load(&provider, own_trust.as_ref())?;
+                builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity)))
             }
             _ => builder.with_no_client_auth(),
         };

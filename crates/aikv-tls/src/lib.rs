@@ -10,6 +10,7 @@ mod ciphers;
 mod client_only;
 mod error;
 mod expiry;
+mod identity;
 mod pem;
 mod self_check;
 mod stream;
@@ -21,10 +22,10 @@ mod x509;
 
 use aikv_config::{Config, TlsAuthClients};
 use aikv_sys::clock::MonoMs;
-use aikv_sys::log;
 pub use client_only::ClientFiles;
 pub use error::TlsError;
 pub use expiry::{CertificateExpiry, certificate_expiries};
+use identity::IdentityFiles;
 use pem::PemFile;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::CertificateDer;
@@ -76,9 +77,9 @@ impl TlsContext {
             .map_err(|reason| TlsError::InvalidOption("tls-protocols", reason))?;
         let provider = Arc::new(ciphers::provider(&config.tls_ciphers, &config.tls_ciphersuites)?);
         let trust = load_trust_store(config, &provider)?;
-        let certified_key = load_identity(config, &provider, TlsRole::Server)?;
+        let certified_key = identity_files(config, TlsRole::Server).load(&provider, trust.as_ref())?;
         let client_key = if has_client_identity(config) {
-            load_identity(config, &provider, TlsRole::Client)?
+            identity_files(config, TlsRole::Client).load(&provider, trust.as_ref())?
         } else {
             certified_key.clone()
         };
@@ -174,12 +175,7 @@ fn has_client_identity(config: &Config) -> bool {
     !config.tls_client_cert_file.is_empty() && !config.tls_client_key_file.is_empty()
 }
 
-/// Loads a certificate chain and its private key, and checks that they match.
-fn load_identity(
-    config: &Config,
-    provider: &CryptoProvider,
-    role: TlsRole,
-) -> Result<Arc<CertifiedKey>, TlsError> {
+fn identity_files(config: &Config, role: TlsRole) -> IdentityFiles<'_> {
     let (certificate, key, password_option, password) = match role {
         TlsRole::Server => (
             PemFile { option: "tls-cert-file", path: &config.tls_cert_file },
@@ -194,31 +190,7 @@ fn load_identity(
             config.tls_client_key_file_pass.reveal(),
         ),
     };
-    if let Some(file) = [certificate, key].into_iter().find(|file| file.path.is_empty()) {
-        return Err(TlsError::MissingIdentity(file.option));
-    }
-    let chain = certificate.certificates()?;
-    let private = provider.key_provider.load_private_key(key.key(password_option, password)?);
-    let private = private.map_err(|_| {
-        let advice = format!(
-            "create another key and a request for its certificate, and have your CA sign new.csr: openssl \
-             genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-256 -out new.key && openssl x509 -x509toreq \
-             -copy_extensions copy -in {} -key new.key -out new.csr",
-            certificate.shell_path()
-        );
-        key.error("the key is not RSA (2048 to 4096 bits, not RSA-PSS), P-256, P-384 or Ed25519", &advice)
-    })?;
-    let Some(leaf) = x509::Certificate::parse(&chain[0]) else {
-        return Err(certificate.error("invalid certificate", "regenerate it"));
-    };
-    if private.public_key().is_some_and(|public| public.as_ref() != leaf.key) {
-        let reason = format!("key does not match the certificate in {}", certificate.path);
-        return Err(key.error(&reason, "use a matching certificate and key"));
-    }
-    if leaf.validity.compare(aikv_sys::clock::wall_seconds().unsigned_abs()).is_gt() {
-        log::warn!("{}", certificate.error("certificate has expired", "renew it"));
-    }
-    Ok(Arc::new(CertifiedKey::new(chain, private)))
+    IdentityFiles { certificate, key, password_option, password }
 }
 
 /// Loads the trusted certificates. Returns `None` if none are configured and no option requires them.

@@ -2,6 +2,8 @@
 //! `option path: problem; advice`.
 
 use super::TlsError;
+use aikv_sys::file::read_user_text;
+use aikv_sys::log;
 use aikv_sys::util::text::io_error_text;
 use pkcs8::EncryptedPrivateKeyInfoRef;
 use rustls::pki_types::pem::{PemObject, SectionKind};
@@ -35,16 +37,15 @@ impl PemFile<'_> {
 
     fn read(&self) -> Result<Vec<u8>, TlsError> {
         let advice = "check that the file exists and the server can read it";
-        std::fs::read(self.path).map_err(|error| self.error(&io_error_text(&error), advice))
+        read_user_text(self.path).map_err(|error| self.error(&io_error_text(&error), advice))
     }
 
     /// Returns the certificates in the file. A file without certificates is an error.
     pub(crate) fn certificates(&self) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-        match certificates(&self.read()?) {
-            Ok(found) if found.is_empty() => Err(self.error("no certificate found", CERTIFICATE_ADVICE)),
-            Ok(found) => Ok(found),
-            Err(error) => Err(self.error(&error, CERTIFICATE_ADVICE)),
-        }
+        let text = self.read()?;
+        let found = certificates(&text).map_err(|reason| self.error(&reason, CERTIFICATE_ADVICE))?;
+        check_none_skipped(&text, found.len()).map_err(|(reason, advice)| self.error(reason, advice))?;
+        if found.is_empty() { Err(self.error("no certificate found", CERTIFICATE_ADVICE)) } else { Ok(found) }
     }
 
     /// Returns the private key in the file. `password` decrypts an encrypted PKCS#8 key. `password_option` is
@@ -76,13 +77,20 @@ impl PemFile<'_> {
             let key = key.decrypt(password).map_err(|_| error_message("key cannot be decrypted"))?;
             return Ok(PrivateKeyDer::Pkcs8(key.as_bytes().to_vec().into()));
         }
-        PrivateKeyDer::from_pem_slice(text.as_bytes())
-            .map_err(|_| self.error("no private key found", "use a PEM file with a PRIVATE KEY section"))
+        PrivateKeyDer::from_pem_slice(text.as_bytes()).map_err(|_| {
+            if text.contains("PRIVATE KEY---") {
+                self.error("the PRIVATE KEY section is damaged, or of an unknown kind", LAYOUT_ADVICE)
+            } else {
+                self.error("no private key found", "use a PEM file with a PRIVATE KEY section")
+            }
+        })
     }
 }
 
 const ENCRYPTED: &str = "ENCRYPTED PRIVATE KEY";
 const CERTIFICATE_ADVICE: &str = "use a PEM file with a CERTIFICATE section";
+const LAYOUT_ADVICE: &str =
+    "give each BEGIN and END a line of its own, without indentation or a byte order mark before it";
 
 fn file_error(option: &'static str, path: &Path, reason: &str, advice: &str) -> TlsError {
     let path = if path.to_string_lossy().contains("-----BEGIN") {
@@ -96,6 +104,22 @@ fn file_error(option: &'static str, path: &Path, reason: &str, advice: &str) -> 
 /// Returns the certificates in a PEM text.
 fn certificates(text: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
     Ok(sections(text, SectionKind::Certificate)?.into_iter().map(CertificateDer::from).collect())
+}
+
+/// Returns a reason and advice unless `text` has `found` certificates. The parser takes a section that it
+/// does not recognize for a comment, so this function counts the BEGIN and END markers.
+fn check_none_skipped(text: &[u8], found: usize) -> Result<(), (&'static str, &'static str)> {
+    let text = String::from_utf8_lossy(text);
+    let lines = text.split(['\n', '\r']).filter(|line| !line.trim_start().starts_with('#'));
+    let count = |marker: &str| lines.clone().map(|line| line.matches(marker).count()).sum::<usize>();
+    if count("TRUSTED CERTIFICATE---") > 0 {
+        let advice = "convert each such section with: openssl x509 -in OLD.crt -out NEW.crt";
+        Err(("TRUSTED CERTIFICATE sections are not supported", advice))
+    } else if count("CERTIFICATE---") > 2 * found {
+        Err(("a CERTIFICATE section cannot be read", LAYOUT_ADVICE))
+    } else {
+        Ok(())
+    }
 }
 
 /// Returns the DER contents of all sections of one kind.
@@ -112,7 +136,8 @@ fn sections(text: &[u8], wanted: SectionKind) -> Result<Vec<Vec<u8>>, String> {
 }
 
 /// Returns the distinct certificates in all files of a directory. Files that are not certificates are
-/// ignored.
+/// ignored. An unreadable section causes only a warning, because a system's directory can have bundles in
+/// other formats, which Redis never opens.
 pub(super) fn load_directory(
     option: &'static str,
     path: &str,
@@ -123,8 +148,12 @@ pub(super) fn load_directory(
     })?;
     let mut found: Vec<CertificateDer<'static>> = Vec::new();
     for file in files.flatten().filter(|file| aikv_sys::file::is_file(&file.path()).unwrap_or(false)) {
-        let text = std::fs::read(file.path()).unwrap_or_default();
-        for certificate in certificates(&text).unwrap_or_default() {
+        let text = read_user_text(file.path()).unwrap_or_default();
+        let readable = certificates(&text).unwrap_or_default();
+        if let Err((reason, advice)) = check_none_skipped(&text, readable.len()) {
+            log::warn!("{}", file_error(option, &file.path(), reason, advice));
+        }
+        for certificate in readable {
             if !found.contains(&certificate) {
                 found.push(certificate);
             }

@@ -8,7 +8,7 @@
 //! connection holds no buffer.
 
 use super::TlsContext;
-use super::x509::Certificate;
+use super::x509::{Certificate, describe_algorithm};
 use crate::authority::Refusal;
 use aikv_config::TlsAuthClientsUser;
 use aikv_sys::alloc::ledger::{HandshakeMemory, InputMemory};
@@ -661,10 +661,14 @@ pub fn describe_error(error: &io::Error) -> String {
             _ => io_error_text(error),
         };
     };
-    let text = match error {
+    describe_tls_error(error)
+}
+
+fn describe_tls_error(error: &Error) -> String {
+    let text: &str = match error {
         Error::InvalidCertificate(CertificateError::Expired | CertificateError::ExpiredContext { .. }) => {
-            "the peer's certificate has expired. Renew it with: openssl x509 -in OLD.crt -CA ca.crt -CAkey \
-             ca.key -days 365"
+            "the peer's certificate has expired. Renew it with: openssl x509 -req -in NAME.csr -CA ca.crt \
+             -CAkey ca.key -copy_extensions copy -days 365"
         }
         Error::InvalidCertificate(
             CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. },
@@ -680,13 +684,23 @@ pub fn describe_error(error: &io::Error) -> String {
              openssl x509 -req -in NAME.csr -CA ca.crt -CAkey ca.key \
              -extfile <(echo extendedKeyUsage=serverAuth,clientAuth)"
         }
-        Error::InvalidCertificate(
-            CertificateError::UnsupportedSignatureAlgorithmContext { .. }
-            | CertificateError::UnsupportedSignatureAlgorithmForPublicKeyContext { .. },
-        ) => {
-            "the peer's certificate has an unsupported signature, such as SHA-1. Sign it again with: \
-             openssl x509 -in OLD.crt -CA ca.crt -CAkey ca.key -sha256"
-        }
+        Error::InvalidCertificate(CertificateError::UnsupportedSignatureAlgorithmContext {
+            signature_algorithm_id,
+            ..
+        }) => &format!(
+            "the peer's certificate has the unsupported signature {}. Sign it again with: openssl x509 -req \
+             -in NAME.csr -CA ca.crt -CAkey ca.key -copy_extensions copy -sha256",
+            describe_algorithm(signature_algorithm_id)
+        ),
+        Error::InvalidCertificate(CertificateError::UnsupportedSignatureAlgorithmForPublicKeyContext {
+            signature_algorithm_id,
+            public_key_algorithm_id,
+        }) => &format!(
+            "the peer's certificate has the signature {} from an unsupported key, {}. Issue it again from \
+             a CA with an RSA, P-256, P-384 or Ed25519 key",
+            describe_algorithm(signature_algorithm_id),
+            describe_algorithm(public_key_algorithm_id)
+        ),
         Error::InvalidCertificate(CertificateError::Other(cause)) if cause.0.is::<Refusal>() => {
             return cause.to_string();
         }

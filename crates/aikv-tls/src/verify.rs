@@ -56,6 +56,29 @@ impl TrustStore {
         })
     }
 
+    /// Appends the configured intermediate CAs that lead from `chain` toward a root, as OpenSSL does. A peer
+    /// has no use for the root itself.
+    pub(super) fn complete_chain(&self, chain: &mut Vec<CertificateDer<'static>>) {
+        while let Some(issuer) = chain.last().and_then(|last| self.intermediate_above(last)) {
+            if chain.contains(issuer) {
+                return;
+            }
+            chain.push(issuer.clone());
+        }
+    }
+
+    fn intermediate_above(&self, signed: &CertificateDer<'_>) -> Option<&CertificateDer<'static>> {
+        let signed = Certificate::parse(signed).filter(|signed| signed.issuer != signed.subject)?;
+        let now_s = aikv_sys::clock::wall_seconds().unsigned_abs();
+        let all = self.certificates.iter().filter_map(|der| Some((der, Certificate::parse(der)?)));
+        let issuers = all.filter(|(_, ca)| {
+            ca.subject == signed.issuer && ca.is_ca() && ca.validity.compare(now_s).is_eq()
+        });
+        // The signature only decides among CAs of one name, because peers may support more algorithms.
+        let (der, issuer) = issuers.max_by_key(|(_, ca)| ca.has_signed(&signed, self.algorithms.all))?;
+        (issuer.issuer != issuer.subject).then_some(der)
+    }
+
     fn valid_authorities(&self, now: UnixTime) -> impl Iterator<Item = &Authority> {
         self.authorities.iter().filter(move |authority| authority.is_valid_at(now.as_secs()))
     }

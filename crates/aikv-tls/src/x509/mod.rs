@@ -15,6 +15,7 @@ use rustls::pki_types::SignatureVerificationAlgorithm;
 use std::cmp::Ordering;
 use x509_cert::Version;
 use x509_cert::der::asn1::{AnyRef, BitStringRef, SequenceRef};
+use x509_cert::der::oid::db::DB;
 use x509_cert::der::oid::db::rfc3280::EMAIL_ADDRESS;
 use x509_cert::der::oid::db::rfc4519::COMMON_NAME;
 use x509_cert::der::oid::{AssociatedOid, ObjectIdentifier};
@@ -273,6 +274,27 @@ impl<'a> Certificate<'a> {
             .any(|algorithm| key.verifies(*algorithm, self.tbs, self.signature))
     }
 
+    pub(super) fn has_signed(
+        &self,
+        signed: &Certificate<'_>,
+        algorithms: &[&dyn SignatureVerificationAlgorithm],
+    ) -> bool {
+        AnyRef::from_der(self.key).is_ok_and(|key| signed.is_signed_by(key.value(), algorithms))
+    }
+
+    fn public_key(&self) -> Option<PublicKey<'a>> {
+        open_sequence(self.key).and_then(PublicKey::read).ok()
+    }
+
+    /// Returns the public key without its algorithm.
+    pub(super) fn key_bytes(&self) -> Option<&'a [u8]> {
+        self.public_key().map(|key| key.bytes)
+    }
+
+    pub(super) fn describe_key_algorithm(&self) -> String {
+        describe_algorithm(self.public_key().map(|key| key.algorithm).unwrap_or_default())
+    }
+
     /// Returns true if `signature` over `message` verifies with this certificate's key under any of
     /// `algorithms`.
     pub(crate) fn verifies_signature(
@@ -281,7 +303,7 @@ impl<'a> Certificate<'a> {
         signature: &[u8],
         algorithms: &[&dyn SignatureVerificationAlgorithm],
     ) -> bool {
-        let Ok(key) = open_sequence(self.key).and_then(PublicKey::read) else { return false };
+        let Some(key) = self.public_key() else { return false };
         algorithms.iter().any(|algorithm| key.verifies(*algorithm, message, signature))
     }
 }
@@ -306,6 +328,17 @@ impl<'a> PublicKey<'a> {
         algorithm.public_key_alg_id().as_ref() == self.algorithm
             && algorithm.verify_signature(self.bytes, message, signature).is_ok()
     }
+}
+
+/// Names the algorithm and any curve in the contents of an `AlgorithmIdentifier`.
+pub(super) fn describe_algorithm(identifier: &[u8]) -> String {
+    let mut names = Vec::new();
+    if let Ok(mut fields) = SliceReader::new(identifier) {
+        while let Ok(oid) = fields.decode::<ObjectIdentifier>() {
+            names.push(DB.by_oid(&oid).map_or_else(|| oid.to_string(), str::to_owned));
+        }
+    }
+    if names.is_empty() { "unknown".to_owned() } else { names.join(" ") }
 }
 
 /// Returns a reader over the fields of the SEQUENCE at the start of `encoded`.
