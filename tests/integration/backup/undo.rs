@@ -478,6 +478,38 @@ fn time_after_a_flush_is_warned_about() {
 }
 
 #[test]
+fn until_takes_common_formats_but_no_ambiguous_zone() {
+    let shell = Shell::new();
+    write_timed_aof(&shell, &[(0, "SET a 1"), (60, "SET b 1")]);
+    for time in [
+        "2020-09-13 13:27:00 +0100",
+        "2020-09-13 07:27:00 -05:00",
+        "2020-09-13 12:27:00 GMT",
+        "2020-09-13 12:27:00.000 +0000 UTC",
+        "Sun, 13 Sep 2020 13:27:00 +0100",
+        "Sun, 13 Sep 2020 12:27:00 GMT",
+        "Sun Sep 13 13:27:00 2020 +0100",
+        "Sun Sep 13 12:27:00 UTC 2020",
+        "Sun Sep 13 15:27:00 +03 2020",
+        "Sun Sep 13 12:27:00 PM UTC 2020",
+        "Sun 13 Sep 2020 12:27:00 PM UTC",
+        "Sun 13 Sep 12:27:00 UTC 2020",
+        "Sun 2020-09-13 12:27:00 UTC",
+        "13/Sep/2020:14:27:00 +0200",
+        "[13/Sep/2020:14:27:00 +0200]",
+        "13 Sep 2020 12:27:00.000 UTC",
+        "2020/09/13 12:27:00 utc",
+    ] {
+        let output = restore_until(&shell, time);
+        assert!(output.contains("up to 2020-09-13T12:27:00.000Z"), "{time}: {output}");
+    }
+    for time in ["Sun, 13 Sep 2020 12:27:00 CET", "Sun Sep 13 12:27:00 CST 2020", "2020-09-13 12:27:00"] {
+        let output = restore_until(&shell, time);
+        assert!(output.contains("must be UTC, GMT or an offset") && output.ends_with("failed\n"), "{output}");
+    }
+}
+
+#[test]
 fn unreadable_history_is_refused_instead_of_choosing_another_flush() {
     let shell = Shell::new();
     write_timed_aof(&shell, &[(0, "SET a 1"), (30, "FLUSHALL")]);

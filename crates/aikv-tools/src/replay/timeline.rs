@@ -33,15 +33,31 @@ impl Until {
         }
         let time = parse_time(text).ok_or_else(|| {
             format!(
-                "--until takes `flush`, a time with a zone such as 2027-01-31T14:05:00Z, a Unix time, or a \
-                 position from aikv history, but not '{text}'"
+                "--until takes `flush`, a time in a format such as 2027-01-31T14:05:00Z, a Unix time, or a \
+                 position from aikv history, but not '{text}'. The zone of a time must be UTC, GMT or an \
+                 offset such as +0100, because other names are ambiguous"
             )
         })?;
         Ok(Until::Time(UnixMs::from_ms(time.as_millisecond())))
     }
 }
 
-/// Parses a time with an offset or `UTC`, or a Unix time in seconds or milliseconds.
+/// The formats besides ISO 8601. jiff's parser for RFC 2822 is not used, because it reads `CET` as UTC.
+const TIME_FORMATS: [&str; 11] = [
+    "%a, %d %b %Y %T %z",         // HTTP, date -R
+    "%a %b %d %T %Y %z",          // git log
+    "%a %b %d %T %z %Y",          // date
+    "%a %b %d %I:%M:%S %p %z %Y", // date in en_US
+    "%a %d %b %Y %I:%M:%S %p %z", // older date in en_US
+    "%a %d %b %T %z %Y",          // date in en_GB
+    "%a %F %T%.f %z",             // systemd
+    "%d/%b/%Y:%T %z",             // Common Log Format
+    "[%d/%b/%Y:%T %z]",
+    "%d %b %Y %T%.f %z", // Redis' log, with a zone added
+    "%Y/%m/%d %T%.f %z", // the logs of nginx and Go, with a zone added
+];
+
+/// Parses a time with an offset, `UTC` or `GMT`, or a Unix time in seconds or milliseconds.
 fn parse_time(text: &str) -> Option<Timestamp> {
     /// The year 1973 in milliseconds, and 5138 in seconds.
     const MIN_UNIX_MS: f64 = 1e11;
@@ -49,15 +65,19 @@ fn parse_time(text: &str) -> Option<Timestamp> {
         let ms = if number < MIN_UNIX_MS { number * 1000.0 } else { number };
         return Timestamp::from_millisecond(ms.round() as i64).ok();
     }
-    let text = text.to_ascii_uppercase();
-    match text.split_once("UTC") {
-        Some((time, "")) => format!("{}Z", time.trim_end()).parse().ok(),
-        // The dashboard names a zone like `UTC+01:00`.
-        Some((time, offset)) if offset.starts_with(['+', '-']) => {
-            format!("{}{offset}", time.trim_end()).parse().ok()
-        }
-        _ => text.parse().ok(),
-    }
+    // Go prints `+0000 UTC`, and the dashboard names a zone like `UTC+01:00`.
+    let text = text.trim().to_ascii_uppercase().replace("GMT", "UTC").replace("+0000 UTC", "UTC");
+    let text = text.replace("UTC+", "+").replace("UTC-", "-").replace("UTC", "+0000");
+    let iso_8601 = text.replace(" +", "+").replace(" -", "-");
+    // `%z` reads only `+0300`, and `date` prints `+03` for a zone without a name.
+    let words = text.split_whitespace().map(|word| match word.as_bytes() {
+        [b'+' | b'-', _, _] => format!("{word}00"),
+        [b'+' | b'-', ..] => word.replace(':', ""),
+        _ => word.to_owned(),
+    });
+    let text = Vec::from_iter(words).join(" ");
+    let mut others = TIME_FORMATS.iter().filter_map(|format| Timestamp::strptime(format, &text).ok());
+    iso_8601.parse().ok().or_else(|| others.next())
 }
 
 /// Formats a time as the server log does.
