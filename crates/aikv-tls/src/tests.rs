@@ -307,8 +307,8 @@ fn trusted_certificate_is_refused_without_its_key() {
         let (_dir, config, honest) = context(protocol);
         let (provider, versions) = (honest.client.crypto_provider(), ciphers::versions(protocol).unwrap());
         let trust = load_trust_store(&config, provider).unwrap();
-        let identities =
-            [TlsRole::Server, TlsRole::Client].map(|role| load_identity(&config, provider, role).unwrap());
+        let identities = [TlsRole::Server, TlsRole::Client]
+            .map(|role| identity_files(&config, role).load(provider, None).unwrap());
         for (certificate, key) in [(0, 0), (0, 1), (1, 0), (1, 1)] {
             let shown = CertifiedKey::new(identities[certificate].cert.clone(), identities[key].key.clone());
             let (shown, auth) = (Arc::new(shown), TlsAuthClients::Yes);
