@@ -160,7 +160,7 @@ impl RaftThread {
         if let Some(tcp) = conn.stream.tcp() {
             // Remove the short TCP timeout that node connections have. That timeout would disconnect a client
             // that reads slowly.
-            blocking_socket::set_delivery_timeout(tcp.as_fd(), None)?;
+            let _never_set_if_unsupported = blocking_socket::set_delivery_timeout(tcp.as_fd(), None);
         }
         feed.link.serve(conn.node_id, conn.stream, preamble.to_vec());
         Ok(())

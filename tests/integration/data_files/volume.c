@@ -20,6 +20,10 @@ int fchmod(int fd, mode_t mode) { return FAIL(EPERM); }
 int fchown(int fd, uid_t user, gid_t group) { return FAIL(EPERM); }
 #endif
 
+#ifdef WRITEBACK_ERROR
+int sync_file_range(int fd, off64_t offset, off64_t length, unsigned flags) { return FAIL(WRITEBACK_ERROR); }
+#endif
+
 #ifdef NO_LINKS
 int linkat(int from_dir, const char *from, int to_dir, const char *to, int flags) { return FAIL(EPERM); }
 #endif

@@ -15,6 +15,8 @@ struct Interface {
     /// cannot drop.
     anonymous: &'static str,
     pinned: &'static [&'static str],
+    /// For a file with a limit, the field of `memory.stat` that has the lowest such limit of all ancestors.
+    inherited_limits: &'static [(&'static str, &'static str)],
     /// Returns the swap that a group may still use, or `None` if the group does not limit that.
     swap_room: fn(&Group, Reader<'_>) -> Option<usize>,
 }
@@ -24,10 +26,14 @@ const V1: Interface = Interface {
     swappiness_file: "memory.swappiness",
     anonymous: "total_rss",
     pinned: &["total_shmem"],
+    inherited_limits: &[
+        ("memory.limit_in_bytes", "hierarchical_memory_limit"),
+        ("memory.memsw.limit_in_bytes", "hierarchical_memsw_limit"),
+    ],
     swap_room: |group, read| {
-        let memory = group.number(read, Source::CgroupV1.name())?;
+        let memory = group.limit(read, Source::CgroupV1.name())?;
         // A group without limits has the same huge number in both files.
-        let both = group.number(read, "memory.memsw.limit_in_bytes").filter(|bytes| *bytes < 1 << 62)?;
+        let both = group.limit(read, "memory.memsw.limit_in_bytes").filter(|bytes| *bytes < 1 << 62)?;
         Some(both.saturating_sub(memory + sum_fields(&group.stat(read), &["total_swap"])))
     },
 };
@@ -36,6 +42,7 @@ const V2: Interface = Interface {
     swappiness_file: "/proc/sys/vm/swappiness",
     anonymous: "anon",
     pinned: &["shmem", "sock", "kernel_stack", "slab_unreclaimable", "percpu", "vmalloc", "zswap"],
+    inherited_limits: &[],
     swap_room: |group, read| {
         let limit = group.number(read, "memory.swap.max")?;
         Some(limit.saturating_sub(group.number(read, "memory.swap.current").unwrap_or(0)))
@@ -47,6 +54,7 @@ const V2: Interface = Interface {
 pub(super) struct Group {
     dir: PathBuf,
     interface: &'static Interface,
+    is_mount_point: bool,
 }
 
 impl Group {
@@ -64,7 +72,19 @@ impl Group {
         sum_fields(stat, &[self.interface.anonymous]).max(own_bytes) + sum_fields(stat, self.interface.pinned)
     }
 
-    pub(super) fn number(&self, read: Reader<'_>, file: &str) -> Option<usize> {
+    /// Returns the limit in `file`. The topmost visible group also stands for its hidden ancestors, on one of
+    /// which ECS puts the limit of a task.
+    pub(super) fn limit(&self, read: Reader<'_>, file: &str) -> Option<usize> {
+        // Only the machine's root group has `release_agent`, and its `memory.stat` is slow to read.
+        let has_hidden_ancestors = || self.is_mount_point && read(&self.dir.join("release_agent")).is_none();
+        let field = self.interface.inherited_limits.iter().find(|(name, _)| *name == file);
+        let inherited = field
+            .filter(|_| has_hidden_ancestors())
+            .map(|(_, field)| sum_fields(&self.stat(read), &[*field]));
+        self.number(read, file).into_iter().chain(inherited.filter(|bytes| *bytes > 0)).min()
+    }
+
+    fn number(&self, read: Reader<'_>, file: &str) -> Option<usize> {
         read(&self.dir.join(file))?.trim().parse().ok()
     }
 
@@ -93,7 +113,11 @@ pub(super) fn groups(read: Reader<'_>) -> Vec<Group> {
             _ => continue,
         };
         let mount = Path::new("/sys/fs/cgroup").join(controllers);
-        groups.extend(Path::new(path).ancestors().map(|path| Group { dir: mount.join(path), interface }));
+        groups.extend(Path::new(path).ancestors().map(|path| Group {
+            dir: mount.join(path),
+            interface,
+            is_mount_point: path.as_os_str().is_empty(),
+        }));
     }
     groups
 }

@@ -84,7 +84,7 @@ impl MemoryLimit {
         for group in cgroup::groups(read) {
             for &source in group.sources() {
                 // Some runtimes show the container's limit as the machine's memory.
-                let bytes = group.number(read, source.name()).filter(|bytes| *bytes <= total_bytes);
+                let bytes = group.limit(read, source.name()).filter(|bytes| *bytes <= total_bytes);
                 limits.extend(bytes.map(|bytes| MemoryLimit {
                     bytes,
                     source,
@@ -220,6 +220,19 @@ mod tests {
         let v1 = [("/sys/fs/cgroup/memory/memory.limit_in_bytes", "9223372036854771712\n")];
         let v2 = [("/proc/self/cgroup", "0::/\n"), ("/sys/fs/cgroup/memory.max", "max\n")];
         assert_eq!([free_mib(V1, &v1), free_mib(V2, &v2), free_mib(&[], &[])], [None; 3]);
+    }
+
+    #[test]
+    fn limit_of_a_hidden_ancestor_applies_with_its_swap() {
+        let stat = (
+            "/sys/fs/cgroup/memory/memory.stat",
+            "hierarchical_memory_limit 209715200\nhierarchical_memsw_limit 220200960\ntotal_rss 104857600\n",
+        );
+        let own = |bytes| ("/sys/fs/cgroup/memory/memory.limit_in_bytes", bytes);
+        let free = |bytes| free_mib(V1, &[stat, own(bytes)]);
+        assert_eq!(["9223372036854771712", "268435456", "134217728"].map(free), [99, 99, 27].map(Some));
+        let swap = ("/proc/meminfo", "MemTotal: 1048576 kB\nSwapTotal: 99999 kB\nSwapFree: 30720 kB\n");
+        assert_eq!(free_mib(V1, &[stat, swap]), Some(109));
     }
 
     #[test]

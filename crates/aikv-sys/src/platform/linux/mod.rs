@@ -122,12 +122,17 @@ pub(crate) fn lock_name(dir: &File, hash: u64, tag: u16) -> io::Result<NameClaim
 }
 
 /// Starts writeback of a byte range without flushing metadata, so that the final fsync of a large file has
-/// little left to do.
+/// little left to do. This is only a hint, which a sandbox such as gVisor may refuse. An I/O error must be
+/// returned, because the kernel would not report it again to the fsync.
 pub(crate) fn sync_range(file: &File, offset: u64, length: u64) -> io::Result<()> {
     let flags = libc::SYNC_FILE_RANGE_WAIT_BEFORE | libc::SYNC_FILE_RANGE_WRITE;
     let (offset, length) = (offset as libc::off64_t, length as libc::off64_t);
     // SAFETY: the descriptor is open, and the call takes no pointers.
-    check(unsafe { libc::sync_file_range(file.as_raw_fd(), offset, length, flags) })
+    let result = check(unsafe { libc::sync_file_range(file.as_raw_fd(), offset, length, flags) });
+    result.or_else(|error| match error.raw_os_error() {
+        Some(libc::ENOSYS | libc::EOPNOTSUPP | libc::EINVAL | libc::EPERM) => Ok(()),
+        _ => Err(error),
+    })
 }
 
 /// Advises the kernel to drop the file's pages from the page cache. A snapshot file is read at most once, so
