@@ -30,6 +30,8 @@ pub(crate) struct RaftStats {
     pub snapshots_saved: u64,
     pub snapshots_failed: u64,
     pub snapshots_loaded: u64,
+    /// The value of `snapshots_saved + snapshots_loaded` at the last failure.
+    successes_at_failure: Option<u64>,
     /// Whether the cluster state that was last logged is `ok`. `None` before the first check.
     was_ok: Option<bool>,
     next_fsync_warning: MonoMs,
@@ -64,6 +66,16 @@ impl CommitTimes {
 }
 
 impl RaftStats {
+    pub(crate) fn record_failed_snapshot(&mut self) {
+        self.snapshots_failed += 1;
+        self.successes_at_failure = Some(self.snapshots_saved + self.snapshots_loaded);
+    }
+
+    /// Returns true if no snapshot has compacted the log since one failed.
+    pub(crate) fn is_snapshot_failing(&self) -> bool {
+        self.successes_at_failure == Some(self.snapshots_saved + self.snapshots_loaded)
+    }
+
     fn warn_if_fsync_is_slow(&mut self, ms: u64, now: MonoMs) {
         if ms >= SLOW_FSYNC_MS && now >= self.next_fsync_warning {
             self.next_fsync_warning = now.plus_ms(FSYNC_WARNING_INTERVAL_MS);

@@ -191,8 +191,11 @@ impl ClusterState {
     /// Reports to the Raft thread that the child process writing a Raft snapshot has exited.
     pub(crate) fn on_raft_snapshot_saved(&mut self, saved: bool, now: MonoMs) {
         let Some((request_id, file)) = self.snapshots.finish() else { return };
-        self.stats.snapshots_saved += u64::from(saved);
-        self.stats.snapshots_failed += u64::from(!saved);
+        if saved {
+            self.stats.snapshots_saved += 1;
+        } else {
+            self.stats.record_failed_snapshot();
+        }
         if let Some(metadata) = file.metadata().ok().filter(|_| saved) {
             self.record_snapshot_size(metadata.len());
             self.replay_cost.on_snapshot_saved(now);

@@ -67,6 +67,8 @@ pub enum WarningKind {
     ClientsNearLimit,
     /// The fsyncs of the AOF or the Raft log are slow.
     SlowFsync,
+    /// The last Raft snapshot of this node has failed, so its log cannot be compacted.
+    RaftSnapshotFailing,
     /// A TLS certificate expires soon, or has expired.
     CertificateExpiring,
     /// The last recorded backup is old.
@@ -108,7 +110,7 @@ pub enum WarningKind {
 }
 
 impl WarningKind {
-    pub(crate) const ALL: [WarningKind; 27] = [
+    pub(crate) const ALL: [WarningKind; 28] = [
         Self::WritesRefused,
         Self::ClientsPaused,
         Self::ImportMode,
@@ -117,6 +119,7 @@ impl WarningKind {
         Self::MaxmemoryNearLimit,
         Self::ClientsNearLimit,
         Self::SlowFsync,
+        Self::RaftSnapshotFailing,
         Self::CertificateExpiring,
         Self::BackupOverdue,
         Self::IndexIncomplete,
@@ -149,6 +152,7 @@ impl WarningKind {
             WarningKind::MaxmemoryNearLimit => "maxmemory_near_limit",
             WarningKind::ClientsNearLimit => "clients_near_limit",
             WarningKind::SlowFsync => "slow_fsync",
+            WarningKind::RaftSnapshotFailing => "raft_snapshot_failing",
             WarningKind::CertificateExpiring => "certificate_expiring",
             WarningKind::BackupOverdue => "backup_overdue",
             WarningKind::IndexIncomplete => "index_incomplete",

@@ -120,7 +120,7 @@ impl Server {
             let saving = self.with_persistence(|persist, ctx| persist.save_raft_snapshot(ctx, &file, fields));
             if let Err(error) = &saving {
                 log::warn!("Failed to start a Raft snapshot: {error}");
-                self.cluster.expect_node().stats.snapshots_failed += 1;
+                self.cluster.expect_node().stats.record_failed_snapshot();
             }
             saving.is_ok()
         });

@@ -31,6 +31,8 @@ use std::sync::Arc;
 
 /// Refusals and fsyncs count for this long. A warning that returns within this time is not logged again.
 const RECENT_MS: u64 = 60_000;
+const SNAPSHOT_FAILING: &str =
+    "the last Raft snapshot has failed, so the Raft log keeps growing; the server log has the cause";
 const MIN_FREE_DISK_PERCENT: u64 = 10;
 const MAX_CLIENTS_PERCENT: usize = 80;
 const MAX_MEAN_FSYNC_MS: u64 = 250;
@@ -126,6 +128,9 @@ impl Server {
             let relay_failure = service.relay_status().warning(boot_time);
             found.extend(relay_failure.map(|text| WarningKind::RelayFailing.warn(text)));
             found.extend(self.standby_warnings());
+            if node.stats.is_snapshot_failing() {
+                found.push(WarningKind::RaftSnapshotFailing.warn(SNAPSHOT_FAILING.to_owned()));
+            }
             found.extend(impaired_nodes(node));
             found.extend_from_slice(self.warnings.check_placement(node.topology()));
             found.extend(node_risks(node));

@@ -93,6 +93,40 @@ fn rewrite(client: &mut Client) {
 }
 
 #[test]
+fn unsupported_writeback_is_ignored_but_an_io_error_fails_the_save() {
+    for (errno, is_saved) in [("ENOSYS", true), ("EIO", false)] {
+        let volume = Volume::new(&format!("-DWRITEBACK_ERROR={errno}"));
+        let server = volume.start(&["--rdbcompression", "no", "--appendonly", "no"]);
+        let client = &mut server.connect();
+        client.inline("SETRANGE large 9000000 end");
+        assert_eq!(client.inline("SAVE") == "+OK", is_saved, "{errno}");
+    }
+}
+
+#[test]
+fn status_warns_until_a_raft_snapshot_succeeds_again() {
+    let volume = Volume::new("-DWRITEBACK_ERROR=EIO");
+    let port = free_port().to_string();
+    let node = volume.start(&["--cluster-enabled", "yes", "--cluster-port", &port, "--rdbcompression", "no"]);
+    let client = &mut node.connect();
+    client.inline("CLUSTER ADDSLOTSRANGE 0 16383");
+    aikv_testkit::wait_until("a primary", || client.inline("SETRANGE large 9000000 end").starts_with(':'));
+    let status = || volume.run(&["status", &format!("127.0.0.1:{}", node.port)]).text;
+    let write_until = |client: &mut Client, counter: &str| {
+        let before = client.info(counter);
+        while client.info(counter) == before {
+            client.call(&[b"SET", b"padding", &vec![0; 1 << 20]]);
+        }
+    };
+    write_until(client, "raft_snapshots_failed");
+    aikv_testkit::wait_until("the warning", || status().contains("Raft snapshot has failed"));
+    // A small snapshot starts no writeback.
+    client.inline("DEL large");
+    write_until(client, "raft_snapshots_saved");
+    aikv_testkit::wait_until("the warning's end", || !status().contains("Raft snapshot has failed"));
+}
+
+#[test]
 fn missing_capability_causes_one_warning_and_stops_nothing() {
     for (macros, warning) in [
         ("-DNO_LOCKS", "without file locks"),
