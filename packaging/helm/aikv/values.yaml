@@ -115,7 +115,11 @@ backup:
   existingClaim: ""
   # For S3: a Secret whose keys become variables, such as AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
   existingSecret: ""
+  # For S3 without keys: an existing ServiceAccount with an IAM role. The default is that of the nodes.
+  serviceAccountName: ""
   schedule: "0 3 * * *"
+  # Ends a backup job, including its retries.
+  activeDeadlineSeconds: 21600
   suspend: false
   keep: 14
   # Identifies these backups for keep and for a restore. The default is FULLNAME.NAMESPACE.

@@ -28,13 +28,17 @@ spec:
     spec:
       # A repeated restore would fail on the keys of the first attempt, and hide the original error.
       backoffLimit: {{ ternary 3 0 $isBackup }}
+      {{- if $isBackup }}
+      # A job whose pod never starts would otherwise block all later backups.
+      activeDeadlineSeconds: {{ $backup.activeDeadlineSeconds | default 21600 | int64 }}
+      {{- end }}
       template:
         metadata:
           labels: {{- include "aikv.podLabels" (list $ "aikv.jobLabels") | nindent 12 }}
           annotations: {{ $.Values.jobs.podAnnotations | default dict | toJson }}
         spec:
           {{- include "aikv.podSettings" $ | nindent 10 }}
-          serviceAccountName: {{ include "aikv.serviceAccountName" $ }}
+          serviceAccountName: {{ $backup.serviceAccountName | default (include "aikv.serviceAccountName" $) }}
           automountServiceAccountToken: false
           restartPolicy: Never
           containers:
