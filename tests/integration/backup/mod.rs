@@ -2,6 +2,7 @@
 //! into a running server (`import`, `rollback`), and the classic shell script (`scripts`).
 //! Also files that cannot be loaded completely (`formats`), and `--until` (`undo`, `history`).
 //! Also imports of large keys (`large_keys`), and from a source without replication (`managed`).
+//! `object_stores` imitates the quirks of S3 providers, and the services that issue credentials.
 //! `inspect` compares `aikv inspect` with a server.
 //! Also the removal of deleted data from the disks (`erasure`).
 //! `guides` runs the documented examples, with the harness in `reader`.
@@ -15,6 +16,7 @@ mod import;
 mod inspect;
 mod large_keys;
 mod managed;
+mod object_stores;
 mod reader;
 mod rollback;
 mod s3;

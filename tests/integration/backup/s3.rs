@@ -1,4 +1,5 @@
 //! Backups to a real S3 server, `rclone serve s3`, behind a proxy that breaks connections.
+//! `AIKV_TEST_MINIO` names a MinIO binary to use instead.
 
 use super::{Shell, backup_line, digest, send, start, start_with_large_key};
 use aikv_testkit::port::free_port;
@@ -26,18 +27,31 @@ fn forward(mut from: TcpStream, mut to: TcpStream, fault: &Fault) {
     let _already_closed = [from, to].map(|stream| stream.shutdown(Shutdown::Both));
 }
 
-/// Starts a server that keeps its objects as files in `store`, and makes the shell use it.
+fn minio() -> Option<String> {
+    std::env::var("AIKV_TEST_MINIO").ok()
+}
+
+/// Starts a server that keeps its objects in `store`, and makes the shell use it.
 fn start_store(shell: &mut Shell, fault: &Fault) -> ServerProcess {
     let (port, proxy, fault) = (free_port(), TcpListener::bind("127.0.0.1:0").unwrap(), Arc::clone(fault));
-    let options = format!("--config '' --auth-key test,secret --dir-cache-time 20ms --addr 127.0.0.1:{port}");
-    let line = format!("mkdir -p store/bucket; exec '{}' serve s3 store {options}", reference("rclone"));
+    let server = match minio() {
+        Some(minio) => format!(
+            "env MINIO_ROOT_USER=test MINIO_ROOT_PASSWORD=password MINIO_UPDATE=off MINIO_BROWSER=off \
+             MINIO_CALLHOME_ENABLE=off HOME=. '{minio}' server store --address"
+        ),
+        None => format!(
+            "'{}' serve s3 store --config '' --auth-key test,password --dir-cache-time 20ms --addr",
+            reference("rclone")
+        ),
+    };
+    let line = format!("mkdir -p store/bucket; exec {server} 127.0.0.1:{port}");
     let store = ServerProcess::spawn(&mut shell.command(&line), shell.dir.path(), port);
     wait_until("the S3 server", || TcpStream::connect(("127.0.0.1", port)).is_ok());
     let url = format!("http://{}", proxy.local_addr().unwrap());
     let variables = [
         ("AWS_ENDPOINT_URL", &*url),
         ("AWS_ACCESS_KEY_ID", "test"),
-        ("AWS_SECRET_ACCESS_KEY", "secret"),
+        ("AWS_SECRET_ACCESS_KEY", "password"),
         ("AWS_MAX_ATTEMPTS", "3"),
     ];
     shell.variables.extend(variables.map(|(name, value)| (name, value.to_owned())));
@@ -51,6 +65,7 @@ fn start_store(shell: &mut Shell, fault: &Fault) -> ServerProcess {
             }
         }
     });
+    wait_until("a listing", || shell.run("aikv backups s3://missing 2>&1 || true").contains("NoSuchBucket"));
     store
 }
 
@@ -92,6 +107,9 @@ fn wrong_credentials_and_damaged_objects_are_reported() {
     let [name] = &shell.list(LOCATION)[..] else { panic!("expected one backup") };
     shell.run(&format!("aikv import {LOCATION}/{name} --to 127.0.0.1:{}", target.port));
     assert_eq!(digest(&target), digest(&server));
-    shell.run("find store -type d -empty -delete");
-    shell.assert_damage_changes_nothing(LOCATION, "store/bucket/my/backups");
+    // Only rclone keeps objects as plain files.
+    if minio().is_none() {
+        shell.run("find store -type d -empty -delete");
+        shell.assert_damage_changes_nothing(LOCATION, "store/bucket/my/backups");
+    }
 }

@@ -1,11 +1,12 @@
 //! Writes a backup to standard output as a tar archive. A tar header needs the size in advance, and that of a
 //! snapshot is unknown, so a large file becomes several numbered members.
 
-use super::store::{Sink, Store, Upload};
+use super::store::{OnSent, Sink, Store, Upload};
 use aikv_sys::clock::Clock;
 use std::io::{self, Write};
 
 const PART_BYTES: usize = 32 << 20;
+const WRITE_BYTES: usize = 256 << 10;
 const ZERO_BLOCK: [u8; 512] = [0; 512];
 
 pub(super) fn part_name(path: &str, index: u32) -> String {
@@ -34,7 +35,7 @@ pub(super) fn finish() -> io::Result<()> {
     io::stdout().flush()
 }
 
-fn append(path: &str, bytes: &[u8]) -> io::Result<()> {
+fn append(path: &str, bytes: &[u8], on_sent: OnSent<'_>) -> io::Result<()> {
     let mut header = tar::Header::new_ustar();
     header.set_path(path)?;
     header.set_size(bytes.len() as u64);
@@ -44,7 +45,12 @@ fn append(path: &str, bytes: &[u8]) -> io::Result<()> {
     header.set_mtime(Clock::real().wall_ms().unsigned_abs() / 1000);
     header.set_cksum();
     let padding = &ZERO_BLOCK[..bytes.len().next_multiple_of(ZERO_BLOCK.len()) - bytes.len()];
-    [header.as_bytes(), bytes, padding].into_iter().try_for_each(|bytes| io::stdout().write_all(bytes))
+    io::stdout().write_all(header.as_bytes())?;
+    for piece in bytes.chunks(WRITE_BYTES) {
+        io::stdout().write_all(piece)?;
+        on_sent(piece.len());
+    }
+    io::stdout().write_all(padding)
 }
 
 struct Members {
@@ -57,12 +63,16 @@ impl Upload for Members {
         PART_BYTES
     }
 
-    fn write_part(&mut self, part: &[u8]) -> io::Result<()> {
+    fn write_part(&mut self, part: &[u8], on_sent: OnSent<'_>) -> io::Result<()> {
         self.count += 1;
-        append(&part_name(&self.path, self.count - 1), part)
+        append(&part_name(&self.path, self.count - 1), part, on_sent)
     }
 
     fn finish(&mut self, last_part: &[u8]) -> io::Result<()> {
-        if self.count == 0 { append(&self.path, last_part) } else { self.write_part(last_part) }
+        if self.count == 0 {
+            append(&self.path, last_part, &mut drop)
+        } else {
+            self.write_part(last_part, &mut drop)
+        }
     }
 }

@@ -17,6 +17,7 @@ use aikv_sys::util::hash_slot::{SLOTS, key_slot};
 use aikv_sys::util::memsize::human_bytes;
 use aikv_sys::version::AIKV_VERSION;
 use jiff::Timestamp;
+use std::collections::VecDeque;
 use std::fmt;
 use std::io::{self, Read};
 use std::sync::Arc;
@@ -27,6 +28,7 @@ use std::time::Duration;
 /// How often a backup starts again after slots have moved or a shard has failed over.
 const MAX_RETRIES: u32 = 2;
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+const MAX_READ_AHEAD_BYTES: usize = 32 << 20;
 
 /// The counters of the current attempt. `Display` gives the progress bar.
 #[derive(Default)]
@@ -254,6 +256,7 @@ impl Job {
         let input = full_resync::request(&mut link, Stream::Unwanted)
             .map_err(|error| error.explain("aikv backup"))?
             .rdb;
+        let input = ReadAhead { input, buffer: VecDeque::new(), error: None };
         let mut tee = Tee { input, writer, progress: &self.progress, written: Ok(()) };
         let is_owned: Vec<bool> = (0..SLOTS).map(|slot| primary.has_slot(slot)).collect();
         let (has_all_slots, mut foreign_slot) = (!is_owned.contains(&false), None);
@@ -295,9 +298,36 @@ fn describe_address(address: &Address) -> String {
     }
 }
 
+/// Keeps a snapshot flowing while a part is sent, which can take longer than the source's `repl-timeout`.
+struct ReadAhead<'a> {
+    input: Box<dyn Read + 'a>,
+    buffer: VecDeque<u8>,
+    /// The error that follows the bytes in `buffer`.
+    error: Option<io::Error>,
+}
+
+impl ReadAhead<'_> {
+    /// Reads at half the pace of the sink, so that the buffer also lasts for a retry of the part.
+    fn keep_pace(&mut self, sent_bytes: usize) {
+        let wanted = (sent_bytes / 2).min(MAX_READ_AHEAD_BYTES - self.buffer.len());
+        if self.error.is_none() {
+            self.error = io::copy(&mut (&mut self.input).take(wanted as u64), &mut self.buffer).err();
+        }
+    }
+}
+
+impl Read for ReadAhead<'_> {
+    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
+        if !self.buffer.is_empty() {
+            return self.buffer.read(out);
+        }
+        self.error.take().map_or_else(|| self.input.read(out), Err)
+    }
+}
+
 /// Writes everything that the parser reads.
 struct Tee<'a, 'b> {
-    input: Box<dyn Read + 'a>,
+    input: ReadAhead<'a>,
     writer: &'a mut FileWriter<'b>,
     progress: &'a Progress,
     /// Keeps an error of the sink from being reported as one of the source.
@@ -308,7 +338,7 @@ impl Read for Tee<'_, '_> {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
         let count = self.input.read(out)?;
         self.progress.bytes.fetch_add(count as u64, Relaxed);
-        if let Err(error) = self.writer.write(&out[..count]) {
+        if let Err(error) = self.writer.write(&out[..count], &mut |sent| self.input.keep_pace(sent)) {
             self.written = Err(error);
             return Err(io::ErrorKind::Other.into());
         }

@@ -2,7 +2,7 @@
 
 use super::archive::part_name;
 use super::manifest::TEMPORARY_SUFFIX;
-use super::store::{Listed, Sink, Store, Upload, join};
+use super::store::{Listed, OnSent, Sink, Store, Upload, join};
 use aikv_sys::file::{self, Capability, PRIVATE_MODE, SequentialFile, WritebackMode};
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
@@ -102,12 +102,12 @@ impl Upload for NewFile {
         PART_BYTES
     }
 
-    fn write_part(&mut self, part: &[u8]) -> io::Result<()> {
+    fn write_part(&mut self, part: &[u8], _: OnSent<'_>) -> io::Result<()> {
         self.file.write_all(part)
     }
 
     fn finish(&mut self, last_part: &[u8]) -> io::Result<()> {
-        self.write_part(last_part)?;
+        self.file.write_all(last_part)?;
         self.file.sync()?;
         file::rename_durably(&self.temporary, &self.path)
     }

@@ -7,11 +7,14 @@
 //! - `create`: fetches and checks the snapshots. `settings`: the ACL users and cluster-wide options.
 //! - `manifest`: the names and the manifest. `catalog`: finds, verifies and expires stored backups.
 //! - `store`: the interface to the storage, which `directory`, `s3` and `archive` implement.
+//! - `credentials` and `http`: the keys and the HTTP client of `s3`.
 
 mod archive;
 pub(super) mod catalog;
 mod create;
+mod credentials;
 mod directory;
+mod http;
 pub(super) mod list;
 mod manifest;
 mod s3;
@@ -38,7 +41,8 @@ const DRAWS_PER_SECOND: u32 = 5;
 const ABANDONED_AFTER: SignedDuration = SignedDuration::from_hours(24);
 
 const S3_HELP: &str = "S3 uses AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_SESSION_TOKEN, AWS_REGION,\n\
-    AWS_ENDPOINT_URL, AWS_S3_ADDRESSING_STYLE and AWS_CA_BUNDLE. See docs/guides/backup.md.";
+    AWS_ENDPOINT_URL, AWS_S3_ADDRESSING_STYLE and AWS_CA_BUNDLE. Without keys, it uses the role of\n\
+    an EKS pod or an ECS task. See docs/guides/backup.md.";
 const EXAMPLES: &str = "\
 Examples:
   aikv backup --to /backup/aikv --keep 14

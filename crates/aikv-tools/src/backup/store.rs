@@ -26,12 +26,15 @@ pub(super) trait Sink {
     }
 }
 
+/// Receives the size of each piece of a large part as it is sent.
+pub(super) type OnSent<'a> = &'a mut dyn FnMut(usize);
+
 /// A file that appears under its name only when it is finished.
 pub(super) trait Upload {
     /// Returns the size of all parts except the last.
     fn part_bytes(&self) -> usize;
 
-    fn write_part(&mut self, part: &[u8]) -> io::Result<()>;
+    fn write_part(&mut self, part: &[u8], on_sent: OnSent<'_>) -> io::Result<()>;
 
     /// Makes the file durable.
     fn finish(&mut self, last_part: &[u8]) -> io::Result<()>;
@@ -99,7 +102,7 @@ impl<'a> FileWriter<'a> {
         Ok(FileWriter { sink, path, upload, part, hasher: FileHasher::default() })
     }
 
-    pub(super) fn write(&mut self, mut bytes: &[u8]) -> ToolResult<()> {
+    pub(super) fn write(&mut self, mut bytes: &[u8], on_sent: OnSent<'_>) -> ToolResult<()> {
         self.hasher.update(bytes);
         loop {
             let (head, rest) = bytes.split_at(bytes.len().min(self.upload.part_bytes() - self.part.len()));
@@ -108,7 +111,7 @@ impl<'a> FileWriter<'a> {
                 return Ok(());
             }
             self.upload
-                .write_part(&self.part)
+                .write_part(&self.part, on_sent)
                 .map_err(|error| self.sink.error("write", &self.path, &error))?;
             self.part.clear();
             bytes = rest;
@@ -123,6 +126,6 @@ impl<'a> FileWriter<'a> {
 
 pub(super) fn write_file(sink: &dyn Sink, backup: &str, name: &str, bytes: &[u8]) -> ToolResult<FileInfo> {
     let mut writer = FileWriter::create(sink, backup, name)?;
-    writer.write(bytes)?;
+    writer.write(bytes, &mut drop)?;
     writer.finish()
 }
