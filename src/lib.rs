@@ -27,7 +27,7 @@ pub use cluster::private_record::read_time_mark;
 pub use environment::NetOp;
 pub use environment::migrate_conn::MigrateTransport;
 pub use memory::breakdown::{PrefixGrowth, PrefixTotals};
-pub use net::dial;
+pub use net::{dial, dial_with_name};
 pub use server::exec::cold::check_tier_dir;
 pub use server::{Server, command_table};
 pub use startup::{StartupError, data_dir, serve, write_ignoring_errors};

@@ -23,6 +23,22 @@ pub fn dial(
     dial_from("", host, port, timeout, tls)
 }
 
+/// Like [`dial`] with TLS, but asks for and verifies the certificate of `name` instead of that of `host`.
+///
+/// # Errors
+/// Returns the error of the connection or of the handshake.
+pub fn dial_with_name(
+    host: &str,
+    port: u16,
+    timeout: Duration,
+    tls: &TlsContext,
+    name: &str,
+) -> io::Result<Box<dyn MigrateTransport>> {
+    let mut conn = BlockingSocketConn::connect("", host, port, timeout)?;
+    conn.start_tls(tls, name, timeout)?;
+    Ok(Box::new(conn))
+}
+
 /// Like [`dial`], from the source address `from`, which may be empty.
 pub(super) fn dial_from(
     from: &str,
@@ -31,10 +47,7 @@ pub(super) fn dial_from(
     timeout: Duration,
     tls: Option<&TlsContext>,
 ) -> io::Result<Box<dyn MigrateTransport>> {
-    let stream = connect_to_any((host, port).to_socket_addrs()?, from, timeout)?;
-    stream.set_nodelay(true)?;
-    let mut conn =
-        BlockingSocketConn { stream: Stream::Plain(stream), read_timeout: None, write_timeout: None };
+    let mut conn = BlockingSocketConn::connect(from, host, port, timeout)?;
     if let Some(context) = tls {
         conn.start_tls(context, host, timeout)?;
     }
@@ -63,6 +76,12 @@ impl Stream {
 }
 
 impl BlockingSocketConn {
+    fn connect(from: &str, host: &str, port: u16, timeout: Duration) -> io::Result<BlockingSocketConn> {
+        let stream = connect_to_any((host, port).to_socket_addrs()?, from, timeout)?;
+        stream.set_nodelay(true)?;
+        Ok(BlockingSocketConn { stream: Stream::Plain(stream), read_timeout: None, write_timeout: None })
+    }
+
     /// Performs the TLS handshake. `timeout` applies to each read and write.
     fn start_tls(&mut self, context: &TlsContext, host: &str, timeout: Duration) -> io::Result<()> {
         let socket = self.stream.socket().try_clone()?;

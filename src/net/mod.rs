@@ -38,7 +38,7 @@ use aikv_db::client_id::{ClientIndex, ClientTable};
 use aikv_sys::log;
 use aikv_sys::util::text::io_error_text;
 use aikv_tls::TlsContext;
-pub use blocking_conn::dial;
+pub use blocking_conn::{dial, dial_with_name};
 pub use cluster::Ticker;
 use connection::Connection;
 use io_threads::IoThreads;

@@ -691,6 +691,30 @@ fn import_uses_tls_on_both_sides() {
 }
 
 #[test]
+fn import_accepts_the_named_certificate_from_a_node_that_announces_an_address() {
+    let (dir, _) = certificate_dir();
+    let port = free_port().to_string();
+    let options = ["--cluster-enabled", "yes", "--cluster-port", &port, "--tls-cluster", "yes"];
+    let source = start_tls(
+        dir.path(),
+        &[&options[..], &["--tls-auth-clients", "no", "--cluster-announce-ip", "127.0.0.1"]].concat(),
+    );
+    source.process.connect().line("CLUSTER ADDSLOTSRANGE 0 16383");
+    aikv_testkit::wait_until("a primary", || {
+        !matches!(source.process.connect().line("SET a 1"), Reply::Error(_))
+    });
+    let target = crate::start("");
+    let imports = |host: &str| {
+        let args = format!("import rediss://{host}:{} --to 127.0.0.1:{}", source.tls_port, target.port);
+        let mut command = Command::new(AIKV);
+        command.args(args.split(' ')).env("SSL_CERT_FILE", "ca.crt").current_dir(&dir);
+        command.output().unwrap().status.success()
+    };
+    assert_eq!(["127.0.0.1", "localhost"].map(imports), [false, true]);
+    assert_eq!(target.connect().line("GET a"), Reply::Text("1".into()));
+}
+
+#[test]
 fn tools_accept_an_unknown_certificate_only_with_insecure() {
     let (dir, _) = certificate_dir();
     let server = start_tls(dir.path(), &["--tls-auth-clients", "no", "--save", ""]);

@@ -224,6 +224,7 @@ impl AccessOptions {
         let access = Access {
             login,
             tls,
+            named_host: name.address.host.clone(),
             address_kind,
             password_option: self.password,
             password_variable: self.password_variable,

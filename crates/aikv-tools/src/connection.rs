@@ -2,11 +2,12 @@
 
 use super::ToolResult;
 use aikv::MigrateTransport;
-use aikv::dial;
+use aikv::{dial, dial_with_name};
 use aikv_db::resp::push_request;
 use aikv_sys::util::num;
 use aikv_sys::util::text::{host_and_port, without_echoed_args};
 use aikv_tls::{TlsContext, describe_error};
+use rustls::CertificateError::{NotValidForName, NotValidForNameContext};
 use std::fmt;
 use std::io::{self, BufRead, BufReader, ErrorKind, Read};
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
@@ -75,6 +76,9 @@ pub(super) struct Access {
     /// The arguments of AUTH: none, a password, or a user name and a password.
     pub login: Vec<String>,
     pub tls: Option<TlsContext>,
+    /// The host that the operator has named. Its certificate is accepted from every node, because managed
+    /// clusters announce addresses that their certificate does not list.
+    pub named_host: String,
     /// The kind that the options select. [`Connection::address_kind`] has the last word.
     pub address_kind: AddressKind,
     /// The names of the options and the variable for the password and for TLS, for use in error messages.
@@ -95,6 +99,19 @@ impl Access {
         format!("    redis-cli -h {} -p {}{tls}{login} {command}", address.host, address.port)
     }
 
+    fn dial(
+        &self,
+        Address { host, port }: &Address,
+        timeout: Duration,
+    ) -> io::Result<Box<dyn MigrateTransport>> {
+        match (dial(host, *port, timeout, self.tls.as_ref()), &self.tls) {
+            (Err(error), Some(tls)) if *host != self.named_host && is_name_mismatch(&error) => {
+                dial_with_name(host, *port, timeout, tls, &self.named_host)
+            }
+            (result, _) => result,
+        }
+    }
+
     fn tls_advice(&self) -> String {
         if self.tls.is_none() {
             return String::new();
@@ -105,6 +122,13 @@ impl Access {
             self.tls_option
         )
     }
+}
+
+fn is_name_mismatch(error: &io::Error) -> bool {
+    matches!(
+        error.get_ref().and_then(|cause| cause.downcast_ref::<rustls::Error>()),
+        Some(rustls::Error::InvalidCertificate(NotValidForName | NotValidForNameContext { .. }))
+    )
 }
 
 /// Returns true if an error reply means that the command is unknown or forbidden, so that a retry is
@@ -260,10 +284,9 @@ impl Connection {
 
     /// Connects without a greeting. `timeout` also limits each later read.
     pub(super) fn connect(address: &Address, access: &Access, timeout: Duration) -> ToolResult<Connection> {
-        let transport = dial(&address.host, address.port, timeout.min(CONNECT_TIMEOUT), access.tls.as_ref())
-            .map_err(|error| {
-                format!("Cannot connect to {address}: {}{}", describe_error(&error), access.tls_advice())
-            })?;
+        let transport = access.dial(address, timeout.min(CONNECT_TIMEOUT)).map_err(|error| {
+            format!("Cannot connect to {address}: {}{}", describe_error(&error), access.tls_advice())
+        })?;
         let socket = Socket { transport, read_timeout: timeout, received_bytes: 0 };
         let input = BufReader::with_capacity(READ_BUFFER_BYTES, socket);
         Ok(Connection { address: address.clone(), address_kind: access.address_kind, input })

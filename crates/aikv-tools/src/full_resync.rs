@@ -7,7 +7,7 @@ use std::ops::Range;
 
 const BUFFER_BYTES: usize = 512 << 10;
 /// Length of the random mark that ends an RDB of unknown size.
-const EOF_MARK_BYTES: usize = 40;
+pub(super) const EOF_MARK_BYTES: usize = 40;
 
 /// A point in the history of a server's writes.
 pub(super) struct Position {
@@ -32,6 +32,8 @@ pub(super) enum Stream {
 pub(super) enum ResyncError {
     /// Replication is unknown to the server, or forbidden to the user.
     Refused(String),
+    /// Any other reply with the code `ERR`: a temporary failure, or a refusal in unknown words.
+    Rejected(String),
     /// Any other failure, which may be temporary.
     Failed(String),
 }
@@ -46,7 +48,7 @@ impl ResyncError {
     /// Returns the message of the tool or option `switch`, which cannot work without replication.
     pub(super) fn explain(self, switch: &str) -> String {
         match self {
-            ResyncError::Failed(reason) => reason,
+            ResyncError::Rejected(reason) | ResyncError::Failed(reason) => reason,
             ResyncError::Refused(reason) => format!(
                 "{reason}. {switch} needs REPLCONF and PSYNC, because only replication makes a consistent \
                  copy. If you cannot allow them, as on most managed services, stop the writers, and copy the \
@@ -60,7 +62,11 @@ fn call(link: &mut Connection, args: &[&[u8]]) -> Result<Value, ResyncError> {
     let reply = link.try_call(args)?;
     let Some(error) = reply.error() else { return Ok(reply) };
     let reason = format!("{} rejected {}: {}", link.address(), args[0].escape_ascii(), error.trim_end());
-    Err(if is_refusal(error) { ResyncError::Refused(reason) } else { ResyncError::Failed(reason) })
+    Err(match error {
+        _ if is_refusal(error) => ResyncError::Refused(reason),
+        _ if error.starts_with("ERR") => ResyncError::Rejected(reason),
+        _ => ResyncError::Failed(reason),
+    })
 }
 
 /// Introduces this replica, and returns the reply of PSYNC.

@@ -20,6 +20,7 @@ mod command_line;
 mod connection;
 mod consent;
 mod dispatch;
+mod dump;
 mod full_resync;
 mod interrupt;
 mod layout;

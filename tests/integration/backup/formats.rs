@@ -138,3 +138,28 @@ fn hnsw_index_of_redis_8_12_is_loaded() {
         assert_eq!(send(&target, "FT.DROPINDEX near").text(), "OK");
     }
 }
+
+#[test]
+fn every_tool_reads_a_dump_with_the_mark_of_a_pipe_and_no_other_tail() {
+    let (shell, target) = (Shell::new(), start(""));
+    write_rdb(&shell, &[b"\xfe\x00\x00\x01k\x01v"]);
+    let to = format!("--to 127.0.0.1:{}", target.port);
+    let mark = "0123456789abcdef0123456789abcdef01234567";
+    shell.run(&format!("(cat new.rdb; printf {mark}) > piped.rdb; gzip -k new.rdb piped.rdb"));
+    for file in ["new.rdb.gz", "piped.rdb", "piped.rdb.gz"] {
+        shell
+            .run(&format!("aikv check rdb {file}; aikv inspect {file}; aikv restore {file} --dir of-{file}"));
+        for tool in ["import", "restore --no-save --yes"] {
+            send(&target, "FLUSHALL");
+            shell.run(&format!("aikv {tool} {file} {to}"));
+            assert_eq!(send(&target, "GET k"), aikv_testkit::Reply::Text("v".into()));
+        }
+    }
+    for tail in [mark[1..].to_owned(), format!("{mark}0"), mark.replace('f', "g")] {
+        shell.run(&format!("(cat new.rdb; printf {tail}) > other.rdb"));
+        shell.fails(&format!("aikv import other.rdb --replace {to}"), "more data after the RDB");
+        shell.fails("aikv restore other.rdb --dir other", "other.rdb");
+    }
+    shell.run("truncate -s -1 new.rdb.gz");
+    assert!(!shell.command("aikv check rdb new.rdb.gz").output().unwrap().status.success());
+}

@@ -106,10 +106,10 @@ fn fake_source(psync_error: &'static str, fields: &'static str) -> u16 {
 #[test]
 fn scan_tolerates_repeated_and_vanished_keys_and_never_follows_a_temporary_error() {
     let (shell, target) = (Shell::new(), start(""));
-    for error in ["LOADING the dataset", "NOMASTERLINK no link", "ERR BGSAVE failed"] {
+    for error in ["LOADING the dataset", "NOMASTERLINK no link"] {
         shell.fails(&import_line(fake_source(error, ""), &target, ""), error);
     }
-    let output = shell.run(&import_line(fake_source("ERR command is not allowed", ""), &target, "2>&1"));
+    let output = shell.run(&import_line(fake_source("ERR not in your plan", ""), &target, "2>&1"));
     assert!(output.contains("3 keys that expired") && !output.contains("functions"), "{output}");
     assert_eq!(send(&target, "KEYS *"), Reply::Array(vec![Reply::Text("-1".into())]));
 }

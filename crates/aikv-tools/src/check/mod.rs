@@ -3,7 +3,7 @@
 mod config;
 
 use crate::command_line::{flag, option, path, path_arg};
-use crate::{CommandResult, Failure, report, server_options};
+use crate::{CommandResult, Failure, dump, report, server_options};
 use aikv_config::Config;
 use aikv_db::value::EncodingLimits;
 use aikv_persistence::aof::check::{AofChecker, CheckMode, CheckResult};
@@ -83,12 +83,15 @@ pub(crate) fn rdb(matches: &ArgMatches) -> CommandResult {
     let failed = |error: io::Error| format!("Cannot check {}: {}", path.display(), plain(&error));
     let file = std::fs::File::open(path).map_err(failed)?;
     let length = file.metadata().map_err(failed)?.len();
-    let file = ProgressReader::new(file, length);
+    let mut input = dump::decode(ProgressReader::new(file, length)).map_err(failed)?;
     let limits = EncodingLimits::from_config(&Config::default());
     let now_ms = Clock::real().wall_ms();
     let name = path.display().to_string();
-    match rdb::check::check(file, &name, limits, now_ms, &mut ProgressStdout::new()).map_err(failed)? {
-        rdb::check::RdbCheckResult::Valid => Ok(()),
+    match rdb::check::check(&mut input, &name, limits, now_ms, &mut ProgressStdout::new()).map_err(failed)? {
+        // The checksum of gzip follows the RDB.
+        rdb::check::RdbCheckResult::Valid => {
+            Ok(io::copy(&mut input, &mut io::sink()).map(drop).map_err(failed)?)
+        }
         rdb::check::RdbCheckResult::Corrupt => Err(Failure::Reported),
     }
 }

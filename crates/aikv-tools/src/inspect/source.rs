@@ -153,7 +153,7 @@ impl<'a> Reader<'a> {
     }
 
     fn read_dump(&self, path: &Path, census: &mut Census<'_>) -> ToolResult<Origin> {
-        let mut input = datasets::open(path).map_err(|error| io_error_text(&error))?;
+        let mut input = crate::dump::open(path).map_err(|error| io_error_text(&error))?;
         Ok(Origin::of_file(path, self.read_rdb(&mut input, census)?.created()))
     }
 

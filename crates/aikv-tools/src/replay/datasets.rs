@@ -2,25 +2,22 @@
 //! Nothing here modifies the backup.
 
 use crate::backup::catalog::Backup;
-use crate::{progress, report, warn};
+use crate::{dump, progress, report, warn};
 use aikv_cluster::raft_group::MemberKind;
 use aikv_cluster::wal::{OpenedMember, member_kind};
 use aikv_config::{Config, KEPT_DIR_PREFIX};
 use aikv_persistence::aof::manifest::Manifest;
 use aikv_persistence::history::{HISTORY_DIR, KeptGeneration};
 use aikv_persistence::manager::data_dir::has_data_files;
-use aikv_persistence::progress_bar::ProgressReader;
 use aikv_persistence::rdb::format::has_rdb_signature;
 use aikv_sys::file;
 use aikv_sys::util::text::io_error_text;
-use flate2::read::MultiGzDecoder;
 use std::fs;
-use std::io::{self, BufReader, BufWriter, Read};
+use std::io::{self, BufWriter, Read};
 use std::path::{Path, PathBuf};
 use tar::{Archive, EntryType};
 
 const STANDARD_INPUT: &str = "-";
-const GZIP_MAGIC: &[u8] = &[0x1f, 0x8b];
 const TAR_MAGIC: &[u8] = b"ustar";
 const TAR_MAGIC_OFFSET: usize = 257;
 /// Maximum directory depth to search. This is enough for an archive that stores a full path, such as
@@ -97,7 +94,7 @@ fn classify_file(backup: &Path, config: &Config) -> io::Result<Dataset> {
             .ok_or_else(|| io::Error::other("the file is only one part of an AOF; pass its directory"))?;
         return Ok(Dataset::Unlisted(backup.to_owned(), manifest));
     }
-    let head = open(backup).and_then(read_head)?;
+    let head = dump::open(backup).and_then(read_head)?;
     if is_data_file(&head) {
         // The name decides whether commands may run, because the content of an RDB file is untrusted.
         let name = backup.file_name().unwrap_or_default().to_string_lossy();
@@ -114,7 +111,8 @@ pub(crate) fn is_archive(path: &Path) -> bool {
     // A value in a data file can have the magic number of an archive.
     let is_archive = |head: Vec<u8>| is_tar(&head) && !is_data_file(&head);
     path == STANDARD_INPUT
-        || (file::is_file(path).unwrap_or(false) && open(path).and_then(read_head).is_ok_and(is_archive))
+        || (file::is_file(path).unwrap_or(false)
+            && dump::open(path).and_then(read_head).is_ok_and(is_archive))
 }
 
 fn is_data_file(head: &[u8]) -> bool {
@@ -126,7 +124,8 @@ pub(crate) fn extract_if_archive(source: &Path, target: &Path) -> io::Result<boo
     if !is_archive(source) {
         return Ok(false);
     }
-    let mut input = if source == STANDARD_INPUT { decompress(io::stdin().lock())? } else { open(source)? };
+    let mut input =
+        if source == STANDARD_INPUT { dump::decode(io::stdin().lock())? } else { dump::open(source)? };
     let head = read_head(&mut input)?;
     if !is_tar(&head) {
         return Err(io::Error::other("the input is not a tar archive. Decrypt it, or pass a file name"));
@@ -166,20 +165,6 @@ fn history_of(live: &Path) -> io::Result<Vec<KeptGeneration>> {
     let list = KeptGeneration::list_of(data_dir, owner.strip_prefix(data_dir).unwrap_or(owner));
     // With an incomplete history, an undo could choose another flush than the one that was meant.
     list.error.map_or(Ok(list.readable), Err)
-}
-
-/// Opens a file, and decompresses it if it is in gzip format.
-pub(crate) fn open(path: &Path) -> io::Result<Box<dyn Read>> {
-    let file = file::open(path)?;
-    let length = file.metadata()?.len();
-    decompress(ProgressReader::new(file, length))
-}
-
-fn decompress(mut input: impl Read + 'static) -> io::Result<Box<dyn Read>> {
-    let mut magic = Vec::new();
-    input.by_ref().take(GZIP_MAGIC.len() as u64).read_to_end(&mut magic)?;
-    let file = BufReader::new(io::Cursor::new(magic.clone()).chain(input));
-    Ok(if magic == GZIP_MAGIC { Box::new(MultiGzDecoder::new(file)) } else { Box::new(file) })
 }
 
 fn is_tar(head: &[u8]) -> bool {

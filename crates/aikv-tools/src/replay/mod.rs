@@ -7,7 +7,7 @@ pub(crate) mod datasets;
 pub(crate) mod generation;
 pub(crate) mod timeline;
 
-use crate::{ToolResult, count, progress, warn};
+use crate::{ToolResult, count, dump, progress, warn};
 use aikv::{NetOp, Server, check_tier_dir};
 use aikv_config::{Config, Engine, LogLevel};
 use aikv_db::search::saved::redisearch;
@@ -297,7 +297,7 @@ fn load_aof(config: Config, loss: Loss) -> ToolResult<Server> {
 fn copy_as_aof(dataset: &Dataset, aof_dir: &AofDir, config: &mut Config, loss: Loss) -> io::Result<()> {
     file::create_dirs_durably(&aof_dir.path())?;
     let copy = |from: &Path, to: &Path| {
-        let copied = datasets::open(from).and_then(|mut from| io::copy(&mut from, &mut file::create(to)?));
+        let copied = dump::open(from).and_then(|mut from| io::copy(&mut from, &mut file::create(to)?));
         let name = from.file_name().unwrap_or_default().display();
         copied.map(drop).map_err(|error| io::Error::other(format!("{name}: {}", io_error_text(&error))))
     };

@@ -147,7 +147,9 @@ impl<'a> Follower<'a> {
                 )));
             }
             Err(ResyncError::Refused(reason)) => return Err(Fault::Permanent(reason)),
-            Err(ResyncError::Failed(reason)) => return Err(Fault::Temporary(reason)),
+            Err(ResyncError::Rejected(reason) | ResyncError::Failed(reason)) => {
+                return Err(Fault::Temporary(reason));
+            }
         };
         self.server.set_primary(found.primary);
         // A cutover that has begun in the meantime may have paused the old primary.

@@ -14,6 +14,7 @@ use super::{ToolResult, lock, scan, warn};
 use crate::backup::catalog::{Backup, StoredFile};
 use crate::command_line::{Endpoint, without_secrets};
 use crate::connection::{Access, Address, Connection};
+use crate::dump;
 use crate::full_resync::{self, FullResync, Position, ResyncError, Stream};
 use crate::layout::{Info, Layout, Primary};
 use crate::replay::has_expired;
@@ -243,13 +244,15 @@ impl RdbFile {
 
     /// Reads the selected items, with a progress bar.
     pub(crate) fn read(&self, selection: &Selection, consume: snapshot::Consumer<'_>) -> ToolResult<()> {
-        let bytes = match self {
-            RdbFile::Local { file, .. } => file.metadata().map_or(0, |found| found.len()),
-            RdbFile::OfBackup(file) => file.bytes(),
+        let mut input: Box<dyn Read + '_> = match self {
+            RdbFile::Local { file, .. } => {
+                let bytes = file.metadata().map_or(0, |found| found.len());
+                dump::decode(ProgressReader::new(self.open()?, bytes))
+                    .map_err(|error| io_error_text(&error))?
+            }
+            RdbFile::OfBackup(file) => Box::new(ProgressReader::new(self.open()?, file.bytes())),
         };
-        snapshot::read_rdb(&mut ProgressReader::new(self.open()?, bytes), &mut |item| {
-            selection.pass(item, consume)
-        })
+        snapshot::read_rdb(&mut input, &mut |item| selection.pass(item, consume))
     }
 
     /// Copies the selected items. With `--skip-existing`, workers may be running, and they drop a job whose
@@ -626,7 +629,9 @@ impl ServerSource {
         let mut writer = SnapshotWriter::new(&mut target, progress, keys);
         let stream = if mode == ImportMode::Follow { Stream::Wanted } else { Stream::Unwanted };
         let FullResync { position, mut rdb } = match full_resync::request(&mut link, stream) {
-            Err(ResyncError::Refused(reason)) if stream == Stream::Unwanted => {
+            Err(ResyncError::Refused(reason) | ResyncError::Rejected(reason))
+                if stream == Stream::Unwanted =>
+            {
                 warn(&format!(
                     "{reason}. Copying with SCAN and DUMP instead. That is no snapshot, so writers must \
                      stop, or their changes may be lost"
