@@ -261,7 +261,7 @@ mod tests {
     #[test]
     fn count_includes_every_block_and_the_rest() {
         let mut rng = Rng::from_seed(SEED);
-        let bytes: Vec<u8> = (0..3 * BLOCK_BYTES).map(|_| rng.next_u64() as u8).collect();
+        let bytes: Vec<u8> = (0..3 * PREFETCH_DISTANCE_BYTES).map(|_| rng.next_u64() as u8).collect();
         let mut ones = 0;
         for (len, byte) in bytes.iter().enumerate() {
             assert_eq!(count(&bytes[..len]), ones, "seed {SEED} length {len}");
