@@ -101,7 +101,7 @@ fn backup_guide_restores_a_stopped_and_a_running_server() {
     reader.follow("aikv inspect /backup/aikv\n");
     reader.replace("0 5 * * 0", "");
     reader.run("> /dev/null");
-    reader.replace("'user:42:*'", "a");
+    reader.replace("/backup/aikv --match 'user:42:*'", "backup/aikv --match a");
     reader.follow("--match");
     run_all(&mut server.connect(), "SET session:1 x,WAITAOF 1 0 0");
     reader.follow("--compare");
