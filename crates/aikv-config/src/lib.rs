@@ -48,6 +48,7 @@ pub use options::defaults::Defaults;
 pub use process::OomClass;
 pub use rewrite::RewriteScope;
 pub use secret_file::SecretFile;
+pub use setting::tilde_advice;
 pub use setting::{Choice, Maxmemory, MemoryOrPercent, Secret, TomlValue};
 pub(crate) use setting::{Occurrence, ValueError};
 pub use spec::*;

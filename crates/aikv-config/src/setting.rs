@@ -790,15 +790,18 @@ impl Setting<String> for FilePath {
     }
 }
 
-/// Rejects a path such as `~/data`, which would create a directory named `~`, unless `base` has one.
-pub(super) fn check_tilde(path: &str, base: &Path) -> Result<(), ValueError> {
+/// Returns advice for a path such as `~/data`, which would create a directory `~`, unless `base` has one.
+pub fn tilde_advice(path: &str, base: &Path) -> Option<&'static str> {
     let first = path.split('/').next().unwrap_or_default();
-    if !first.starts_with('~') || aikv_sys::file::exists(&base.join(first)).unwrap_or(true) {
-        return Ok(());
-    }
+    let is_mistake = first.starts_with('~') && !aikv_sys::file::exists(&base.join(first)).unwrap_or(true);
+    is_mistake.then_some("only a shell expands '~'. Write the full path")
+}
+
+pub(super) fn check_tilde(path: &str, base: &Path) -> Result<(), ValueError> {
+    let Some(advice) = tilde_advice(path, base) else { return Ok(()) };
     Err(ValueError {
         redis_text: "No such file or directory".to_owned(),
-        startup_text: Some("only a shell expands '~'. Write the full path".to_owned()),
+        startup_text: Some(advice.to_owned()),
     })
 }
 

@@ -20,6 +20,14 @@ pub struct ClientFiles {
     pub key: Option<String>,
 }
 
+/// Returns the certificates in the PEM file that `option` names.
+///
+/// # Errors
+/// Fails if the file has none, or has one that cannot be read.
+pub fn read_certificates(option: &'static str, path: &str) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+    PemFile { option, path }.certificates()
+}
+
 impl TlsContext {
     /// Loads a context for outgoing connections. The context has no server certificate, so any incoming
     /// handshake fails. Anyone can get a certificate from one of the `public_roots`, so with those the

@@ -22,7 +22,7 @@ mod x509;
 
 use aikv_config::{Config, TlsAuthClients};
 use aikv_sys::clock::MonoMs;
-pub use client_only::ClientFiles;
+pub use client_only::{ClientFiles, read_certificates};
 pub use error::TlsError;
 pub use expiry::{CertificateExpiry, certificate_expiries};
 use identity::IdentityFiles;

@@ -4,8 +4,9 @@ use super::connection::{Access, Address, AddressKind};
 use super::{CommandResult, Failure, ToolResult};
 use aikv_persistence::manager::kept::shell_word;
 use aikv_tls::{ClientFiles, ServerCheck, TlsContext};
+use clap::builder::{PathBufValueParser, TypedValueParser};
 use clap::parser::ValueSource;
-use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
+use clap::{Arg, ArgAction, ArgMatches, Command};
 use percent_encoding::percent_decode_str;
 use std::path::{Path, PathBuf};
 use url::Url;
@@ -26,7 +27,21 @@ pub(super) fn option(name: &'static str, value_name: &'static str) -> Arg {
 
 /// Declares a required path, which [`path`] returns.
 pub(super) fn path_arg(id: &'static str, value_name: &'static str) -> Arg {
-    Arg::new(id).value_name(value_name).value_parser(value_parser!(PathBuf)).required(true)
+    Arg::new(id).value_name(value_name).value_parser(path_parser()).required(true)
+}
+
+/// Declares `--name PATH`.
+pub(super) fn path_option(name: &'static str, value_name: &'static str) -> Arg {
+    option(name, value_name).value_parser(path_parser())
+}
+
+fn path_parser() -> impl TypedValueParser<Value = PathBuf> {
+    PathBufValueParser::new().try_map(|path| parse_location(&path.to_string_lossy()).map(|_| path))
+}
+
+/// Accepts a path or a URL, unless it starts with a `~` that no shell has expanded, as in `--to=~/backups`.
+pub(super) fn parse_location(text: &str) -> Result<String, &'static str> {
+    aikv_config::tilde_advice(text, Path::new(".")).map_or_else(|| Ok(text.to_owned()), Err)
 }
 
 /// Declares `[SERVER]`, with the ID `server`.

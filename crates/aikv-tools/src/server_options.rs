@@ -1,7 +1,7 @@
 //! The server's options on the command line of a command that loads a configuration. clap only collects them,
 //! and the server's own parser reads them.
 
-use crate::command_line::option;
+use crate::command_line::path_option;
 use crate::{CommandResult, Failure, ToolResult};
 use aikv_config::{CommandLine, Config, ConfigWarning, ValueCount};
 use clap::{Arg, ArgMatches, Command, value_parser};
@@ -12,10 +12,9 @@ const OTHER_OPTIONS: &str = "server-options";
 
 /// Returns `--config`, `--data-dir`, and the argument that collects all other options of the server.
 pub(crate) fn args() -> [Arg; 3] {
-    let path = |name, value_name| option(name, value_name).value_parser(value_parser!(PathBuf));
     [
-        path("config", "FILE").help("The server's configuration file [default: ./config.toml]"),
-        path("data-dir", "DIR").help("The data directory, instead of the configured one"),
+        path_option("config", "FILE").help("The server's configuration file [default: ./config.toml]"),
+        path_option("data-dir", "DIR").help("The data directory, instead of the configured one"),
         Arg::new(OTHER_OPTIONS).last(true).num_args(0..).hide(true).value_parser(value_parser!(OsString)),
     ]
 }

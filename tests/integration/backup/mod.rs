@@ -143,3 +143,11 @@ impl Shell {
         assert_eq!(send(&target, "DBSIZE"), Reply::Int(0));
     }
 }
+
+#[test]
+fn tilde_that_no_shell_has_expanded_is_an_error() {
+    let shell = Shell::new();
+    for line in ["backup --to=~/backups", "restore '~/backups'", "inspect dump.rdb --work-dir=~/tmp"] {
+        shell.fails(&format!("aikv {line}"), "only a shell expands '~'");
+    }
+}

@@ -2,7 +2,6 @@
 
 use crate::ToolResult;
 use std::io;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use ureq::http::StatusCode;
@@ -81,17 +80,16 @@ pub(super) fn proxy_for(url: &Url) -> ToolResult<Option<Proxy>> {
 }
 
 pub(super) fn create_agent(proxy: Option<Proxy>) -> ToolResult<Agent> {
-    let bundle = variable(&["AWS_CA_BUNDLE"]);
-    let roots = bundle.as_ref().map_or_else(rustls_native_certs::load_native_certs, |path| {
-        rustls_native_certs::load_certs_from_paths(Some(Path::new(path)), None)
-    });
-    if let Some(path) = bundle.filter(|_| roots.certs.is_empty()) {
-        return Err(format!("AWS_CA_BUNDLE: {path} is not a readable file with PEM certificates"));
-    }
+    let roots = match variable(&["AWS_CA_BUNDLE"]) {
+        Some(path) => {
+            aikv_tls::read_certificates("AWS_CA_BUNDLE", &path).map_err(|error| error.to_string())?
+        }
+        None => rustls_native_certs::load_native_certs().certs,
+    };
     // As in `aikv-tls`: the other providers need a C++ compiler.
     #[allow(deprecated)]
     let tls = TlsConfig::builder()
-        .root_certs(roots.certs.iter().map(|der| Certificate::from_der(der).to_owned()).into())
+        .root_certs(roots.iter().map(|der| Certificate::from_der(der).to_owned()).into())
         .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::ring::default_provider()));
     let timeout = Some(IO_TIMEOUT);
     let config = Agent::config_builder()

@@ -55,6 +55,7 @@ pub(crate) fn command() -> Command {
         .arg(server_arg())
         .arg(
             option("to", "LOCATION")
+                .value_parser(command_line::parse_location)
                 .required(true)
                 .help("A directory, s3://BUCKET/PREFIX, or - for a tar archive"),
         )

@@ -11,7 +11,7 @@ mod output;
 mod report;
 mod source;
 
-use crate::command_line::{flag, option, path, path_arg};
+use crate::command_line::{flag, option, path, path_arg, path_option};
 use crate::interrupt::Interrupts;
 use crate::restore::has_option;
 use crate::transfer::selection::Selection;
@@ -35,7 +35,6 @@ Examples:
   aikv inspect /var/lib/aikv --compare /backup/aikv";
 
 pub(crate) fn command() -> Command {
-    let path = |name, value| option(name, value).value_parser(value_parser!(PathBuf));
     let source_help = "A backup, dump, AOF, data directory, s3://BUCKET/PREFIX, or - for an archive";
     Command::new("inspect")
         .about("Verify a backup or data file, and show its largest keys and prefixes")
@@ -44,7 +43,7 @@ pub(crate) fn command() -> Command {
         .args(Selection::args())
         .mut_arg("match", |arg: Arg| arg.help("List the matching keys, and count only those. Can repeat"))
         .arg(option("db", "N").value_parser(value_parser!(u64)).help("Count only the keys of this database"))
-        .arg(path("compare", "OLDER").help("Also show the prefixes that have grown since this source"))
+        .arg(path_option("compare", "OLDER").help("Also show the prefixes that have grown since this source"))
         .arg(
             option("top", "N")
                 .value_parser(value_parser!(u16))
@@ -53,7 +52,11 @@ pub(crate) fn command() -> Command {
         )
         .arg(flag("json").help("Print JSON, with exact sizes"))
         .arg(flag("accept-loss").help("Skip indexes, data of modules and writes that cannot be decoded"))
-        .arg(path("work-dir", "DIR").default_value("/var/tmp").help("Where to copy a log or an archive"))
+        .arg(
+            path_option("work-dir", "DIR")
+                .default_value("/var/tmp")
+                .help("Where to copy a log or an archive"),
+        )
         .args(server_options::args())
         .mut_arg("data-dir", |arg: Arg| arg.hide(true).conflicts_with("source"))
         .after_help(AFTER_HELP)

@@ -6,7 +6,7 @@ mod data_dir;
 mod integers;
 mod survey;
 
-use crate::command_line::{self, Endpoint, flag, option};
+use crate::command_line::{self, Endpoint, flag, option, path_option};
 use crate::connection::Connection;
 use crate::consent::{Consent, DRY_RUN_RESULT, prompt};
 use crate::interrupt::Interrupts;
@@ -24,7 +24,7 @@ use aikv_config::{CommandLine, Config};
 use aikv_persistence::manager::kept::shell_word;
 use aikv_sys::util::text::io_error_text;
 use aikv_sys::{file, process};
-use clap::{ArgMatches, Command, value_parser};
+use clap::{ArgMatches, Command};
 use conflicts::Conflicts;
 use data_dir::DataDir;
 use std::io::{self, IsTerminal};
@@ -71,7 +71,6 @@ To run the jobs of an excluded queue:
   3. Copy any job results back with aikv import, and stop the second server and its worker.";
 
 pub(crate) fn command() -> Command {
-    let path = |name, value| option(name, value).value_parser(value_parser!(PathBuf));
     Command::new("undo")
         .about("Bring back deleted keys, while the server keeps running")
         .arg(command_line::server_arg())
@@ -91,9 +90,12 @@ pub(crate) fn command() -> Command {
         .arg(flag("allow-eviction").help("Continue although the server must evict keys, even newer ones"))
         .arg(flag("one-shard").help("In a sharded cluster, undo only the shard of this node"))
         .args([Consent::dry_run_arg(), Consent::yes_arg()])
-        .arg(path("data-dir", "DIR").help("The server's data directory [default: ask the server]"))
-        .arg(path("config", "FILE").help("The server's configuration, for renamed commands or a disk tier"))
-        .arg(path("work-dir", "DIR").default_value("/var/tmp").help("Where to put the recovered data"))
+        .arg(path_option("data-dir", "DIR").help("The server's data directory [default: ask the server]"))
+        .arg(
+            path_option("config", "FILE")
+                .help("The server's configuration, for renamed commands or a disk tier"),
+        )
+        .arg(path_option("work-dir", "DIR").default_value("/var/tmp").help("Where to put the recovered data"))
         .arg(flag("accept-loss").help("Skip what cannot be replayed. Deleted keys and old values can return"))
         .args(command_line::connection_args())
         .after_help(AFTER_HELP)
