@@ -37,7 +37,7 @@ pub(crate) mod handover;
 mod health;
 pub(crate) mod meet;
 pub(crate) mod private_record;
-mod raft_log;
+pub(crate) mod raft_log;
 pub(crate) mod read_rounds;
 mod replay_cost;
 mod replica_migration;

@@ -8,6 +8,7 @@ use aikv_clients::client::{Client, HeldReply};
 use aikv_cluster::ids::LogIndex;
 use aikv_cluster::multi_raft::ClusterRequest;
 use aikv_cluster::raft_group::ApplyResult;
+use aikv_cluster::raft_group::storage::MAX_ENTRY_BYTES;
 use aikv_config::{Config, WriteAcks};
 use aikv_db::keyspace::Keyspace;
 use aikv_db::propagation::{ReplOffset, ReplStream};
@@ -22,6 +23,9 @@ use std::sync::atomic::Ordering;
 /// Target size of a Raft entry. An entry can be larger, because an execution unit is never split across
 /// entries.
 const ENTRY_BYTES: usize = 1 << 20;
+/// The largest write that is admitted. Its entry also has up to [`ENTRY_BYTES`] of earlier writes, and the
+/// commands that frame it.
+pub(crate) const MAX_WRITE_BYTES: usize = MAX_ENTRY_BYTES - 2 * ENTRY_BYTES;
 /// How long a node counts as observed after its last observer, so that short connections read fresh data too.
 const OBSERVED_MS: u64 = 300_000;
 

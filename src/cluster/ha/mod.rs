@@ -193,7 +193,7 @@ impl Cluster {
             "this node is not in contact with a leader"
         } else if node
             .shard_id()
-            .is_some_and(|id| node.raft_status.health().is_alone_in_failing_to_dial(id, node.my_id()))
+            .is_some_and(|id| node.raft_status.health().should_shed_clients(id, node.my_id()))
         {
             // A balancer cuts the sessions of an unready node, so that helps only if they can go elsewhere.
             "this node cannot connect to the cluster-port of the leader"

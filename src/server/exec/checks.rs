@@ -3,9 +3,10 @@
 //! check is active.
 
 use super::auth;
-use super::limits::check_large_request;
+use super::limits::{check_large_request, is_propagated};
 use crate::cluster::fan_out::check_cluster_scope;
 use crate::cluster::ha::reader_port::check_reader_command;
+use crate::cluster::raft_log::MAX_WRITE_BYTES;
 use crate::cluster::state::data_state::DataUse;
 use crate::lifecycle::{Accessor, STARTUP_WAIT_INPUT_BYTES};
 use crate::rejection::{Rejection, queued_commands, reveals_data};
@@ -23,7 +24,7 @@ use aikv_config::Config;
 use aikv_db::command::error::{self, CmdError};
 use aikv_db::command::spec::{Flags, OnReaderPort};
 use aikv_db::command::table::Command;
-use aikv_db::resp::{Args, Proto};
+use aikv_db::resp::{Args, Proto, request_len};
 use aikv_persistence::manager::Persistence;
 
 type Check = fn(&mut Server, &Client, &Command, &Args<'_>) -> Result<(), Rejection>;
@@ -54,6 +55,7 @@ const CHECKS: &[(AdmissionFlags, Check)] = &[
     (AdmissionFlags::READERS, check_readers),
     (AdmissionFlags::PAUSE, check_pause),
     (AdmissionFlags::UNDONE, check_undone),
+    (AdmissionFlags::LARGE_INPUT, check_entry_size),
     (AdmissionFlags::LARGE_INPUT, check_large_request),
 ];
 
@@ -406,6 +408,32 @@ const NO_SPACE: CmdError = CmdError::new(
     "MISCONF Not enough disk space for new data. Reads and deletions still work. Delete keys or add \
      disk space.",
 );
+
+/// Rejects a command or transaction whose arguments do not fit in a Raft entry. Once such a write has run,
+/// only a step-down can undo it.
+fn check_entry_size(
+    server: &mut Server,
+    client: &Client,
+    command: &Command,
+    args: &Args<'_>,
+) -> Result<(), Rejection> {
+    if !server.cluster.is_enabled() || server.is_already_admitted() || client.role.is_replaying() {
+        return Ok(());
+    }
+    let logged_bytes = |command: &Command, args: &Args<'_>| {
+        if is_propagated(command) { request_len(args.iter()) } else { 0 }
+    };
+    let bytes = match queued_commands(client, command) {
+        Some(queue) => queue.iter().map(|(command, args)| logged_bytes(command, &args)).sum(),
+        None => logged_bytes(command, args),
+    };
+    if bytes <= MAX_WRITE_BYTES {
+        return Ok(());
+    }
+    Err(Rejection::Error(CmdError::text(format!(
+        "ERR the write of {bytes} bytes exceeds the cluster's limit of {MAX_WRITE_BYTES} bytes. Split it"
+    ))))
+}
 
 /// Rejects writes on a read-only replica, or when there are too few good replicas.
 fn check_writable(

@@ -191,7 +191,7 @@ fn stored_arg_bytes(len: usize) -> usize {
 
 /// Returns true if the command's arguments are copied into the replication stream. Those of a script are not,
 /// and each command that it calls has its own check.
-fn is_propagated(command: &Command) -> bool {
+pub(super) fn is_propagated(command: &Command) -> bool {
     command.spec.flags.any(Flags::WRITE | Flags::MAY_REPLICATE) && !command.has_flag(Flags::SCRIPT_RUNNER)
 }
 

@@ -32,7 +32,7 @@ fn cannot_relay(idx: usize) -> bool {
     world(|world| {
         let node = world.server(idx).unwrap().cluster.node().unwrap();
         let shard_id = world.newest_topology().unwrap().nodes[&world.nodes[idx].node_id].shard_id;
-        node.raft_status.health().is_alone_in_failing_to_dial(shard_id, &world.nodes[idx].node_id)
+        node.raft_status.health().should_shed_clients(shard_id, &world.nodes[idx].node_id)
     })
 }
 
@@ -99,6 +99,69 @@ fn leader_with_a_closed_port_stays_if_no_other_node_is_fit_and_willing() {
         assert!(has_risk(0, "10.0.0.1:7000 is unfit"));
         assert_eq!((leader(), info_field(0, "raft_term")), (0, term));
         Ok(())
+    });
+}
+
+#[test]
+fn leader_that_can_neither_dial_nor_be_dialed_hands_over_once() {
+    run(|| {
+        world(|world| world.block_new_connections(0));
+        expect_within(DETECTION_MS, "handover", || {
+            assert!(!cannot_relay(1) && !cannot_relay(2));
+            leader() != 0
+        })?;
+        let (successor, term) = (leader(), info_field(leader(), "raft_term"));
+        sleep_ms(DETECTION_MS);
+        assert_eq!((leader(), info_field(successor, "raft_term")), (successor, term));
+        assert_eq!([0, 1, 2].map(cannot_relay), [true, false, false]);
+        call(successor, &["SET", "small", "1"]).map(drop)
+    });
+}
+
+#[test]
+fn followers_are_unready_while_an_undialable_leader_stays() {
+    run(|| {
+        set_priorities([100, 0, 0])?;
+        world(|world| world.block_new_connections(0));
+        sleep_ms(DETECTION_MS + 10_000);
+        assert_eq!((leader(), [0, 1, 2].map(cannot_relay)), (0, [false, true, true]));
+        world(World::heal);
+        expect_within(11_000, "readiness", || !cannot_relay(1) && !cannot_relay(2))
+    });
+}
+
+#[test]
+fn nothing_changes_if_no_node_can_dial() {
+    run(|| {
+        let term = info_field(0, "raft_term");
+        for idx in 0..3 {
+            close_port(idx);
+        }
+        sleep_ms(DETECTION_MS + 10_000);
+        assert_eq!((leader(), info_field(0, "raft_term")), (0, term));
+        assert_eq!([0, 1, 2].map(cannot_relay), [false; 3]);
+        Ok(())
+    });
+}
+
+#[test]
+fn undialable_node_stays_unfit_through_restarts_of_its_peers() {
+    run(|| {
+        let is_unfit_for = |idx| has_risk(idx, "10.0.0.2:7000 is unfit");
+        close_port(1);
+        sleep_ms(DETECTION_MS);
+        for (restarted, other) in [(2, 0), (0, 2)] {
+            world(|world| world.kill(restarted));
+            world(|world| world.boot(restarted));
+            for _ in 0..12 {
+                sleep_ms(500);
+                assert!(is_unfit_for(1) && is_unfit_for(other), "after the restart of node {restarted}");
+            }
+            expect_error(call(1, &["CLUSTER", "FAILOVER"]), "cluster-port")?;
+        }
+        assert_ne!(leader(), 1);
+        world(World::heal);
+        expect_within(11_000, "fitness", || !(0..3).any(is_unfit_for))
     });
 }
 

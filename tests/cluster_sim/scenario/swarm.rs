@@ -153,7 +153,8 @@ fn start_op(connection: &mut Connection) -> usize {
 fn pick_features(is_ha_mode: bool) {
     let mut options = pick_some(if is_ha_mode { HA_OPTIONS } else { SHARD_OPTIONS });
     options.push(BUSY_OPTION);
-    let faults = COMMON_FAULTS.into_iter().chain([Fault::ClosedPort, Fault::SmallMtu]);
+    let faults =
+        COMMON_FAULTS.into_iter().chain([Fault::ClosedPort, Fault::NoNewConnections, Fault::SmallMtu]);
     let mut faults = Vec::from_iter(faults.filter(|_| random(2) == 0));
     faults.push(Fault::Reconnect);
     let (skips_ticks, has_relays, loses_majority) = (random(2) == 0, random(2) == 0, random(2) == 0);

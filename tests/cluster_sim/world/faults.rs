@@ -20,6 +20,8 @@ pub enum Fault {
     Isolate(Direction),
     Partition,
     ClosedPort,
+    /// The node can neither dial nor be dialed, as with a wrong CA.
+    NoNewConnections,
     SmallMtu,
     Reconnect,
     Kill,
@@ -96,6 +98,7 @@ impl World {
                 }
             }
             Fault::ClosedPort => self.close_cluster_port(victim),
+            Fault::NoNewConnections => self.block_new_connections(victim),
             Fault::SmallMtu => self.network.small_mtu = Some(victim),
             Fault::Reconnect => {
                 self.network.cut_links.clear();
@@ -170,6 +173,11 @@ impl World {
 
     pub fn close_cluster_port(&mut self, idx: usize) {
         self.network.blocked_dials.extend((0..self.nodes.len()).map(|other| (other, idx)));
+    }
+
+    pub fn block_new_connections(&mut self, idx: usize) {
+        self.close_cluster_port(idx);
+        self.network.blocked_dials.extend((0..self.nodes.len()).map(|other| (idx, other)));
     }
 
     pub fn heal(&mut self) {

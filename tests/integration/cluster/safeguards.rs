@@ -1,4 +1,4 @@
-//! The safeguards of CLUSTER FORGET, RESET and FAILOVER TAKEOVER.
+//! The safeguards of CLUSTER FORGET, RESET and FAILOVER TAKEOVER, and against oversized writes.
 
 use super::ha::{ServiceCluster, ok};
 use super::harness::{Cluster, text};
@@ -40,6 +40,30 @@ fn node_that_the_quorum_needs_leaves_only_by_force() {
     wait_for_reply(cluster, 1 - leader, "CLUSTER INFO", "cluster_known_nodes:2");
     assert_eq!(service.connect(leader).line("SET key value"), ok());
     cluster.run_ok(1 - leader, "CLUSTER RESET HARD FORCE");
+}
+
+#[test]
+fn write_above_the_size_of_an_entry_is_refused_before_it_runs() {
+    let service = ServiceCluster::start(&["--client-query-buffer-limit", "2gb"]);
+    let leader = service.leader(&[0, 1, 2]);
+    let (mut writer, mut bystander) = (service.connect(leader), service.connect(leader));
+    assert_eq!(bystander.line("SET key old"), ok());
+    let value = vec![b'x'; 64 << 20];
+    assert_eq!(writer.line("MULTI"), ok());
+    for _ in 0..16 {
+        assert_eq!(text(writer.call(&[b"SET", b"key", &value])), "QUEUED");
+    }
+    writer.line("EXEC").assert_error("exceeds the cluster's limit");
+    let args: Vec<&[u8]> = [&b"RPUSH"[..], b"list"].into_iter().chain([&value[..]; 16]).collect();
+    writer.send_raw(format!("*{}\r\n", args.len()).as_bytes());
+    for arg in args {
+        for part in [format!("${}\r\n", arg.len()).as_bytes(), arg, b"\r\n"] {
+            writer.send_raw(part);
+        }
+    }
+    writer.read().unwrap().assert_error("exceeds the cluster's limit");
+    assert_eq!(writer.line("EXISTS list"), Reply::Int(0));
+    assert_eq!(text(bystander.line("GET key")), "old");
 }
 
 #[test]

@@ -1,8 +1,8 @@
 //! Derives the state of a Raft group from the topology and the reports of its members.
 
 use super::{
-    GroupHealth, LinkReport, MemberHealth, MemberReport, MemberState, NodeReport, RaftRole, SLOW_FSYNC_MS,
-    node_name,
+    Dialability, GroupHealth, LinkReport, MemberHealth, MemberReport, MemberState, NodeReport, RaftRole,
+    SLOW_FSYNC_MS, node_name,
 };
 use crate::ids::{GroupId, MemberId, NodeId};
 use crate::topology::Topology;
@@ -144,7 +144,11 @@ impl<'a> GroupView<'a> {
             node_id: member.node_id.clone(),
             is_voter: is_voter(member),
             failed_dialers: failed_dialers(member, &running_voters),
-            is_undialable: !self.topology.mode.is_sharded() && is_undialable(member, &running_voters),
+            dialability: if is_voter(member) && !self.topology.mode.is_sharded() {
+                dialability(member, &running_voters)
+            } else {
+                Dialability::Dialable
+            },
             is_witness: member.is_witness,
             can_take_over: !member.is_witness && !self.is_no_failover(member),
             silent_nodes: member.node.map(|node| node.silent_nodes.clone()).unwrap_or_default(),
@@ -170,6 +174,7 @@ impl<'a> GroupView<'a> {
                 .chain(unknown_voters.map(|id| self.unknown_voter(*id)))
                 .collect(),
             waiting_for: None,
+            keeps_undialable_leader: false,
         };
         health.waiting_for = (!is_up).then(|| self.waiting_for(&health, is_meta_up));
         health
@@ -184,7 +189,7 @@ impl<'a> GroupView<'a> {
             can_take_over: false,
             silent_nodes: BTreeSet::new(),
             failed_dialers: BTreeSet::new(),
-            is_undialable: false,
+            dialability: Dialability::Unproven,
             is_stopping: false,
             state: MemberState::Unreachable,
             lag_entries: None,
@@ -247,9 +252,16 @@ fn failed_dialers(target: &Member<'_>, running_voters: &[&Member<'_>]) -> BTreeS
     running_voters.iter().filter(fails).map(|voter| voter.node_id.clone()).collect()
 }
 
-fn is_undialable(target: &Member<'_>, running_voters: &[&Member<'_>]) -> bool {
-    let others = running_voters.iter().filter(|voter| voter.node_id != target.node_id).count();
-    others > 0 && failed_dialers(target, running_voters).len() == others
+/// Judges only the current reports. The monitor adds the history.
+fn dialability(target: &Member<'_>, running_voters: &[&Member<'_>]) -> Dialability {
+    let others = running_voters.iter().filter(|voter| voter.node_id != target.node_id);
+    if others.filter_map(|voter| voter.node).any(|node| node.can_dial(target.node_id)) {
+        Dialability::Dialable
+    } else if failed_dialers(target, running_voters).is_empty() {
+        Dialability::Unproven
+    } else {
+        Dialability::Undialable
+    }
 }
 
 /// Returns a member's state. If the leader has sent a report, that report determines whether the member is

@@ -26,7 +26,7 @@ pub use departure::{Departure, DepartureError, LeaveError};
 pub(crate) use fitness::Fitness;
 pub use fitness::{DefaultUser, Unfitness};
 pub(crate) use monitor::{HealthLog, HealthMonitor};
-pub(crate) use probes::LinkProbes;
+pub(crate) use probes::{Dialability, LinkProbes};
 pub use probes::{PROBE_BYTES, ProbeFailure};
 
 use crate::ids::{GroupId, LogIndex, MemberId, NodeId, RelayDrops, ShardId, Term};
@@ -149,20 +149,20 @@ pub struct NodeReport {
 }
 
 impl NodeReport {
-    /// Returns how this node's latest probes of `target` have failed, or `None` if the last one has passed.
-    pub(crate) fn probe_failure(&self, target: &NodeId) -> Option<&ProbeFailure> {
-        self.links.probe_failures.get(target)
+    /// Returns true if this node's last probe of `target` has passed. Meaningful only in HA mode.
+    fn can_dial(&self, target: &NodeId) -> bool {
+        !self.links.probe_failures.contains_key(target)
     }
 
     fn cannot_dial(&self, target: &NodeId) -> bool {
-        self.probe_failure(target).is_some_and(ProbeFailure::is_lasting)
+        self.links.probe_failures.get(target).is_some_and(ProbeFailure::is_lasting)
     }
 }
 
 /// What a node has found out about its links to other nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LinkReport {
-    /// The nodes whose last probe has failed.
+    /// The nodes whose last probe has failed. In HA mode, also those that have not been probed.
     pub(crate) probe_failures: BTreeMap<NodeId, ProbeFailure>,
     /// The local members that have just received part of a message or snapshot from their leader, or that
     /// wait for their own disk or state machine. The network is not what holds these members up.
@@ -188,9 +188,7 @@ pub struct MemberHealth {
     silent_nodes: BTreeSet<NodeId>,
     /// The other members that cannot open a connection to this member's node.
     failed_dialers: BTreeSet<NodeId>,
-    /// In HA mode, no other running voter can open a connection to this member's node. As the leader, the
-    /// node would get no relayed clients.
-    pub(crate) is_undialable: bool,
+    pub(crate) dialability: Dialability,
     /// The member still works, but its node is shutting down.
     pub is_stopping: bool,
     /// Whether the member is working, or why it is not.
@@ -204,6 +202,10 @@ pub struct MemberHealth {
 }
 
 impl MemberHealth {
+    fn is_undialable(&self) -> bool {
+        self.dialability == Dialability::Undialable
+    }
+
     fn is_cut_from(&self, other: &MemberHealth) -> bool {
         // Raft needs only one connection between two nodes, whichever of them dials.
         self.silent_nodes.contains(&other.node_id)
@@ -275,6 +277,8 @@ pub struct GroupHealth {
     /// Completes the sentence "The group is waiting for". `None` if the group is serving, or if it stopped
     /// serving so recently that a failover may be in progress.
     pub waiting_for: Option<String>,
+    /// The leader has been undialable for longer than a handover takes.
+    keeps_undialable_leader: bool,
 }
 
 impl GroupHealth {
@@ -323,7 +327,7 @@ impl GroupHealth {
     fn dependable_voters(&self) -> Vec<&MemberHealth> {
         let is_intact = |member: &&MemberHealth| {
             !member.is_stopping
-                && !member.is_undialable
+                && !member.is_undialable()
                 && !matches!(member.state, MemberState::Recovering | MemberState::Halted)
         };
         connected_subset(self.available_voters().filter(is_intact).collect())
@@ -334,7 +338,7 @@ impl GroupHealth {
         let is_named = |member: &MemberHealth| member.report.as_ref().is_some_and(|it| it.member_id == id);
         let is_alternative =
             |voter: &&MemberHealth| voter.can_take_over && Some(&voter.node_id) != self.leader.as_ref();
-        self.members.iter().any(|member| member.is_undialable && is_named(member))
+        self.members.iter().any(|member| member.is_undialable() && is_named(member))
             && self.dependable_voters().iter().any(is_alternative)
     }
 
@@ -455,18 +459,21 @@ impl ClusterHealth {
         failures.filter(move |(link, _)| running.contains(&link.sender) && running.contains(&link.receiver))
     }
 
-    /// Returns true if `node_id` cannot dial the leader of its shard, while another follower can.
-    pub fn is_alone_in_failing_to_dial(&self, shard_id: ShardId, node_id: &NodeId) -> bool {
+    /// Returns true if `node_id` cannot dial the leader of its shard, and its clients should use another
+    /// node: a follower that can, or a leader that will not hand over. If no node is dialable, as when all
+    /// certificates have expired, the clients may be unable to connect anywhere.
+    pub fn should_shed_clients(&self, shard_id: ShardId, node_id: &NodeId) -> bool {
         let Some(group) = self.groups.get(&shard_id.group_id()) else { return false };
         let Some(leader) = &group.leader else { return false };
         // The probes of two followers fail some seconds apart, so even one failure disqualifies the other.
         let can_dial = |member: &MemberHealth| {
             member.node_id != *leader
                 && member.state == MemberState::Online
-                && self.nodes.get(&member.node_id).is_some_and(|node| node.probe_failure(leader).is_none())
+                && self.nodes.get(&member.node_id).is_some_and(|node| node.can_dial(leader))
         };
+        let has_dialable_voter = group.voters().any(|voter| voter.dialability == Dialability::Dialable);
         self.nodes.get(node_id).is_some_and(|node| node.cannot_dial(leader))
-            && group.members.iter().any(can_dial)
+            && (group.members.iter().any(can_dial) || (group.keeps_undialable_leader && has_dialable_voter))
     }
 
     /// Returns how many nodes probe `node_id`: the other members of the groups in which it votes, except
@@ -481,7 +488,7 @@ impl ClusterHealth {
     /// Returns true if no other voter of an HA cluster can open a connection to the node.
     pub(crate) fn is_undialable(&self, node_id: &NodeId) -> bool {
         let mut members = self.groups.values().flat_map(|group| &group.members);
-        members.any(|member| member.is_undialable && member.node_id == *node_id)
+        members.any(|member| member.is_undialable() && member.node_id == *node_id)
     }
 
     /// Returns the count in the node's last report, or `None` without a report.

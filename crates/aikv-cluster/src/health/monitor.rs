@@ -1,7 +1,7 @@
 //! Keeps the latest report of each node, and logs the changes in the health and in the topology.
 
 use super::assess::{GroupView, REPORT_TIMEOUT_US, ReceivedReport, members_by_group};
-use super::{ClusterHealth, GroupHealth, Link, NodeReport, group_name, node_name};
+use super::{ClusterHealth, Dialability, GroupHealth, Link, NodeReport, group_name, node_name};
 use crate::ids::{GroupId, NodeId, Term};
 use crate::timing::Timing;
 use crate::topology::Topology;
@@ -13,6 +13,8 @@ const REPEAT_WARNING_US: u64 = 30_000_000;
 /// A link counts as broken after this much silence. The links of a node that has just started are silent too,
 /// until the other nodes have reconnected.
 const BROKEN_LINK_US: u64 = 3_000_000;
+/// An undialable leader that has a successor has handed over after this time.
+const HANDOVER_US: u64 = 10_000_000;
 
 /// Lines for the server log.
 #[derive(Debug, Default)]
@@ -32,6 +34,7 @@ struct GroupHistory {
     /// The last term in which a leader was seen.
     leader_term: Term,
     failures_tolerated: usize,
+    undialable_since_us: BTreeMap<NodeId, u64>,
 }
 
 struct Outage {
@@ -108,7 +111,8 @@ impl HealthMonitor {
             history.last_served_us = history.last_served_us.max(view.last_served_us());
             let is_up = history.last_served_us.is_some_and(is_recent);
             is_meta_up &= is_up || !id.is_meta();
-            let health = view.health(is_up, is_meta_up);
+            let mut health = view.health(is_up, is_meta_up);
+            history.track_undialable(&mut health, self.timing, now_us);
             if let Some(leader) = health.leader.as_ref().filter(|_| health.term > history.leader_term) {
                 history.leader_term = health.term;
                 self.meta_leader_changes += u64::from(id.is_meta());
@@ -190,6 +194,24 @@ impl HealthMonitor {
 }
 
 impl GroupHistory {
+    /// Keeps a node undialable until a probe passes. Dialers that restart have forgotten their failures.
+    fn track_undialable(&mut self, health: &mut GroupHealth, timing: Timing, now_us: u64) {
+        let before = std::mem::take(&mut self.undialable_since_us);
+        for member in &mut health.members {
+            let since_us = match member.dialability {
+                Dialability::Dialable => None,
+                Dialability::Unproven => before.get(&member.node_id).copied(),
+                Dialability::Undialable => before.get(&member.node_id).copied().or(Some(now_us)),
+            };
+            if let Some(since_us) = since_us {
+                member.dialability = Dialability::Undialable;
+                self.undialable_since_us.insert(member.node_id.clone(), since_us);
+            }
+        }
+        let since_us = health.leader.as_ref().and_then(|leader| self.undialable_since_us.get(leader));
+        health.keeps_undialable_leader = since_us.is_some_and(|us| now_us >= us + timing.scale(HANDOVER_US));
+    }
+
     fn log_outage(
         &mut self,
         topology: &Topology,

@@ -18,7 +18,8 @@ const FIRST_PROBE_DELAY_US: u64 = 2_000_000;
 /// A link is broken after this many failures in a row. A restart or a lost packet causes fewer.
 const FAILURES_UNTIL_BROKEN: u32 = 3;
 
-/// The failures of one link since its last successful probe.
+/// The failures of one link since its last successful probe. The default value stands for a link that has not
+/// been probed yet.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProbeFailure {
     count: u32,
@@ -32,11 +33,25 @@ impl ProbeFailure {
     }
 }
 
+/// What the probes of the other running voters show about a voter of an HA cluster. One passed probe
+/// outweighs all failures, because their cause can lie with the dialers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Dialability {
+    /// The last probe of some voter has passed. Also the value for learners and in a sharded cluster.
+    Dialable,
+    /// No voter's last probe has passed, but no link is broken yet.
+    Unproven,
+    /// A link was broken while the node was unproven, and no probe has passed since. As the leader, the node
+    /// would get no relayed clients.
+    Undialable,
+}
+
 #[derive(Default)]
 pub(crate) struct LinkProbes {
     /// When each peer is probed next.
     due_us: BTreeMap<NodeId, u64>,
-    failures: BTreeMap<NodeId, ProbeFailure>,
+    /// The peers that have been probed. `None` if the last probe has passed.
+    results: BTreeMap<NodeId, Option<ProbeFailure>>,
 }
 
 impl LinkProbes {
@@ -49,7 +64,7 @@ impl LinkProbes {
         now_us: u64,
     ) -> Vec<NodeId> {
         self.due_us.retain(|node_id, _| peers.contains(node_id));
-        self.failures.retain(|node_id, _| peers.contains(node_id));
+        self.results.retain(|node_id, _| peers.contains(node_id));
         let mut due = Vec::new();
         for node_id in peers {
             let due_us = self.due_us.entry(node_id.clone()).or_insert(now_us + FIRST_PROBE_DELAY_US);
@@ -63,17 +78,19 @@ impl LinkProbes {
     }
 
     pub(crate) fn record(&mut self, node_id: NodeId, result: Result<(), String>) {
-        match result {
-            Ok(()) => drop(self.failures.remove(&node_id)),
-            Err(error) => {
-                let failure = self.failures.entry(node_id).or_default();
-                *failure = ProbeFailure { count: FAILURES_UNTIL_BROKEN.min(failure.count + 1), error };
-            }
-        }
+        let last = self.results.entry(node_id).or_default();
+        let count = FAILURES_UNTIL_BROKEN.min(last.as_ref().map_or(0, |failure| failure.count) + 1);
+        *last = result.err().map(|error| ProbeFailure { count, error });
     }
 
-    pub(crate) fn failures(&self) -> &BTreeMap<NodeId, ProbeFailure> {
-        &self.failures
+    /// Returns the links whose last probe has failed, and those to `listed` nodes that have had no probe.
+    pub(crate) fn failures<'a>(
+        &self,
+        listed: impl Iterator<Item = &'a NodeId>,
+    ) -> BTreeMap<NodeId, ProbeFailure> {
+        let failed = self.results.iter().filter_map(|(id, last)| Some((id.clone(), last.clone()?)));
+        let unprobed = listed.filter(|id| !self.results.contains_key(*id));
+        failed.chain(unprobed.map(|id| (id.clone(), ProbeFailure::default()))).collect()
     }
 }
 

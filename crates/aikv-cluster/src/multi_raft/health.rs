@@ -4,8 +4,8 @@ mod links;
 
 use super::{MultiRaft, MultiRaftReady, SharedRaftStatus};
 use crate::health::{
-    ClockSkew, ClusterHealth, Fitness, HealthLog, HealthMonitor, MemberHealth, MemberReport, MemberState,
-    NodeReport, SLOW_FSYNC_MS,
+    ClockSkew, ClusterHealth, Dialability, Fitness, HealthLog, HealthMonitor, MemberHealth, MemberReport,
+    MemberState, NodeReport, SLOW_FSYNC_MS,
 };
 use crate::ids::{MemberId, NodeId, Term};
 use crate::message::ClusterMessage;
@@ -210,14 +210,13 @@ impl MultiRaft {
     /// too, so that no leader waits for it while an unfit member could serve.
     fn rank_members(&mut self) {
         let state = &self.health;
-        // Ports that close together are detected some seconds apart. So an undialable node takes even one
-        // failed probe as a sign that another node is no better.
-        let own_report = state.latest.nodes.get(&self.node_id);
-        let own_report = own_report.filter(|_| state.latest.is_undialable(&self.node_id));
+        // Ports that close together are detected some seconds apart. So an undialable node takes another
+        // node as better only if some probe of that node passes.
+        let is_undialable = state.latest.is_undialable(&self.node_id);
         let is_unfit = |member: &MemberHealth| {
             member.is_stopping
                 || state.fitness.suspicion(&member.node_id).is_some()
-                || own_report.is_some_and(|report| report.probe_failure(&member.node_id).is_some())
+                || (is_undialable && member.dialability != Dialability::Dialable)
         };
         let is_unavailable =
             |member: &MemberHealth| member.state != MemberState::Online && member.node_id != self.node_id;

@@ -47,6 +47,7 @@ use crate::address_book::host_of;
 use crate::ids::{ClusterVersion, GroupId, LogIndex, MemberId, NodeId, ProposalId, Term};
 use crate::message::{ClusterMessage, MessageBatch, SentCounts};
 use crate::raft_group::safety_rules::SafetyRules;
+use crate::raft_group::storage::MAX_ENTRY_BYTES;
 use crate::raft_group::{
     ApplyResult, GroupEvent, GroupParams, GroupReady, InvalidMessage, LeaderView, MemberKind, MemberLog,
     RaftConfig, RaftGroup, RaftMessage,
@@ -532,9 +533,7 @@ impl MultiRaft {
         match request {
             ClusterRequest::ApplyResult { member_id, result } => {
                 if self.data_member_id() == member_id {
-                    if let ApplyResult::Halted { index, cause } = &result {
-                        ready.log_warnings.push(self.describe_halt(*index, cause));
-                    }
+                    ready.log_warnings.extend(self.describe_failure(&result));
                     self.with_data_group(ready, |group, out| group.on_apply_result(result, out));
                 }
             }
@@ -585,6 +584,19 @@ impl MultiRaft {
                 let message = ClusterMessage::Publish(MessageBatch { link, ..batch.clone() });
                 ready.messages.push((to.clone(), message));
             }
+        }
+    }
+
+    /// Returns the warning about a result that ends this member's service.
+    fn describe_failure(&self, result: &ApplyResult) -> Option<String> {
+        match result {
+            ApplyResult::Halted { index, cause } => Some(self.describe_halt(*index, cause)),
+            ApplyResult::Executed { commands, .. } if commands.len() > MAX_ENTRY_BYTES => Some(format!(
+                "Stepping down to undo a write of {} bytes, which exceeds the limit of {MAX_ENTRY_BYTES} \
+                 bytes for a Raft entry. Split the command, transaction or script",
+                commands.len()
+            )),
+            _ => None,
         }
     }
 

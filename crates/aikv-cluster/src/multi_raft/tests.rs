@@ -289,6 +289,8 @@ fn oversized_entry_causes_step_down_and_is_undone() {
     let mut node = TestNode::new();
     let (term, last) = (node.raft.groups.data().term(), node.raft.groups.data().log().last_id());
     node.execute(vec![0; MAX_ENTRY_BYTES + 1].into());
+    let warning = node.ready.log_warnings.concat();
+    assert!(warning.contains("1072693249 bytes, which exceeds the limit of 1072693248 bytes"), "{warning}");
     node.raft.handle_ready(node.now_us, &mut node.ready);
     assert!(!node.raft.groups.data().is_leader());
     node.run();

@@ -40,8 +40,11 @@ impl MultiRaft {
                 && (group.is_digesting() || leader.is_some_and(|it| links.received_us.contains_key(it)))
         };
         let groups = || self.groups.current().map(|(_, group)| group);
+        // In HA mode, the absence of a failure vouches for a node, so it must stand for a passed probe.
+        let topology = self.topology();
+        let listed = topology.nodes.keys().filter(|id| !topology.mode.is_sharded() && **id != self.node_id);
         LinkReport {
-            probe_failures: links.probes.failures().clone(),
+            probe_failures: links.probes.failures(listed),
             receiving_members: groups().filter(is_receiving).map(RaftGroup::id).collect(),
             starved_members: groups().flat_map(RaftGroup::starved_members).collect(),
             relay_drops: RelayDrops(status.relay_drops.load(Relaxed)),
