@@ -52,12 +52,25 @@ impl Server {
     /// Records a FLUSHALL or FLUSHDB in the server log, the history and the statistics.
     fn record_flush(&mut self, client: &Client, command: &Command) {
         log_change(client, command, &[], UNDO_ADVICE);
-        history(&self.cluster, &self.persistence, &self.config, self.time.now.unix()).record_flush();
-        self.stats.keys_restored_since_flush = 0;
-        // A flush that is replayed has happened at an earlier time.
-        if !self.is_loading() && self.cluster.node().is_none_or(|node| node.has_applied_log()) {
-            self.stats.last_flush = Some(self.time.now.unix());
+        let now = self.time.now.unix();
+        if self.has_write_log() {
+            history(&self.cluster, &self.persistence, &self.config, now).record_flush();
         }
+        self.stats.keys_restored_since_flush = 0;
+        let is_live = !self.is_loading() && self.cluster.node().is_none_or(|node| node.has_applied_log());
+        self.stats.last_flush.record(is_live.then_some(now));
+    }
+
+    fn has_write_log(&self) -> bool {
+        self.cluster.is_enabled() || self.config.writes_aof()
+    }
+
+    /// Returns true if the live log or the history has the last flush, so that `aikv undo` can find it.
+    pub(super) fn can_undo_last_flush(&self) -> bool {
+        let history = history(&self.cluster, &self.persistence, &self.config, self.time.now.unix());
+        let kept_at = self.resources.history().flush_kept_at;
+        let is_kept = kept_at.is_some() && kept_at >= self.stats.last_flush.time();
+        self.has_write_log() && (history.has_live_flush() || is_kept)
     }
 }
 

@@ -4,9 +4,10 @@ use super::Server;
 use super::commands::cluster;
 use super::commands::diagnostics::info;
 use super::exec::auth::can_run;
+use super::persistence::durability::describe_durability;
 use crate::server::exec::call_stats::slow_threshold_ns;
 use aikv_clients::acl::Acl;
-use aikv_config::Choice;
+use aikv_config::ValueCompression;
 use aikv_db::command::table::CommandTable;
 use aikv_db::stats::histogram::Durations;
 use aikv_db::stats::latency::LatencySeries;
@@ -15,6 +16,7 @@ use aikv_metrics::dashboard::{ClientRow, ClusterSnapshot, DashboardSnapshot, bus
 use aikv_metrics::health::WarningKind;
 use aikv_metrics::{CommandMetrics, EXPORTED_OPTIONS, HttpAccess, MetricsSnapshot, RaftDurations};
 use aikv_sys::clock::{MonoMs, UnixMs};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 
 /// Maximum number of slow log entries in a metrics snapshot.
@@ -105,7 +107,31 @@ impl Server {
         let shows_hosts =
             dashboard_open && access.show_keys && self.warnings.has(WarningKind::ClientsNearLimit);
         let hosts = if shows_hosts { busiest_hosts(&self.clients) } else { Vec::new() };
-        DashboardSnapshot { clients, hosts, cluster, memory, appendfsync: self.config.appendfsync.name() }
+        DashboardSnapshot {
+            clients,
+            hosts,
+            cluster,
+            memory,
+            durability: describe_durability(&self.config),
+            is_compressing: self.config.value_compression != ValueCompression::No,
+            undo_target: self.can_undo_last_flush().then(|| self.local_target()),
+        }
+    }
+
+    /// Returns the arguments with which a tool on this machine reaches this server.
+    fn local_target(&self) -> String {
+        let process = &self.env.process;
+        // The plaintext addresses come first.
+        let Some(mut address) = process.addresses.first().copied() else {
+            return self.config.unixsocket.clone();
+        };
+        if address.ip().is_unspecified() {
+            address.set_ip(match address {
+                SocketAddr::V4(_) => Ipv4Addr::LOCALHOST.into(),
+                SocketAddr::V6(_) => Ipv6Addr::LOCALHOST.into(),
+            });
+        }
+        format!("{address}{}", if process.port == 0 { " --tls" } else { "" })
     }
 }
 

@@ -313,6 +313,60 @@ fn dashboard_renders_and_recovers_after_restart() {
     page.wait_for("rows.length > 3 && rows[rows.length - 1].timestamp_ms > Date.now() - 4000");
 }
 
+#[test]
+#[ignore = "needs chromium"]
+fn dashboard_keeps_names_and_selections_and_shows_a_flush_and_an_outage() {
+    let _serial = serial_guard();
+    let options = ["--appendonly", "yes", "--appendfsync", "always", "--value-compression", "yes"];
+    let mut fixture = MetricsServer::start(&options);
+    let (mut client, profile) = (fixture.server.connect(), TempDir::new().expect("a directory"));
+    let mut page = Browser::open(&format!("http://127.0.0.1:{}/", fixture.port), profile.path());
+    let has = |id: &str, text: &str| {
+        format!("document.getElementById('{id}').textContent.includes({})", Value::from(text))
+    };
+    for (name, shown) in [(&br#"a"b\x41,%41"#[..], r#"a"b\x41,%41"#), (b"\\\xff", r"\\\xff")] {
+        client.call(&[b"FT.CREATE", name, b"SCHEMA", b"price", b"NUMERIC"]);
+        page.wait_for(&has("indexes", shown));
+    }
+    page.wait_for(&has("persistence", "kill or a power cut loses no acknowledged write"));
+    page.wait_for(&has("big-keys", "uncompressed size"));
+
+    page.evaluate("getSelection().selectAllChildren(document.querySelector('#commands td'))");
+    for line in ["SET a 1", "RESTORE a 0 x", "FLUSHALL"] {
+        client.line(line);
+    }
+    page.wait_for(&has("flush", &format!("aikv undo 127.0.0.1:{}", fixture.server.port)));
+    page.wait_for(&has("errors", "undo"));
+    page.wait_for(
+        "getSelection().toString() !== '' && document.querySelector('#commands .is-paused') !== null",
+    );
+    page.wait_for("document.getElementById('state').className === 'good'");
+    page.assert_fits_phone();
+    client.line("CONFIG SET appendonly no");
+    page.wait_for(&format!("{} && !{}", has("flush", "backup"), has("flush", "aikv undo")));
+
+    fixture.server.kill();
+    page.wait_for(&has("state", "disconnected"));
+    page.wait_for(
+        "scrollTo(0, 1e6); scrollY > 0 && document.getElementById('state').getBoundingClientRect().top > 0",
+    );
+}
+
+#[test]
+fn single_events_are_in_the_history() {
+    let fixture = MetricsServer::start(&[]);
+    let mut client = fixture.server.connect();
+    wait_for_data(fixture.port, "a first row", |data| data["rows"][0].is_array());
+    for sent in 1..=3 {
+        client.line("GET missing");
+        wait_for_data(fixture.port, "a row for each miss", |data| {
+            let column = data["columns"].as_array().unwrap().iter().position(|name| name == "misses");
+            let rows = data["rows"].as_array().unwrap().iter();
+            rows.filter(|row| row[column.unwrap()].as_f64() > Some(0.0)).count() == sent
+        });
+    }
+}
+
 /// Polls `/data` until `condition` accepts its JSON, and returns that.
 pub fn wait_for_data(port: u16, what: &str, condition: impl Fn(&Value) -> bool) -> Value {
     let mut data = Value::Null;

@@ -21,7 +21,8 @@ const REFUSAL_REPORT_NS: u64 = 5_000_000_000;
 /// as an array, so that a response with hundreds of rows contains the names only once.
 macro_rules! row {
     ($( $(#[$doc:meta])* $name:ident: $type:ty, )+) => {
-        /// The metrics of one second. Counters are rates per second.
+        /// The metrics of one second. Counters are rates per second, with fractions: a single event in an
+        /// interval of 1.002 seconds must not become 0.
         #[derive(Clone, Copy, Debug, Default)]
         pub(crate) struct Row { $( $(#[$doc])* pub $name: $type, )+ }
 
@@ -44,7 +45,7 @@ row! {
     /// Unix time in ms.
     timestamp_ms: i64,
     /// Commands per second.
-    commands: u64,
+    commands: f64,
     /// Error replies per second, without redirects and BUSYKEY, by which an undo skips an existing key.
     errors: f64,
     /// Refusals per second. A refusal is a rejected connection or an error reply with one of the
@@ -73,10 +74,10 @@ row! {
     cold_memory_bytes: u64,
     tier_disk_bytes: u64,
     /// Cold values made hot per second.
-    thaws: u64,
+    thaws: f64,
     /// Values read from the disk tier per second.
-    tier_reads: u64,
-    tier_blocking_reads: u64,
+    tier_reads: f64,
+    tier_blocking_reads: f64,
     /// Includes the relayed clients, as do `input_bytes` and `output_bytes`.
     clients: u64,
     relayed_clients: u64,
@@ -85,17 +86,17 @@ row! {
     /// Number of keys with a TTL.
     keys_with_ttl: u64,
     /// Keyspace hits per second.
-    hits: u64,
+    hits: f64,
     /// Keyspace misses per second.
-    misses: u64,
+    misses: f64,
     /// Keys evicted per second.
-    evicted_keys: u64,
+    evicted_keys: f64,
     /// Keys expired per second.
-    expired_keys: u64,
+    expired_keys: f64,
     /// Bytes received from clients per second.
-    input_bytes: u64,
+    input_bytes: f64,
     /// Bytes sent to clients per second.
-    output_bytes: u64,
+    output_bytes: f64,
     /// CPU time of the process, in percent of one core.
     cpu_percent: f64,
     /// Longest event loop iteration.
@@ -176,16 +177,13 @@ impl MetricsHistory {
         if let Some(before) = &self.last {
             let seconds = totals.mono_ns.saturating_sub(before.mono_ns) as f64 / 1e9;
             // The subtraction saturates because CONFIG RESETSTAT resets the counters.
-            let exact_rate = |now: u64, then: u64| now.saturating_sub(then) as f64 / seconds.max(1e-3);
-            let rate = |now: u64, then: u64| exact_rate(now, then) as u64;
-            // Keep the fractional part of these rates, so that a single error is not rounded down to zero.
-            row.errors = exact_rate(totals.errors, before.errors);
+            let rate = |now: u64, then: u64| now.saturating_sub(then) as f64 / seconds.max(1e-3);
+            row.errors = rate(totals.errors, before.errors);
             // Both counters include the connections that the relay has refused at `maxclients`.
-            let connections = exact_rate(totals.rejected_connections, before.rejected_connections)
-                .max(exact_rate(totals.relay_refusals, before.relay_refusals));
-            row.refusals =
-                exact_rate(totals.refusals.iter().sum(), before.refusals.iter().sum()) + connections;
-            row.redirects = exact_rate(totals.redirects, before.redirects);
+            let connections = rate(totals.rejected_connections, before.rejected_connections)
+                .max(rate(totals.relay_refusals, before.relay_refusals));
+            row.refusals = rate(totals.refusals.iter().sum(), before.refusals.iter().sum()) + connections;
+            row.redirects = rate(totals.redirects, before.redirects);
             row.commands = rate(totals.commands, before.commands);
             row.hits = rate(totals.hits, before.hits);
             row.misses = rate(totals.misses, before.misses);
@@ -196,7 +194,7 @@ impl MetricsHistory {
             row.thaws = rate(totals.thaws, before.thaws);
             row.tier_reads = rate(totals.tier_reads, before.tier_reads);
             row.tier_blocking_reads = rate(totals.tier_blocking_reads, before.tier_blocking_reads);
-            row.cpu_percent = rate(totals.cpu_us, before.cpu_us) as f64 / 1e4;
+            row.cpu_percent = rate(totals.cpu_us, before.cpu_us) / 1e4;
             let recent = totals.command_durations.counts.since(&before.command_durations.counts);
             let us = |percent| recent.percentile(percent) as f64 / 1000.0;
             row.p50_us = us(50.0);

@@ -36,7 +36,17 @@ impl ClusterState {
             self.history.marked_changes = changes;
             self.history.mark_due = now.mono().plus_ms(MARK_INTERVAL_MS);
             // The cached time can be older than the writes of this iteration.
-            PrivateRecord::Time(UnixMs::from_ms(ctx.time.clock.wall_ms())).append_to(ctx.repl_stream);
+            let time = UnixMs::from_ms(ctx.time.clock.wall_ms());
+            PrivateRecord::Time(time).append_to(ctx.repl_stream);
+            self.apply_time_mark(ctx, time);
         }
+    }
+
+    /// Dates the log and a replayed flush, so that a restart forgets neither time.
+    pub(crate) fn apply_time_mark(&self, ctx: &mut ClusterCtx<'_>, time: UnixMs) {
+        // A replay can precede the first cron.
+        self.history.history.configure(ctx.config, Some(LiveLog::Raft(self.dir())), ctx.time.now.unix());
+        self.history.history.record_log_time(time);
+        ctx.stats.last_flush.record_log_time(Some(time));
     }
 }

@@ -31,6 +31,9 @@ pub(in crate::server) fn apply_private_record(ctx: &mut ServerCtx<'_>, record: P
         PrivateRecord::UsersDigest { id, digest } => ctx.server.compare_standby_users(ctx.client, id, digest),
         PrivateRecord::Role(role) if is_follower => ctx.server.adopt_role(role),
         PrivateRecord::Position(position) if is_follower => ctx.server.adopt_position(position),
+        PrivateRecord::Time(time) if is_follower => {
+            ctx.server.if_node(|node, ctx| node.apply_time_mark(ctx, time));
+        }
         PrivateRecord::Time(_)
         | PrivateRecord::ReplId { .. }
         | PrivateRecord::Backlog(_)

@@ -177,6 +177,7 @@ impl Server {
                 AofLoadStep::NewFile => client.db = 0,
                 AofLoadStep::Command => {
                     self.replay_aof_command(client, loader)?;
+                    self.stats.last_flush.record_log_time(loader.written_at());
                     loader.command_executed(client.db, client.multi.is_some());
                     if self.scripting.is_suspended() {
                         return Ok(false);
@@ -192,6 +193,9 @@ impl Server {
     }
 
     fn finish_aof_load(&mut self, loader: &AofLoader) {
+        if let Some(time) = loader.timed_since() {
+            self.persistence.aof_history(&self.config, self.time.now.unix()).record_log_time(time);
+        }
         // A client that waits for BGSAVE watches LASTSAVE, so an undo must not change it.
         if !self.undo.is_active() {
             self.with_persistence(|persistence, ctx| {

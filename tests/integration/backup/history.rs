@@ -188,6 +188,7 @@ fn generation_with_a_flush_outlasts_rewrites_and_restarts_but_not_its_age() {
     assert!(number(&server, "last_flush_time") > 0);
     server.kill();
     let mut server = start_with(&["--history-max-size", "1"]);
+    // That log has no times.
     assert_eq!(number(&server, "last_flush_time"), 0);
     for _ in 0..3 {
         rewrite(&server);
@@ -200,6 +201,37 @@ fn generation_with_a_flush_outlasts_rewrites_and_restarts_but_not_its_age() {
     assert!(Shell::new().run(&restore).contains("Restored 1 key "));
     send(&server, "CONFIG SET history-max-age 1");
     wait_until("the age limit", || shell.run("ls history").is_empty());
+}
+
+#[test]
+fn restart_keeps_the_time_of_the_flush_and_the_recoverable_range() {
+    for log in ["--appendonly", "--cluster-enabled"] {
+        let (options, is_node) = ([log, "yes", "--history-max-size", "1gb"], log == "--cluster-enabled");
+        let mut cluster = Cluster::start(1, &options);
+        if is_node {
+            cluster.assign_slots(1);
+        }
+        let now_s = |node: &ServerProcess| number(node, "server_time_usec") / 1_000_000;
+        wait_until("the primary", || !matches!(cluster.run(0, "SET a 1"), Reply::Error(_)));
+        cluster.run_ok(0, "FLUSHALL");
+        let flushed_s = number(&cluster.nodes[0], "last_flush_time");
+        wait_until("a later time", || now_s(&cluster.nodes[0]) > flushed_s + 2);
+        let stopped_s = now_s(&cluster.nodes[0]);
+        cluster.nodes[0].kill();
+        if is_node {
+            cluster.restart_with(0, &options[2..]);
+        } else {
+            cluster.nodes[0] = ServerProcess::aikv(cluster.nodes[0].dir(), &options);
+        }
+        // The range begins two seconds after the first time in the log.
+        for (field, expected) in
+            [("last_flush_time", flushed_s..=stopped_s), ("oldest_recoverable_time", 1..=stopped_s + 1)]
+        {
+            wait_until(&format!("{field} with {log}"), || {
+                expected.contains(&number(&cluster.nodes[0], field))
+            });
+        }
+    }
 }
 
 #[test]

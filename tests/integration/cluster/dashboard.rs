@@ -116,6 +116,9 @@ fn page_follows_failover_links_to_other_nodes_and_reports_lost_quorum() {
     page.wait_for(&format!("{}.querySelector('a').port === '{}'", rows[1], ports[1]));
     page.wait_for("document.getElementById('cluster').innerText.includes('0–16383')");
     page.assert_fits_phone();
+    page.wait_for(
+        "document.getElementById('cluster').offsetTop < document.getElementById('scope').offsetTop",
+    );
     // A node on another host has a link unless its dashboard listens on a loopback address.
     let links = "['0.0.0.0', '10.1.0.2', 'fd00::2', '127.0.0.1']\
                  .map(ip => dashboardUrl({ host: '10.0.0.2', dashboard: { ip, port: 1 } }, '10.0.0.1'))";

@@ -136,6 +136,33 @@ pub struct RecentPeaks {
     pub expiry_lag_ms: u64,
 }
 
+/// The time of the last flush. A replayed flush gets its time from the log.
+#[derive(Default)]
+pub struct LastFlush {
+    time: Option<UnixMs>,
+    awaits_log_time: bool,
+}
+
+impl LastFlush {
+    /// Returns `None` unless a flush has a known time.
+    pub fn time(&self) -> Option<UnixMs> {
+        self.time
+    }
+
+    /// Records a flush, whose `time` is `None` during a replay.
+    pub fn record(&mut self, time: Option<UnixMs>) {
+        *self = LastFlush { time: time.or(self.time), awaits_log_time: time.is_none() };
+    }
+
+    /// Passes on the time of the writes that were just replayed, or `None` if the log has none for them.
+    #[inline]
+    pub fn record_log_time(&mut self, time: Option<UnixMs>) {
+        if std::mem::take(&mut self.awaits_log_time) {
+            self.time = self.time.max(time);
+        }
+    }
+}
+
 /// All statistics of a server.
 pub struct Stats {
     /// The totals since startup or CONFIG RESETSTAT.
@@ -154,8 +181,8 @@ pub struct Stats {
     pub large_requests: SlowLog,
     /// Commands with large replies.
     pub large_replies: SlowLog,
-    /// When this process last ran FLUSHALL or FLUSHDB, other than to catch up with a log.
-    pub last_flush: Option<UnixMs>,
+    /// The last FLUSHALL or FLUSHDB that this process has run or replayed.
+    pub last_flush: LastFlush,
     /// The keys that RESTORE has written since the last flush, or else since the start.
     pub keys_restored_since_flush: u64,
     /// Hot-key tracking.
@@ -207,7 +234,7 @@ impl Stats {
             slowlog: SlowLog::default(),
             large_requests: SlowLog::default(),
             large_replies: SlowLog::default(),
-            last_flush: None,
+            last_flush: LastFlush::default(),
             keys_restored_since_flush: 0,
             hot_keys: HotKeys::default(),
             slots: SlotStats::default(),

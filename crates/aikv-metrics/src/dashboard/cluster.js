@@ -70,18 +70,6 @@ function drawShard(parent, shard, myHost) {
   });
 }
 
-/** Updates `target` to equal `source`. Unchanged elements stay, so that a link keeps its focus. */
-function patchChildren(target, source) {
-  const wanted = [...source.childNodes];
-  while (target.childNodes.length > wanted.length) target.lastChild.remove();
-  wanted.forEach((node, i) => {
-    const old = target.childNodes[i];
-    if (!old) target.append(node);
-    else if (old.cloneNode().isEqualNode(node.cloneNode())) patchChildren(old, node);
-    else old.replaceWith(node);
-  });
-}
-
 function drawCluster(cluster) {
   const card = document.getElementById("cluster"), content = document.createElement("div");
   card.hidden = !cluster?.metadata;
@@ -102,5 +90,5 @@ function drawCluster(cluster) {
     notes.push(`The loss of ${cluster.critical_domains.join(" or ")} would cause an outage.`);
   }
   addElement("p", content, notes.join(" "), "note");
-  patchChildren(card, content);
+  redraw(card, content);
 }

@@ -28,6 +28,31 @@ const addElement = (tag, parent, text, css) => {
   return element;
 };
 
+/** Updates `target` to equal `source`. Unchanged elements stay, so that a link keeps its focus. */
+function patchChildren(target, source) {
+  const wanted = [...source.childNodes];
+  while (target.childNodes.length > wanted.length) target.lastChild.remove();
+  wanted.forEach((node, i) => {
+    const old = target.childNodes[i];
+    if (!old) target.append(node);
+    else if (old.cloneNode().isEqualNode(node.cloneNode())) patchChildren(old, node);
+    else old.replaceWith(node);
+  });
+}
+
+/** Like `patchChildren`, but waits while the user has selected text in `target`, whose rows could move. */
+function redraw(target, source) {
+  const selection = getSelection();
+  const isSelected = !selection.isCollapsed && target.contains(selection.anchorNode);
+  target.classList.toggle("is-paused", isSelected);
+  if (!isSelected) patchChildren(target, source);
+}
+
+/** Leaves an unchanged text alone, so that it stays selected. */
+function setText(element, text = "") {
+  if (element.textContent !== text) element.textContent = text;
+}
+
 /** Lets a tap open and close a card. On a phone, a closed card shows only its heading and its headline. */
 function makeFoldable(card, head) {
   const button = addElement("button", head, undefined, "fold narrow");

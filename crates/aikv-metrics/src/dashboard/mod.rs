@@ -43,8 +43,12 @@ pub struct DashboardSnapshot {
     pub cluster: Option<ClusterSnapshot>,
     /// `None` until the background scan has completed a pass.
     pub memory: Option<MemoryBreakdown>,
-    /// The value of that option.
-    pub appendfsync: &'static str,
+    /// What a kill and a power cut can lose.
+    pub durability: String,
+    /// True if `value-compression` is on.
+    pub is_compressing: bool,
+    /// The arguments of `aikv undo` that name this server. `None` unless a log has the last flush.
+    pub undo_target: Option<String>,
 }
 
 /// The body of `/data`.
@@ -63,7 +67,9 @@ struct DashboardData<'a> {
     clients: Option<&'a [ClientRow]>,
     hosts: &'a [HostRow],
     memory: Option<&'a MemoryBreakdown>,
-    appendfsync: &'static str,
+    durability: &'a str,
+    is_compressing: bool,
+    undo_target: Option<&'a str>,
     slowlog: Vec<SlowCommand<'a>>,
     hostname: String,
     /// The INFO fields, as an object that keeps their order.
@@ -125,7 +131,9 @@ pub(super) fn render_data(
         clients: snapshot.dashboard.clients.as_deref(),
         hosts: &snapshot.dashboard.hosts,
         memory: snapshot.dashboard.memory.as_ref(),
-        appendfsync: snapshot.dashboard.appendfsync,
+        durability: &snapshot.dashboard.durability,
+        is_compressing: snapshot.dashboard.is_compressing,
+        undo_target: snapshot.dashboard.undo_target.as_deref(),
         slowlog: snapshot.slowlog.iter().map(SlowCommand::new).collect(),
         info: &snapshot.info,
     };

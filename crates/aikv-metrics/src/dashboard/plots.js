@@ -4,7 +4,7 @@
 // `relayNote` replaces `note` on a node that relays its clients to the leader.
 // A plot with `needs` is hidden while that column is 0.
 const PLOTS = [
-  { title: "Throughput", unit: count, headline: r => [count(r.commands), "ops/s"],
+  { title: "Throughput", unit: rate, headline: r => [rate(r.commands), "ops/s"],
     relayNote: "without relayed commands", series: [["commands", "commands"]] },
   { title: "Latency", unit: duration, log: true, note: "execution time",
     headline: r => r.p99_us ? [duration(r.p99_us), "p99"] : ["–", "no commands"],
@@ -19,12 +19,12 @@ const PLOTS = [
     series: [["keys", "total"], ["keys_with_ttl", "with TTL"]] },
   { title: "Clients", unit: count, headline: r => [count(r.clients), "connected"],
     series: [["clients", "connected"], ["blocked_clients", "blocked"], ["relayed_clients", "relayed"]] },
-  { title: "Hits and misses", unit: count, note: "per second",
+  { title: "Hits and misses", unit: rate, note: "per second",
     headline: r => r.hits + r.misses ? [percent(100 * r.hits / (r.hits + r.misses)), "hit rate"]
       : ["–", "no reads"],
     series: [["hits", "hits"], ["misses", "misses"]] },
-  { title: "Expired and evicted keys", unit: count,
-    headline: r => [count(r.expired_keys + r.evicted_keys), "keys/s"],
+  { title: "Expired and evicted keys", unit: rate,
+    headline: r => [rate(r.expired_keys + r.evicted_keys), "keys/s"],
     series: [["expired_keys", "expired"], ["evicted_keys", "evicted"]] },
   { title: "Network", unit: bytes, headline: r => [bytes(r.input_bytes + r.output_bytes), "per second"],
     relayNote: "with relayed traffic", series: [["input_bytes", "in"], ["output_bytes", "out"]] },
@@ -45,8 +45,8 @@ const PLOTS = [
   { title: "Disk tier", unit: bytes, needs: "tier_disk_bytes", limit: () => +info.tier_max_size,
     headline: r => [bytes(r.tier_disk_bytes), "of " + bytes(+info.tier_max_size)],
     series: [["tier_disk_bytes", "files"]] },
-  { title: "Cold reads", unit: count, needs: "cold_keys", note: "per second",
-    headline: r => [count(r.tier_reads), "from disk"],
+  { title: "Cold reads", unit: rate, needs: "cold_keys", note: "per second",
+    headline: r => [rate(r.tier_reads), "from disk"],
     series: [["tier_reads", "disk"], ["thaws", "all"], ["tier_blocking_reads", "blocking"]] },
 ];
 const COLORS = ["var(--series-1)", "var(--series-2)", "var(--series-3)"];

@@ -3,7 +3,7 @@ let lastPollMs = 0;
 
 function setState(css, text) {
   const element = document.getElementById("state");
-  if (element.textContent !== text) element.textContent = text;
+  setText(element, text);
   element.className = css;
 }
 
@@ -14,10 +14,10 @@ function drawHeader(data) {
     "version " + info.aikv_version, "up " + uptime(+info.uptime_in_seconds),
     "times in " + timeZone(data.timestamp_ms)];
   document.title = `${data.hostname}:${info.tcp_port} · AiKv`;
-  document.getElementById("about").textContent = parts.filter(Boolean).join(" · ");
+  setText(document.getElementById("about"), parts.filter(Boolean).join(" · "));
   const scope = document.getElementById("scope");
   scope.hidden = !data.cluster;
-  scope.textContent = `Figures of this node only: ${data.hostname}, port ${info.tcp_port}`;
+  setText(scope, `Figures of this node only: ${data.hostname}, port ${info.tcp_port}`);
   const warningCount = data.warnings.length;
   if (data.unhealthy_reason) setState("bad", data.unhealthy_reason);
   else if (warningCount) setState("warning", "ready, with " + plural(warningCount, "warning"));
@@ -29,7 +29,20 @@ function drawWarnings(warnings) {
   card.hidden = !warnings.length;
   addElement("h2", content, "Warnings", "is-warning");
   for (const { kind, text } of warnings) addElement("small", addElement("p", content, text + "."), kind);
-  patchChildren(card, content);
+  redraw(card, content);
+}
+
+const FLUSH_NOTICE_MS = 3600e3;
+
+/** A flush can be intended, so it is a notice and not a warning, which would raise an alert. */
+function drawFlush(data) {
+  const card = document.getElementById("flush"), content = document.createElement("div");
+  const flushMs = 1000 * info.last_flush_time, { text, command } = undoAdvice(data);
+  card.hidden = !flushMs || data.timestamp_ms - flushMs > FLUSH_NOTICE_MS;
+  addElement("h2", content, "FLUSHALL or FLUSHDB at " + timeOfDay(flushMs));
+  addElement("p", content, text);
+  if (command) addElement("code", content, command);
+  redraw(card, content);
 }
 
 /** Returns the body of `/data`, or throws an error whose message suits the status badge. */
@@ -57,6 +70,7 @@ async function poll() {
     rows = rows.filter(r => r.timestamp_ms > data.timestamp_ms - HISTORY_MS);
     lastPollMs = data.timestamp_ms;
     drawHeader(data);
+    drawFlush(data);
     drawWarnings(data.warnings);
     drawCluster(data.cluster);
     drawPlots();

@@ -2,10 +2,15 @@
 // string or {text, detail, share, css}, where `detail` is a second line and `share` is the width of a bar in
 // percent. A table without an `empty` text is hidden while it has no rows.
 
-/** Removes the quotes of an INFO subfield, and the escapes of everything but binary data. */
-const unquote = text => text.slice(1, -1).replace(/(\\x[2-9a-f].)+|\\./g, escaped => {
-  try { return decodeURIComponent(escaped.replaceAll("\\x", "%")); } catch { return escaped; }
-});
+/** Returns the text in a quoted INFO subfield. Binary data keeps its escapes, as in `printable` in Rust. */
+const unquote = quoted => {
+  const escaped = quoted.slice(1, -1);
+  const toUri = (match, hex, literal) => hex ? "%" + hex : literal ?? (match === "%" ? "%25" : "%00");
+  try {
+    const text = decodeURIComponent(escaped.replace(/\\x(..)|\\(["\\])|\\.|%/g, toUri));
+    return /\p{Cc}/u.test(text) ? escaped : text;
+  } catch { return escaped; }
+};
 
 /** Parses an INFO value such as `db=0,key="a"`. The quoted key comes last and may contain commas. */
 const subfields = text => {
@@ -62,7 +67,9 @@ function commandRows() {
 function errorRows() {
   const errors = prefixed("errorstat_").map(error => ({ ...error, recent: rateOf("error " + error.name) }));
   errors.sort((a, b) => b.recent - a.recent || b.count - a.count);
-  return errors.slice(0, 10).map(error => [error.name, rate(error.recent), count(+error.count)]);
+  return errors.slice(0, 10).map(error => [
+    { text: error.name, detail: error.name === "BUSYKEY" && "An undo causes one for each key that it skips" },
+    rate(error.recent), count(+error.count)]);
 }
 
 function waitRows() {
@@ -102,6 +109,18 @@ function indexRows(data) {
 
 const warningCss = (data, kind) => data.warnings.some(warning => warning.kind === kind) && "is-warning";
 
+/** Returns {text, command}: how to get back the keys of the last flush. */
+function undoAdvice(data) {
+  if (info.standby_source) return { text: "This cluster is a copy. Undo the flush on its source." };
+  if (!data.cluster && info.role === "slave") return { text: "Undo the flush on the primary." };
+  if (!data.undo_target) return { text: "No log of this server has the keys. They need a backup." };
+  const restored = +info.keys_restored_since_flush, isShard = data.cluster && !isHaMode();
+  const text = [restored && `An undo or a RESTORE has since written ${plural(restored, "key")}.`,
+    `To get ${isShard ? "this shard's" : "the"} keys back, run this on ${data.hostname},`,
+    "with the password or the certificates that clients need:"].filter(Boolean).join(" ");
+  return { text, command: `aikv undo ${data.undo_target}${isShard ? " --one-shard" : ""}` };
+}
+
 function persistenceRows(data) {
   const failed = { text: "failed; see the server log", css: "is-bad" };
   const ago = uptime(Math.max(0, Math.round(data.timestamp_ms / 1000 - info.rdb_last_save_time)));
@@ -112,14 +131,13 @@ function persistenceRows(data) {
   const found = data.cluster ? [
     ["Raft log", info.raft_disk_stalled === "1" ? { text: "the disk is full or hangs", css: "is-bad" }
       : +info.raft_halted_index ? { text: `cannot apply entry ${info.raft_halted_index}`, css: "is-bad" }
-      : "on disk, appendfsync " + data.appendfsync],
+      : "on disk"],
     ["Raft snapshots", +info.raft_snapshots_failed
       ? { text: `${info.raft_snapshots_saved} saved, ${info.raft_snapshots_failed} failed`,
         css: "is-warning" }
       : info.raft_snapshots_saved + " saved"],
-  ] : info.aof_enabled !== "1" ? [["AOF", "off, so a crash loses the unsaved changes"]] : [
-    ["AOF", info.aof_last_write_status === "err" ? failed
-      : `${bytes(+info.aof_current_size || 0)}, appendfsync ${data.appendfsync}`],
+  ] : info.aof_enabled !== "1" ? [["AOF", "off"]] : [
+    ["AOF", info.aof_last_write_status === "err" ? failed : bytes(+info.aof_current_size || 0)],
     ["AOF rewrite", info.aof_rewrite_in_progress === "1" ? "running"
       : info.aof_last_bgrewrite_status === "err" ? failed : info.aof_rewrites + " since the start"],
   ];
@@ -129,11 +147,11 @@ function persistenceRows(data) {
     : { text: uptime(backupAge) + " ago", css: warningCss(data, "backup_overdue") };
   const oldest = +info.oldest_recoverable_time;
   const recoverable = oldest ? utcTime(oldest) : "no history";
-  const flush = !+info.last_flush_time ? "none since the start" : { text: utcTime(+info.last_flush_time),
-    detail: +info.keys_restored_since_flush
-      ? `Since then, ${plural(+info.keys_restored_since_flush, "key")} came back by an undo or a RESTORE`
-      : "To get the keys back, run aikv undo" };
-  return [...found, ["Last save", save], ["Changes since", count(+info.rdb_changes_since_last_save)],
+  const advice = undoAdvice(data), flushTime = +info.last_flush_time;
+  const flush = !flushTime && !data.undo_target ? "none known" : {
+    text: flushTime ? utcTime(flushTime) : "before the start", detail: advice.text, command: advice.command };
+  return [["Durability", data.durability], ...found,
+    ["Last save", save], ["Changes since", count(+info.rdb_changes_since_last_save)],
     ["Last backup", backup], ["Recoverable since", recoverable], ["Last flush", flush]];
 }
 
@@ -163,6 +181,8 @@ function usageRows(table, label) {
 const prefixLabel = ({ db, prefix }) =>
   ({ text: keyLabel({ db: String(db), key: prefix || "no prefix" }), css: !prefix && "is-remainder" });
 const scanAge = data => data.memory ? `scan ended ${uptime(data.memory.age_s)} ago` : "";
+const coldNote = data =>
+  (data.is_compressing || +info.cold_keys) && "A cold value counts with its uncompressed size.";
 const USAGE_COLUMNS = [["Keys", "number"], ["Memory", "number"], ["No TTL", "number"]];
 
 /** Readable names for the replies of TYPE. */
@@ -201,10 +221,12 @@ const TABLES = [
       ...(info.master_sync_in_progress === "1" ? [["Full resync", (info.master_sync_perc || 0) + "%"]] : []),
     ] },
   { id: "standby", title: "Standby", note: "this cluster is a read-only copy", columns: FACTS,
-    rows: () => !info.standby_source ? [] : [
+    rows: data => !info.standby_source ? [] : [
       ["Source", info.standby_source],
-      ["State", info.standby_state || "see the leader"],
-      ["Age of the copy", info.standby_copy_age_ms >= 0 ? duration(1000 * info.standby_copy_age_ms) : "–"],
+      ["State", { text: info.standby_state || "see the leader", css: warningCss(data, "standby_stopped") }],
+      ["Age of the copy", { css: warningCss(data, "standby_behind"),
+        text: !info.standby_state ? "see the leader" : info.standby_copy_age_ms < 0 ? "no complete copy"
+          : uptime(Math.round(info.standby_copy_age_ms / 1000)) }],
     ] },
   { id: "commands", title: "Top commands", note: "by execution time", empty: "No commands executed yet.",
     columns: [["Command", "key"], ["Calls/s", "number"], ["p50", "number wide"], ["p99", "number"],
@@ -214,15 +236,16 @@ const TABLES = [
     hiddenText: "key names", columns: [["Key", "key"], ["Accesses", "number"]],
     rows: () => numbered("hotkey")
       .map(k => [{ text: keyLabel(k), share: +k.percent }, percent(+k.percent)]) },
-  { id: "databases", title: "Memory by database", note: scanAge,
+  { id: "databases", title: "Memory by database", note: scanAge, footnote: coldNote,
     columns: [["Database", "key"], ...USAGE_COLUMNS],
     rows: data => usageRows(data.memory?.databases, ({ db }) => ({ text: "db" + db })) },
   { id: "prefixes", title: "Memory by key prefix", note: scanAge, hiddenText: "key prefixes",
+    footnote: coldNote,
     empty: data => data.memory ? "The last scan found no keys." : "The first scan has not ended yet.",
     columns: [["Prefix (* is an ID)", "key"], ...USAGE_COLUMNS],
     rows: data => usageRows(data.memory?.prefixes, prefixLabel) },
   { id: "big-keys", title: "Big keys", note: "background scan", empty: "No key over 1 KiB found so far.",
-    hiddenText: "key names",
+    hiddenText: "key names", footnote: coldNote,
     columns: [["Key", "key"], ["Type", "word wide"], ["Length", "number"], ["Memory", "number"]],
     rows: () => {
       const keys = numbered("bigkey"), largest = Math.max(...keys.map(k => +k.bytes));
@@ -275,6 +298,7 @@ function addTable(parent, columns, cellRows) {
       if (cell.css) element.classList.add(cell.css);
       if (cell.title) element.title = cell.title;
       if (cell.detail) addElement("small", element, cell.detail);
+      if (cell.command) addElement("code", element, cell.command);
       if (cell.share === undefined) return;
       element.classList.add("bar");
       element.style.setProperty("--share", cell.share + "%");
@@ -289,14 +313,15 @@ function drawTables(data) {
   for (const table of TABLES) {
     const found = table.rows(data);
     table.card.hidden = !found.length && !table.empty;
-    table.noteElement.textContent = textOf(table.note);
-    table.body.replaceChildren();
-    if (found.length) addTable(table.body, table.columns, found);
+    setText(table.noteElement, textOf(table.note));
+    const content = document.createElement("div"), footnote = textOf(table.footnote);
+    if (found.length) addTable(content, table.columns, found);
     if (!data.show_keys && table.hiddenText) {
-      addElement("p", table.body, `Set metrics-password to show ${table.hiddenText}.`, "note");
+      addElement("p", content, `Set metrics-password to show ${table.hiddenText}.`, "note");
     } else if (!found.length) {
-      addElement("p", table.body, textOf(table.empty), "note");
+      addElement("p", content, textOf(table.empty), "note");
     }
+    if (footnote) addElement("p", content, footnote, "note");
+    redraw(table.body, content);
   }
 }
-

@@ -168,9 +168,10 @@ pub struct HistoryStatus {
     pub generations: usize,
     /// The size of their files, apart from those that the live log still uses.
     pub bytes: u64,
-    /// The oldest time that is known to be recoverable. The server does not read its logs for this, so a log
-    /// that predates the start of the server can reach further back.
+    /// The oldest time that is known to be recoverable.
     pub oldest_time: Option<UnixMs>,
+    /// The end of the newest kept generation with a flush.
+    pub flush_kept_at: Option<UnixMs>,
     /// The part of `bytes` that is exempt from `history-max-size`.
     protected_bytes: u64,
 }
@@ -271,6 +272,19 @@ impl History {
     /// Records that the live log has a FLUSHALL or FLUSHDB. A replay of the log must call this too.
     pub fn record_flush(&self) {
         lock(&self.flushes).after_base = true;
+    }
+
+    /// Returns true if the live log has a flush.
+    pub fn has_live_flush(&self) -> bool {
+        let flushes = lock(&self.flushes);
+        flushes.before_base || flushes.after_base
+    }
+
+    /// Records a time that a replay has found in the live log, which can predate the start of the server.
+    pub fn record_log_time(&self, time: UnixMs) {
+        if let Some(settings) = lock(&self.settings).as_mut() {
+            settings.timed_since = settings.timed_since.map(|since| since.min(time));
+        }
     }
 
     /// Records the start of a rewrite or snapshot. Later flushes belong to the next generation.

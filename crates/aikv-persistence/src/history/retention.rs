@@ -228,6 +228,8 @@ pub(super) fn prune(settings: &Settings, disk: Disk) -> HistoryStatus {
                 status.generations += 1;
                 status.bytes += candidate.bytes;
                 status.oldest_time = status.oldest_time.map(|_| first_recoverable(generation.timed_since));
+                let flush_kept_at = generation.has_flush.then_some(generation.replaced_at);
+                status.flush_kept_at = status.flush_kept_at.max(flush_kept_at);
             }
             Verdict::OverSize if candidate.has_flush => {
                 let path = generation.path.display();

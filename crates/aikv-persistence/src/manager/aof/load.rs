@@ -13,7 +13,7 @@ use crate::manager::{PersistCtx, Persistence, StoredReplPosition};
 use crate::rdb::RdbLoadStatus;
 use crate::rdb::format::{MAGIC_MAX_LEN, has_rdb_signature};
 use aikv_db::resp::{Args, OwnedArgs};
-use aikv_sys::clock::Now;
+use aikv_sys::clock::{Now, UnixMs};
 use aikv_sys::file;
 use aikv_sys::log;
 use std::collections::VecDeque;
@@ -70,6 +70,9 @@ pub struct AofLoader {
     pub started: Now,
     /// True once a file has been opened.
     pub opened_any: bool,
+    /// The last `#TS` annotation.
+    written_at: Option<UnixMs>,
+    timed_since: Option<UnixMs>,
 }
 
 struct OpenFile {
@@ -117,7 +120,19 @@ impl AofLoader {
             done_bytes: 0,
             started: now,
             opened_any: false,
+            written_at: None,
+            timed_since: None,
         }
+    }
+
+    /// Returns the second in which the last command was written, if the AOF has times.
+    pub fn written_at(&self) -> Option<UnixMs> {
+        self.written_at
+    }
+
+    /// Returns the time of the base, or of the first annotation if commands without a time precede that.
+    pub fn timed_since(&self) -> Option<UnixMs> {
+        self.timed_since
     }
 
     /// Returns the number of bytes loaded so far, over all files.
@@ -231,6 +246,7 @@ impl Persistence {
                 self.load_rdb_section(ctx, rdb_load, &current.source, until - loader.done_bytes)?;
                 loader.repl_position = rdb_load.repl_position();
                 loader.stream_db = rdb_load.stream_db();
+                loader.timed_since = rdb_load.created_s().and_then(stored_time);
                 loader.finish_rdb_section();
             } else if self.read_command(ctx, loader)? {
                 return Ok(AofLoadStep::Command);
@@ -277,6 +293,7 @@ impl Persistence {
                 }
                 Ok(AofItem::Command) => {
                     loader.command_offset = at;
+                    loader.timed_since = loader.written_at.and(loader.timed_since);
                     return Ok(true);
                 }
                 Ok(AofItem::UnknownAnnotation) => {
@@ -289,7 +306,11 @@ impl Persistence {
                     loader.forwarded = db.is_some();
                     loader.transaction_bytes = 0;
                 }
-                Ok(AofItem::Timestamp(_) | AofItem::Checksum) => {}
+                Ok(AofItem::Timestamp(second)) => {
+                    loader.written_at = stored_time(second);
+                    loader.timed_since = loader.timed_since.or(loader.written_at);
+                }
+                Ok(AofItem::Checksum) => {}
                 Ok(AofItem::Eof) if loader.in_transaction => {
                     let kind = AofErrorKind::UnexpectedEof;
                     let error = AofError {
@@ -371,6 +392,11 @@ impl Persistence {
         }
         Err(LoadError::Corrupt(source.path.clone(), error.to_string()))
     }
+}
+
+/// Converts a Unix time in seconds, which a foreign file can set to any value.
+fn stored_time(second: i64) -> Option<UnixMs> {
+    u32::try_from(second).ok().map(|second| UnixMs::from_ms(i64::from(second) * 1000))
 }
 
 fn checksum_mode(ctx: &PersistCtx<'_>) -> AofChecksumMode {

@@ -229,6 +229,11 @@ impl RdbLoad {
         self.stats.repl_position.clone()
     }
 
+    /// Returns the Unix time in seconds at which the RDB was started (`ctime`).
+    pub(crate) fn created_s(&self) -> Option<i64> {
+        self.stats.created_s
+    }
+
     /// Returns the database selected at the RDB's replication offset (`repl-stream-db`). That database may
     /// not exist on this server.
     pub fn stream_db(&self) -> usize {
@@ -259,6 +264,7 @@ struct LoadStats {
     loaded: LoadedKeyCounts,
     empty_keys: u64,
     used_memory: u64,
+    created_s: Option<i64>,
     /// The `repl-id` and `repl-offset` aux fields.
     repl_position: StoredReplPosition,
     /// The `repl-stream-db` aux field.
@@ -342,6 +348,7 @@ impl RdbVisitor for KeyspaceInserter<'_> {
             b"redis-ver" => log::info!("Loading RDB produced by version {text}"),
             b"valkey-ver" => log::info!("Loading RDB produced by Valkey version {text}"),
             b"ctime" => {
+                self.stats.created_s = text.parse().ok();
                 let age = self.now_s.saturating_sub(text.parse().unwrap_or(self.now_s));
                 log::info!("RDB age {} seconds", age.max(0));
             }

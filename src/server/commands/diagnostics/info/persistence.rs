@@ -37,7 +37,7 @@ pub(super) fn persistence(s: &Server, f: &mut Fields) {
     f.add("history_generations", history.generations);
     f.add("history_bytes", history.bytes);
     f.add("oldest_recoverable_time", history.oldest_time.map_or(0, |time| time.as_secs()));
-    f.add("last_flush_time", s.stats.last_flush.map_or(0, |time| time.as_secs()));
+    f.add("last_flush_time", s.stats.last_flush.time().map_or(0, |time| time.as_secs()));
     f.add("keys_restored_since_flush", s.stats.keys_restored_since_flush);
     if let Some(space) = s.resources.disk_space() {
         f.add("data_dir_free_bytes", space.available_bytes);
