@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, RangeInclusive};
 
+use aikv_sys::budget::Budget;
 use aikv_sys::util::geohash::{self, Point};
 use roaring::RoaringBitmap;
 
@@ -12,7 +13,7 @@ use super::score::Idf;
 use super::terms::LOOKUP_WORK;
 use crate::analysis::{FuzzyMatch, Matcher};
 use crate::index::shape::Shape;
-use crate::index::value_index::{IdSet, Tag, encode_number};
+use crate::index::value_index::{IdSet, Tag, ValueIndex, encode_number};
 use crate::index::{DocId, Index};
 use crate::query::{Circle, NumericRange, ShapeRelation};
 use crate::schema::FieldId;
@@ -41,6 +42,16 @@ pub(super) enum TagQuery {
         matcher: Matcher,
         numbers: Box<roaring::bitmap::IntoIter>,
     },
+}
+
+impl TagQuery {
+    /// Chooses how to find the tags that match a pattern.
+    fn expand(matcher: Matcher, tags: &ValueIndex<Tag>, work: &Budget) -> TagQuery {
+        match tags.suffixes().and_then(|suffixes| suffixes.candidates(&matcher, work)) {
+            Some(numbers) => TagQuery::Candidates { matcher, numbers: Box::new(numbers) },
+            None => TagQuery::Scan { from: matcher.prefix().to_vec(), matcher },
+        }
+    }
 }
 
 /// Matches the documents that have any of several tags.
@@ -123,12 +134,7 @@ impl TagsLeaf {
                     }
                 }
                 TagQuery::Pattern(matcher) => {
-                    self.pending.push(
-                        match tags.suffixes().and_then(|it| it.candidates(&matcher, cx.work)) {
-                            Some(numbers) => TagQuery::Candidates { matcher, numbers: Box::new(numbers) },
-                            None => TagQuery::Scan { from: matcher.prefix().to_vec(), matcher },
-                        },
-                    );
+                    self.pending.push(TagQuery::expand(matcher, tags, cx.work));
                     continue;
                 }
                 TagQuery::Candidates { matcher, mut numbers } => {

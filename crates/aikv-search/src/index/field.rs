@@ -8,6 +8,7 @@ use super::postings::FieldMask;
 use super::record::{self, ENTRY_WORK, IndexingError, Text, charge_entry};
 use super::shape::{Shape, ShapeIndex};
 use super::small_bytes::SmallBytes;
+use super::suffixes::SuffixIndex;
 use super::value_index::{Tag, ValueIndex, decode_number};
 use super::vector::{Vector, VectorField, decode_blob, decode_doubles};
 use super::{ColumnValue, DocId, Failures, Index};
@@ -96,6 +97,10 @@ impl FieldIndex {
 
     pub(crate) fn tags(&self) -> Option<&ValueIndex<Tag>> {
         if let Store::Tags(tags) = &self.store { Some(tags) } else { None }
+    }
+
+    pub(super) fn suffixes_mut(&mut self) -> Option<&mut SuffixIndex> {
+        if let Store::Tags(tags) = &mut self.store { tags.suffixes_mut() } else { None }
     }
 
     /// Returns the index of a numeric or geo field.

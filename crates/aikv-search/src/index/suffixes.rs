@@ -2,6 +2,9 @@
 //!
 //! Each string is listed under its trigrams. That takes a few bytes for each byte of a string, far less than
 //! a trie of all suffixes. A lookup returns candidates, which the caller compares with the pattern.
+//!
+//! Changing the lists costs far more than the limits of a document allow for. A write therefore changes only a
+//! few, and leaves the others to the maintenance of the index.
 
 use aikv_sys::budget::Budget;
 use hashbrown::HashMap;
@@ -17,6 +20,10 @@ use crate::analysis::Matcher;
 
 /// A longer string is a candidate for every pattern, which bounds the work of adding a string.
 const MAX_STRING_BYTES: usize = 256;
+/// The work of adding a string to one set, or of removing it.
+const TRIGRAM_WORK: usize = 50;
+/// The work that one write may spend on the sets: about 2 ms.
+const MAX_WRITE_WORK: usize = 200_000;
 /// A lookup intersects only this many sets, the smallest ones. More would remove few candidates.
 const MAX_INTERSECTED_SETS: usize = 3;
 /// A scan of all strings in their order is faster than visiting more than one in this many.
@@ -54,7 +61,17 @@ pub(crate) struct SuffixIndex {
     next_number: u32,
     sets: HashMap<Trigram, IdSet>,
     long_strings: RoaringBitmap,
+    /// The strings that have yet to enter `sets`. Until then, they are candidates for every pattern.
+    unlisted: RoaringBitmap,
+    /// The removed strings whose numbers have yet to be freed.
+    removed: RoaringBitmap,
+    /// The work that the changes since the last [`SuffixIndex::finish_write`] need.
+    recent_work: usize,
     heap_bytes: usize,
+}
+
+fn listing_work(string: &[u8]) -> usize {
+    TRIGRAM_WORK * if string.len() > MAX_STRING_BYTES { 1 } else { string.len() }
 }
 
 fn string_at(strings: &Column<SmallBytes>, number: u32) -> &[u8] {
@@ -63,9 +80,20 @@ fn string_at(strings: &Column<SmallBytes>, number: u32) -> &[u8] {
 
 impl SuffixIndex {
     pub(super) fn new(seed: u64) -> SuffixIndex {
-        let (strings, free, sets, long_strings) = Default::default();
+        let (strings, free, sets, long_strings, unlisted, removed) = Default::default();
         let numbers = IdTable::new(seed);
-        SuffixIndex { strings, numbers, free, next_number: 0, sets, long_strings, heap_bytes: 0 }
+        SuffixIndex {
+            strings,
+            numbers,
+            free,
+            next_number: 0,
+            sets,
+            long_strings,
+            unlisted,
+            removed,
+            recent_work: 0,
+            heap_bytes: 0,
+        }
     }
 
     /// Returns the string of a candidate. If that string was removed since, the result is empty or another one.
@@ -79,7 +107,11 @@ impl SuffixIndex {
 
     /// Does nothing if the string is known, or too short for a trigram.
     pub(super) fn insert(&mut self, string: &[u8]) {
-        if Trigram::after(string).is_none() || self.find(string).is_some() {
+        if Trigram::after(string).is_none() {
+            return;
+        }
+        if let Some(number) = self.find(string) {
+            self.removed.remove(number);
             return;
         }
         let number = self.free.min().unwrap_or(self.next_number);
@@ -92,20 +124,68 @@ impl SuffixIndex {
         self.numbers.insert(number, |number| string_at(&self.strings, number));
         if string.len() > MAX_STRING_BYTES {
             self.long_strings.insert(number);
-            return;
-        }
-        for trigram in Trigram::all_in(string).chain(Trigram::after(string)) {
-            let set = self.sets.entry(trigram).or_insert(IdSet::One(number));
-            self.heap_bytes -= set.heap_bytes();
-            set.insert(number);
-            self.heap_bytes += set.heap_bytes();
+        } else {
+            self.unlisted.insert(number);
+            self.recent_work += listing_work(string);
         }
     }
 
     pub(super) fn remove(&mut self, string: &[u8]) {
-        let Some(number) = self.find(string) else { return };
+        if let Some(number) = self.find(string) {
+            self.removed.insert(number);
+            self.recent_work += listing_work(string);
+        }
+    }
+
+    /// Applies the changes of an ordinary write at once, and a part of those of a large one.
+    pub(super) fn finish_write(&mut self, work: &Budget) {
+        if self.recent_work > 0 {
+            let allowance = Budget::with_steps(std::mem::take(&mut self.recent_work).min(MAX_WRITE_WORK));
+            self.collect_garbage(&allowance);
+            self.list_new(&allowance);
+            work.spend(allowance.spent_steps());
+        }
+    }
+
+    pub(super) fn has_unlisted(&self) -> bool {
+        !self.unlisted.is_empty()
+    }
+
+    pub(super) fn list_new(&mut self, work: &Budget) {
+        while !work.is_exhausted()
+            && let Some(number) = self.unlisted.min()
+        {
+            self.unlisted.remove(number);
+            let string = string_at(&self.strings, number);
+            work.spend(listing_work(string));
+            for trigram in Trigram::all_in(string).chain(Trigram::after(string)) {
+                let set = self.sets.entry(trigram).or_insert(IdSet::One(number));
+                self.heap_bytes -= set.heap_bytes();
+                set.insert(number);
+                self.heap_bytes += set.heap_bytes();
+            }
+        }
+    }
+
+    pub(super) fn has_garbage(&self) -> bool {
+        !self.removed.is_empty()
+    }
+
+    pub(super) fn collect_garbage(&mut self, work: &Budget) {
+        while !work.is_exhausted()
+            && let Some(number) = self.removed.max()
+        {
+            self.removed.remove(number);
+            work.spend(listing_work(self.string(number)));
+            self.free_number(number);
+        }
+    }
+
+    fn free_number(&mut self, number: u32) {
         self.numbers.remove(number, |number| string_at(&self.strings, number));
-        self.heap_bytes -= self.strings.take(DocId(number)).heap_bytes();
+        let string = self.strings.take(DocId(number));
+        self.heap_bytes -= string.heap_bytes();
+        let is_listed = !self.long_strings.remove(number) && !self.unlisted.remove(number);
         self.free.insert(number);
         if self.free.len() == u64::from(self.next_number) {
             self.numbers.clear();
@@ -113,10 +193,10 @@ impl SuffixIndex {
             (self.next_number, self.heap_bytes) = (0, 0);
             return;
         }
-        if self.long_strings.remove(number) {
+        if !is_listed {
             return;
         }
-        for trigram in Trigram::all_in(string).chain(Trigram::after(string)) {
+        for trigram in Trigram::all_in(&string).chain(Trigram::after(&string)) {
             let Entry::Occupied(mut set) = self.sets.entry(trigram) else { continue };
             self.heap_bytes -= set.get().heap_bytes();
             set.get_mut().remove(number);
@@ -145,6 +225,8 @@ impl SuffixIndex {
             work.spend(set.add_to(&mut numbers, &within));
         }
         numbers |= &self.long_strings;
+        numbers |= &self.unlisted;
+        numbers -= &self.removed;
         let strings = u64::from(self.next_number) - self.free.len();
         (numbers.len() <= FEW_CANDIDATES.max(strings / STRINGS_PER_CANDIDATE)).then(|| numbers.into_iter())
     }

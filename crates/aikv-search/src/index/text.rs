@@ -253,6 +253,10 @@ impl TextIndex {
         &self.suffixes
     }
 
+    pub(super) fn suffixes_mut(&mut self) -> &mut SuffixIndex {
+        &mut self.suffixes
+    }
+
     /// Returns true if [`TextIndex::suffixes`] has all words of `fields`.
     pub(crate) fn has_suffixes_of(&self, fields: FieldMask) -> bool {
         fields & self.other_fields == 0

@@ -12,6 +12,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::documents::Metadata;
 use super::field::{Content, FieldIndex, FieldRecord};
 use super::record::{self, IndexingError};
+use super::suffixes::SuffixIndex;
 use super::text::{Analyzer, DocumentTerms, SweepCursor};
 use super::vector::{VectorField, read_blobs};
 use super::{Change, DocId, Index, Rules};
@@ -137,6 +138,9 @@ impl Index {
         for (field, values) in self.fields.iter_mut().zip(record.fields) {
             field.set(id, values, work);
         }
+        for suffixes in self.suffix_indexes_mut() {
+            suffixes.finish_write(work);
+        }
         self.documents.set_metadata(id, record.metadata);
         self.documents.set_expire_ms(id, document.expire_ms());
         Ok(if current.is_some() { Change::Updated } else { Change::Added })
@@ -152,6 +156,9 @@ impl Index {
         }
         if let Some(id) = self.documents.retire(id) {
             self.purge(id, work);
+        }
+        for suffixes in self.suffix_indexes_mut() {
+            suffixes.finish_write(work);
         }
         true
     }
@@ -250,10 +257,20 @@ impl Index {
         self.fields.iter_mut().filter_map(FieldIndex::vectors_mut)
     }
 
+    fn suffix_indexes(&self) -> impl Iterator<Item = &SuffixIndex> {
+        self.fields.iter().filter_map(|field| field.tags()?.suffixes()).chain([self.text.suffixes()])
+    }
+
+    fn suffix_indexes_mut(&mut self) -> impl Iterator<Item = &mut SuffixIndex> {
+        self.fields.iter_mut().filter_map(FieldIndex::suffixes_mut).chain([self.text.suffixes_mut()])
+    }
+
     /// Returns true if [`Index::maintain`] has work. Dropping an execution or its results can create such
     /// work, because retired documents can then be purged.
     pub fn needs_maintenance(&self) -> bool {
-        self.has_garbage() || self.fields.iter().filter_map(FieldIndex::vectors).any(VectorField::can_link)
+        self.has_garbage()
+            || self.suffix_indexes().any(SuffixIndex::has_unlisted)
+            || self.fields.iter().filter_map(FieldIndex::vectors).any(VectorField::can_link)
     }
 
     /// Returns true if [`Index::take_misplaced`] has a key.
@@ -274,6 +291,7 @@ impl Index {
         self.documents.can_purge()
             || self.garbage.sweep.is_some()
             || self.is_sweep_due()
+            || self.suffix_indexes().any(SuffixIndex::has_garbage)
             || self.fields.iter().filter_map(FieldIndex::vectors).any(VectorField::has_garbage)
     }
 
@@ -284,10 +302,13 @@ impl Index {
             || self.text.has_dead_share(LIVE_PER_PURGED as usize)
     }
 
-    /// Purges retired documents, sweeps their postings and links vectors. Queries return correct results even
-    /// if this function never runs, but the memory of old documents is then not freed.
+    /// Purges retired documents, sweeps their postings, lists suffixes and links vectors. Queries return
+    /// correct results even if this function never runs, but the memory of old documents is then not freed.
     pub fn maintain(&mut self, work: &Budget) -> Progress {
         self.collect_garbage(work);
+        for suffixes in self.suffix_indexes_mut() {
+            suffixes.list_new(work);
+        }
         for field in self.vector_fields_mut() {
             while !work.is_exhausted() && field.can_link() {
                 field.link_next(work);
@@ -337,6 +358,9 @@ impl Index {
                     self.garbage.finished_sweeps += 1;
                 }
             }
+        }
+        for suffixes in self.suffix_indexes_mut() {
+            suffixes.collect_garbage(work);
         }
         for field in self.vector_fields_mut() {
             field.collect_garbage(work);

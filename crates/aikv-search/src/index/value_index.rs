@@ -210,6 +210,10 @@ impl<K: Key> ValueIndex<K> {
         self.suffixes.as_deref()
     }
 
+    pub(super) fn suffixes_mut(&mut self) -> Option<&mut SuffixIndex> {
+        self.suffixes.as_deref_mut()
+    }
+
     /// Returns true if a live or retired document has several values.
     pub(crate) fn has_lists(&self) -> bool {
         self.lists > 0

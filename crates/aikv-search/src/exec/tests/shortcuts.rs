@@ -76,6 +76,32 @@ fn suffix_index_finds_what_a_scan_finds() {
     assert_eq!(db.index.stats().text_bytes, 0);
 }
 
+#[test]
+fn suffixes_of_a_large_document_are_listed_and_freed_in_slices() {
+    let value = Vec::from_iter((0..400).map(|n| format!("{}n{n}end", "x".repeat(100)))).join(",");
+    let slices = |db: &mut Db| {
+        (0..).take_while(|_| db.index.maintain(&Budget::with_steps(50_000)) == Progress::Pending).count()
+    };
+    for (field, query) in [(text("f"), "@f:*n399end"), (tag("f"), "@f:{*n399end}")] {
+        let mut db = Db::new(vec![Field { flags: FieldFlags::WITH_SUFFIX_TRIE, ..field }]);
+        db.set("large", &[("f", &value)]);
+        assert_eq!(db.find(query), "large");
+        assert!(slices(&mut db) > 10, "{query}");
+        assert_eq!(db.find(query), "large");
+
+        // The strings return before their numbers are freed.
+        db.delete("large");
+        assert_eq!(db.find(query), "");
+        db.set("again", &[("f", &value)]);
+        db.maintain();
+        assert_eq!(db.find(query), "again");
+
+        db.delete("again");
+        assert!(slices(&mut db) > 10, "{query}");
+        assert_eq!(db.index.stats().text_bytes, 0);
+    }
+}
+
 fn write_product(db: &mut Db, rng: &mut Rng) {
     let (color, price) = (format!("c{}", rng.below(30).isqrt()), rng.below(2_000).to_string());
     let mut doc = Doc::new(&[("t", &color), ("g", &color), ("m", &rng.below(100).to_string())]);
