@@ -42,6 +42,25 @@ pub(crate) struct Library {
     pub functions: Vec<FunctionInfo>,
 }
 
+impl Library {
+    fn memory_bytes(&self, name: &[u8]) -> usize {
+        let of_function = |f: &FunctionInfo| {
+            size_of::<FunctionInfo>() + 2 * f.name.len() + f.description.as_ref().map_or(0, Vec::len)
+        };
+        size_of::<Library>()
+            + 2 * name.len()
+            + self.code.len()
+            + self.functions.iter().map(of_function).sum::<usize>()
+    }
+}
+
+/// Sums over all libraries.
+#[derive(Default)]
+struct Totals {
+    functions: usize,
+    bytes: usize,
+}
+
 /// Libraries by name.
 type Libraries = BTreeMap<Vec<u8>, Library>;
 
@@ -120,6 +139,7 @@ pub struct Functions {
     libraries: Libraries,
     /// Maps a lowercase function name to its library name and its index in that library.
     names: HashMap<Vec<u8>, (Vec<u8>, usize)>,
+    totals: Totals,
     limit: usize,
     seed: u64,
     origin: Origin,
@@ -134,6 +154,7 @@ impl Functions {
             vm,
             libraries: Libraries::new(),
             names: HashMap::new(),
+            totals: Totals::default(),
             limit,
             seed,
             origin: Origin::Client,
@@ -192,21 +213,12 @@ impl Functions {
     /// Returns true if a function cannot be called, because its name was taken when its library was loaded.
     /// Only [`Functions::as_accepted`] allows that.
     pub(crate) fn has_name_conflict(&self) -> bool {
-        self.libraries.values().map(|library| library.functions.len()).sum::<usize>() > self.names.len()
+        self.totals.functions > self.names.len()
     }
 
     /// Returns the memory used by the libraries, excluding the Lua VM.
     pub(crate) fn memory_bytes(&self) -> usize {
-        let of_function = |f: &FunctionInfo| {
-            size_of::<FunctionInfo>() + 2 * f.name.len() + f.description.as_ref().map_or(0, Vec::len)
-        };
-        let of_library = |(name, library): (&Vec<u8>, &Library)| {
-            size_of::<Library>()
-                + 2 * name.len()
-                + library.code.len()
-                + library.functions.iter().map(of_function).sum::<usize>()
-        };
-        size_of::<Functions>() + self.libraries.iter().map(of_library).sum::<usize>()
+        size_of::<Functions>() + self.totals.bytes
     }
 
     /// Looks up a function by name, ignoring case.
@@ -325,6 +337,8 @@ impl Functions {
             for (index, function) in library.functions.iter().enumerate() {
                 self.names.entry(function.name.to_ascii_lowercase()).or_insert((name.clone(), index));
             }
+            self.totals.functions += library.functions.len();
+            self.totals.bytes += library.memory_bytes(&name);
             self.libraries.insert(name, library);
         }
         if has_replaced {
@@ -361,8 +375,13 @@ impl Functions {
 
     fn remove(&mut self, name: &[u8]) -> bool {
         let Some(library) = self.libraries.remove(name) else { return false };
-        self.names.retain(|_, (owner, _)| owner != name);
+        self.totals.functions -= library.functions.len();
+        self.totals.bytes -= library.memory_bytes(name);
         for function in library.functions {
+            let key = function.name.to_ascii_lowercase();
+            if self.names.get(&key).is_some_and(|(owner, _)| owner == name) {
+                self.names.remove(&key);
+            }
             self.vm.release(function.callback);
         }
         true
@@ -457,6 +476,7 @@ impl FunctionStore for Functions {
     /// Keeps the VM, because an undo for lack of memory may have no room for the stack of another one.
     fn clear(&mut self) {
         self.names.clear();
+        self.totals = Totals::default();
         for library in std::mem::take(&mut self.libraries).into_values() {
             for function in library.functions {
                 self.vm.release(function.callback);

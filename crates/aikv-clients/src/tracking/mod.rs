@@ -173,6 +173,8 @@ pub struct Tracking {
     clients: HashMap<ClientId, Tracker>,
     /// Each key with the IDs of its clients. A `Dict` never doubles, which a full container could not afford.
     table: Dict<HashField>,
+    /// The clients of each key that has outgrown `PACKED_CLIENTS_MAX`. Its entry in `table` then has no IDs.
+    crowds: BTreeMap<Box<[u8]>, BTreeSet<ClientId>>,
     /// The number of keys that the table may keep while memory is out.
     capped_len: Option<usize>,
     /// Number of (key, client) pairs in `table` (`tracking_total_items` in INFO).
@@ -192,6 +194,8 @@ const MIN_CAPPED_KEYS: usize = 4096;
 /// Clients that have stopped tracking are removed from a key's list lazily. A purge runs when the list is
 /// longer than `2 * tracking clients + STALE_CLIENTS_MAX`.
 const STALE_CLIENTS_MAX: usize = 16;
+/// Each new client copies the packed IDs of a key.
+const PACKED_CLIENTS_MAX: usize = 128;
 
 impl Tracking {
     /// Returns true if no client has enabled tracking.
@@ -297,28 +301,41 @@ impl Tracking {
 
     /// Records that a client may have cached a key.
     pub fn remember(&mut self, id: ClientId, key: &[u8]) {
-        let (hash, id) = (hash_bytes(key), pack(id));
-        if let Some(mut entry) = self.table.get_mut(hash, key) {
-            let old = packed_ids(&entry);
-            let Err(at) = old.binary_search(&id) else { return };
-            let mut ids = [&old[..at], &[id], &old[at..]].concat();
-            // The IDs of clients that stopped tracking are removed lazily.
-            if ids.len() > 2 * self.clients.len() + STALE_CLIENTS_MAX {
-                ids.retain(|id| self.clients.contains_key(&unpack(*id)));
+        let (hash, packed) = (hash_bytes(key), pack(id));
+        let Some(mut entry) = self.table.get_mut(hash, key) else {
+            self.table.insert_new(hash, HashField::new(key, &packed, None));
+            self.pair_count += 1;
+            return;
+        };
+        let purge_len = 2 * self.clients.len() + STALE_CLIENTS_MAX;
+        let old = packed_ids(&entry);
+        if old.is_empty() {
+            let crowd = self.crowds.get_mut(key).expect("a key without packed IDs has a crowd");
+            self.pair_count -= crowd.len();
+            if crowd.insert(id) && crowd.len() > purge_len {
+                crowd.retain(|id| self.clients.contains_key(id));
             }
-            self.pair_count = self.pair_count - old.len() + ids.len();
-            entry.set_value(ids.as_flattened());
+            self.pair_count += crowd.len();
             return;
         }
-        self.table.insert_new(hash, HashField::new(key, &id, None));
-        self.pair_count += 1;
+        let Err(at) = old.binary_search(&packed) else { return };
+        let mut ids = [&old[..at], &[packed], &old[at..]].concat();
+        if ids.len() > purge_len {
+            ids.retain(|other| *other == packed || self.clients.contains_key(&unpack(*other)));
+        }
+        self.pair_count = self.pair_count - old.len() + ids.len();
+        if ids.len() > PACKED_CLIENTS_MAX {
+            self.crowds.insert(key.into(), ids.drain(..).map(unpack).collect());
+        }
+        entry.set_value(ids.as_flattened());
     }
 
     /// Removes a changed key from the table. Returns `None` if no client may have cached it.
     pub fn take(&mut self, key: &[u8]) -> Option<TrackedKey> {
         let entry = self.table.remove(hash_bytes(key), key)?;
-        self.pair_count -= packed_ids(&entry).len();
-        Some(TrackedKey(entry))
+        let crowd = self.crowds.remove(key).unwrap_or_default();
+        self.pair_count -= packed_ids(&entry).len() + crowd.len();
+        Some(TrackedKey { entry, crowd })
     }
 
     /// Removes the keys whose names match from the table. Visits all keys.
@@ -332,7 +349,14 @@ impl Tracking {
     pub fn keys_by_client(&self, max_bytes: usize) -> Option<HashMap<ClientId, KeyNames>> {
         let (mut keys, mut bytes_left) = (HashMap::<ClientId, KeyNames>::new(), max_bytes);
         for entry in &self.table {
-            for id in packed_ids(&entry).iter().copied().map(unpack).filter(|id| self.get(*id).is_some()) {
+            let crowd = self.crowds.get(entry.name()).into_iter().flatten().copied();
+            for id in packed_ids(&entry)
+                .iter()
+                .copied()
+                .map(unpack)
+                .chain(crowd)
+                .filter(|id| self.get(*id).is_some())
+            {
                 bytes_left = bytes_left.checked_sub(size_of::<Box<[u8]>>() + entry.name().len())?;
                 keys.entry(id).or_default().push(entry.name().into());
             }
@@ -348,18 +372,27 @@ impl Tracking {
     /// Records a changed key under each BCAST prefix that it matches. `by` is the client that changed it, if
     /// any.
     pub fn record_change(&mut self, db: usize, key: &[u8], by: Option<ClientId>) {
-        for (prefix, state) in &mut self.prefixes {
-            if key.starts_with(prefix) {
-                if state.keys.is_empty() {
-                    self.dirty_prefixes.insert(prefix.clone());
-                }
-                // If a key has several writers, record none of them. Each writer needs the invalidation for
-                // the other writes, so NOLOOP must not suppress it.
-                let writer = state.keys.entry(ChangedKey { name: key.into(), db }).or_insert(by);
-                if *writer != by {
-                    *writer = None;
-                }
+        // All prefixes of `key` that have not been visited are prefixes of `rest`.
+        let mut rest = key;
+        while let Some((prefix, state)) =
+            self.prefixes.range_mut::<[u8], _>((Unbounded, Included(rest))).next_back()
+        {
+            let common = prefix.iter().zip(rest).take_while(|(a, b)| a == b).count();
+            if common < prefix.len() {
+                rest = &rest[..common];
+                continue;
             }
+            if state.keys.is_empty() {
+                self.dirty_prefixes.insert(prefix.clone());
+            }
+            // If a key has several writers, record none of them. Each writer needs the invalidation for
+            // the other writes, so NOLOOP must not suppress it.
+            let writer = state.keys.entry(ChangedKey { name: key.into(), db }).or_insert(by);
+            if *writer != by {
+                *writer = None;
+            }
+            let Some(shorter) = common.checked_sub(1) else { break };
+            rest = &rest[..shorter];
         }
     }
 
@@ -377,6 +410,7 @@ impl Tracking {
     /// Removes all keys from the table.
     pub fn clear(&mut self) {
         self.table = Dict::default();
+        self.crowds.clear();
         self.capped_len = None;
         self.pair_count = 0;
     }
@@ -437,6 +471,19 @@ mod tests {
     fn options(mode: TrackingMode, prefixes: &[&str]) -> TrackingOptions {
         let prefixes = prefixes.iter().map(|p| p.as_bytes().into()).collect();
         TrackingOptions { mode, noloop: false, redirect: None, prefixes }
+    }
+
+    #[test]
+    fn key_keeps_each_of_many_readers_once() {
+        let (mut tracking, ids) = (Tracking::default(), Vec::from_iter((1..=300).map(ClientId::new)));
+        for id in ids.iter().rev() {
+            tracking.enable(*id, options(TrackingMode::Default, &[])).unwrap();
+            tracking.remember(*id, b"key");
+            tracking.remember(*id, b"key");
+        }
+        assert_eq!(tracking.pair_count, ids.len());
+        assert!(tracking.take(b"key").unwrap().clients().eq(ids));
+        assert!(tracking.pair_count == 0 && tracking.crowds.is_empty());
     }
 
     #[test]

@@ -2,6 +2,7 @@
 
 use aikv_collections::element::HashField;
 use aikv_db::client_id::ClientId;
+use std::collections::BTreeSet;
 
 /// A client ID in big-endian order, so that the bytes sort like the IDs.
 pub(super) type PackedId = [u8; 8];
@@ -20,16 +21,20 @@ pub(super) fn packed_ids(entry: &HashField) -> &[PackedId] {
 }
 
 /// A key that has left the tracking table.
-pub struct TrackedKey(pub(super) HashField);
+pub struct TrackedKey {
+    pub(super) entry: HashField,
+    /// The clients of a key that has too many for `entry`, which then holds none.
+    pub(super) crowd: BTreeSet<ClientId>,
+}
 
 impl TrackedKey {
     /// Returns the name of the key.
     pub fn name(&self) -> &[u8] {
-        self.0.name()
+        self.entry.name()
     }
 
     /// Returns the clients that may have cached the key, in ascending order.
     pub fn clients(&self) -> impl Iterator<Item = ClientId> {
-        packed_ids(&self.0).iter().copied().map(unpack)
+        packed_ids(&self.entry).iter().copied().map(unpack).chain(self.crowd.iter().copied())
     }
 }

@@ -201,6 +201,9 @@ fn check_fields(ctx: &Ctx<'_>, key_type: KeyType, fields: &[Field]) -> Result<()
         return Ok(());
     }
     definition::check_new_fields(ctx.args.get(1), key_type, fields)?;
+    for field in fields.iter().filter(|_| key_type == KeyType::Json) {
+        crate::json::common::check_path_version(ctx, &String::from_utf8_lossy(&field.path))?;
+    }
     let max = ctx.config.search_max_dimensions;
     let is_too_large = |field: &&Field| matches!(&field.kind, FieldKind::Vector(it) if it.dimensions > max);
     match fields.iter().find(is_too_large) {
@@ -271,11 +274,7 @@ fn parse_alteration(ctx: &mut Ctx<'_>) -> Result<Alteration, CmdError> {
 fn alter(ctx: &mut Ctx<'_>) -> CmdResult {
     let Alteration { id, skips_scan, fields } = parse_alteration(ctx)?;
     let entry = index_entry(ctx, id)?;
-    check_fields(
-        ctx,
-        entry.schema().key_type,
-        &definition::parse_added_fields(entry.definition(), &fields)?,
-    )?;
+    check_fields(ctx, entry.schema().key_type, &definition::parse_added_fields(entry.schema(), &fields)?)?;
     ctx.search.alter(id, &fields)?;
     if skips_scan {
         return finish_change(ctx);

@@ -16,7 +16,7 @@ use aikv_db::value::set::{self, Probe};
 use aikv_db::value::{Entry, ListpackValue, ValueType, empty_entry, entry_type, zset};
 use aikv_sys::util::num;
 use std::borrow::Cow;
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::ops::Range;
 
 const READS_MANY: &[KeySpec] = &[keynum(1, access::RO | access::ACCESS)];
@@ -29,7 +29,6 @@ const STORE: Spec = Spec { arity: -4, flags: WRITE_DENYOOM, keys: STORES_MANY, s
 const UNION_COST: &str = "O(N)+O(M*log(M)) for N members in all sets and M in the result.";
 const INTER_COST: &str =
     "O(N*K)+O(M*log(M)) for K sets, N members in the smallest of them and M in the result.";
-const DIFF_COST: &str = "O(N*K)+O(M*log(M)) for K sets, N members in the first of them and M in the result.";
 
 pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
     (
@@ -58,7 +57,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "zdiff",
             summary: "Returns the difference between the first sorted set and the others.",
-            complexity: DIFF_COST,
+            complexity: UNION_COST,
             usage: "numkeys key [key ...] [WITHSCORES]",
             ..READ
         },
@@ -102,7 +101,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
             name: "zdiffstore",
             since: "6.2.0",
             summary: "Stores the difference between the first sorted set and the others in a key.",
-            complexity: DIFF_COST,
+            complexity: UNION_COST,
             usage: "destination numkeys key [key ...]",
             ..STORE
         },
@@ -345,7 +344,13 @@ fn for_each_in_intersection<'a>(
 /// Returns the members of the first input that are in none of the others.
 fn difference<'a>(sources: &[Input<'a>]) -> Vec<Scored<'a>> {
     let Some((first, others)) = sources.split_first() else { return Vec::new() };
-    first.iter().filter(|(member, _)| others.iter().all(|other| other.score(member).is_none())).collect()
+    // Walking a small input once is cheaper than asking it about every member of the first.
+    let (small, large): (Vec<_>, Vec<_>) = others.iter().partition(|other| other.len() < first.len() / 4);
+    let walked = small.into_iter().flat_map(Input::iter).map(|(member, _)| member);
+    let excluded: HashSet<_> = walked.filter(|member| first.score(member).is_some()).collect();
+    let is_kept =
+        |member: &[u8]| !excluded.contains(member) && large.iter().all(|other| other.score(member).is_none());
+    first.iter().filter(|(member, _)| is_kept(member)).collect()
 }
 
 /// Returns the result of the operation, sorted by score and then by member.

@@ -342,7 +342,7 @@ impl Catalog {
     /// Fails without a change if a field is invalid.
     pub fn alter(&mut self, id: IndexId, args: &[Vec<u8>]) -> Result<(), SearchError> {
         let entry = self.entries.get_mut(&id).ok_or(SearchError::UnknownIndex)?;
-        let fields = definition::parse_added_fields(entry.definition(), args)?;
+        let fields = definition::parse_added_fields(entry.schema(), args)?;
         entry.add_fields(args, fields);
         Ok(())
     }
@@ -394,7 +394,7 @@ impl Catalog {
         if self.find_alias(db, alias).is_some() {
             return Err(SearchError::AliasExists);
         }
-        self.entries.entry(id).and_modify(|entry| entry.aliases.push(alias.to_vec()));
+        self.entries.entry(id).and_modify(|entry| _ = entry.aliases.insert(alias.to_vec()));
         self.aliases.insert(alias, id);
         Ok(())
     }
@@ -402,7 +402,7 @@ impl Catalog {
     /// Returns false if there is no such alias.
     pub fn remove_alias(&mut self, db: usize, alias: &[u8]) -> bool {
         let Some(id) = self.find_alias(db, alias) else { return false };
-        self.entries.entry(id).and_modify(|entry| entry.aliases.retain(|other| other != alias));
+        self.entries.entry(id).and_modify(|entry| _ = entry.aliases.remove(alias));
         self.aliases.remove(alias, id);
         true
     }

@@ -48,19 +48,16 @@ pub fn parse(args: &[Vec<u8>]) -> Result<Schema, ArgError> {
     if schema.prefixes.is_empty() {
         schema.prefixes.push(Vec::new());
     }
-    parse_fields(args, &mut schema)?;
+    schema.fields = parse_fields(args, &schema)?;
     Ok(schema)
 }
 
-/// Parses the fields that FT.ALTER adds to an index with this definition.
+/// Parses the fields that FT.ALTER adds to an index with this schema.
 ///
 /// # Errors
 /// Returns the error reply for invalid arguments.
-pub fn parse_added_fields(definition: &[Vec<u8>], args: &[Vec<u8>]) -> Result<Vec<Field>, ArgError> {
-    let mut schema = parse(definition)?;
-    let old_fields = schema.fields.len();
-    parse_fields(Arguments::new(&borrow_all(args)), &mut schema)?;
-    Ok(schema.fields.split_off(old_fields))
+pub fn parse_added_fields(schema: &Schema, args: &[Vec<u8>]) -> Result<Vec<Field>, ArgError> {
+    parse_fields(Arguments::new(&borrow_all(args)), schema)
 }
 
 /// Checks the fields that a client adds to the index `name`. [`parse`] accepts more, because it also reads
@@ -101,11 +98,24 @@ fn check_hints(hints: &[VectorHint]) -> Result<(), &'static str> {
 /// name `weight` would be parsed as the WEIGHT option of `a`. In that case, the words `SCHEMA ADD` are
 /// inserted between the two fields.
 pub(super) fn append_fields(definition: &mut Definition, args: &[Vec<u8>]) {
+    if !args.first().is_some_and(|name| is_field_option(name)) {
+        definition.extend_from_slice(args);
+        return;
+    }
     let separated = [definition.as_slice(), &SEPARATOR.map(<[u8]>::to_vec), args].concat();
     definition.extend_from_slice(args);
     if parse(definition) != parse(&separated) {
         *definition = separated;
     }
+}
+
+/// Returns true if some field would read `word` as one of its options.
+fn is_field_option(word: &[u8]) -> bool {
+    const ENDINGS: [&[&[u8]]; 4] = [&[b"TEXT"], &[b"TAG"], &[b"TAG", b"SORTABLE"], &[b"GEOSHAPE"]];
+    ENDINGS.into_iter().any(|ending| {
+        let args = [&[&b""[..]][..], ending, &[word, &b"NUMERIC"[..]][..]].concat();
+        !parse_fields(Arguments::new(&args), &Schema::default()).is_ok_and(|fields| fields.len() == 2)
+    })
 }
 
 fn parse_index_option(option: &[u8], args: &mut Arguments<'_>, schema: &mut Schema) -> Result<(), ArgError> {
@@ -153,32 +163,33 @@ fn parse_key_type(name: &[u8]) -> Result<KeyType, ArgError> {
     }
 }
 
-/// Appends one or more fields to the schema.
-fn parse_fields(mut args: Arguments<'_>, schema: &mut Schema) -> Result<(), ArgError> {
+/// Parses one or more fields that follow those of `schema`.
+fn parse_fields(mut args: Arguments<'_>, schema: &Schema) -> Result<Vec<Field>, ArgError> {
     if args.is_done() {
         return Err(NO_FIELDS);
     }
+    let mut fields: Vec<Field> = Vec::new();
     while let Some(path) = args.take() {
         let name = if args.take_keyword("AS") { required(&mut args, "AS")? } else { path };
-        if schema.field_id(name).is_some() {
+        if schema.fields.iter().chain(&fields).any(|field| field.name == name) {
             return Err(Code::Query.error(format!("Duplicate field in schema - {}", quoted(name))));
         }
-        if schema.fields.len() == MAX_FIELDS {
+        if schema.fields.len() + fields.len() == MAX_FIELDS {
             return Err(Code::Limit.error(format!("Schema is limited to {MAX_FIELDS} fields")));
         }
         let kind = parse_kind(&mut args, name, schema.key_type)?;
         let mut field = Field { name: name.to_vec(), ..Field::new(path, kind) };
         parse_field_options(&mut args, &mut field)?;
-        schema.fields.push(field);
+        fields.push(field);
         if args.rest().len() > SEPARATOR.len() && args.rest().starts_with(&SEPARATOR) {
             args.take_many(SEPARATOR.len());
         }
     }
     let is_text = |field: &&Field| matches!(field.kind, FieldKind::Text(_)) && field.is_indexed();
-    if schema.fields.iter().filter(is_text).count() > MAX_TEXT_FIELDS {
+    if schema.fields.iter().chain(&fields).filter(is_text).count() > MAX_TEXT_FIELDS {
         return Err(Code::Limit.error(format!("Schema is limited to {MAX_TEXT_FIELDS} TEXT fields")));
     }
-    Ok(())
+    Ok(fields)
 }
 
 fn parse_kind(args: &mut Arguments<'_>, name: &[u8], key_type: KeyType) -> Result<FieldKind, ArgError> {

@@ -62,6 +62,12 @@ impl SchemaPaths {
         }
     }
 
+    pub(super) fn add_field(&mut self, key_type: KeyType, path: &[u8]) {
+        if key_type == KeyType::Json {
+            self.fields.push(parse_path(path));
+        }
+    }
+
     fn get(&self, attribute: Attribute) -> Option<&JsonPath> {
         match attribute {
             Attribute::Field(id) => self.fields.get(id.0)?.as_ref(),

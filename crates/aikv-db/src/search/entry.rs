@@ -29,7 +29,7 @@ pub struct CatalogEntry {
     pub(super) id: IndexId,
     name: Vec<u8>,
     pub(super) db: usize,
-    pub(super) aliases: Vec<Vec<u8>>,
+    pub(super) aliases: BTreeSet<Vec<u8>>,
     definition: Definition,
     index: Index,
     paths: SchemaPaths,
@@ -74,7 +74,7 @@ impl CatalogEntry {
             id,
             name: name.to_vec(),
             db,
-            aliases: Vec::new(),
+            aliases: BTreeSet::new(),
             definition,
             paths: SchemaPaths::new(&schema),
             prefixes: schema.prefixes.clone().into(),
@@ -115,7 +115,7 @@ impl CatalogEntry {
     }
 
     /// Returns the names added by FT.ALIASADD and FT.ALIASUPDATE.
-    pub fn aliases(&self) -> &[Vec<u8>] {
+    pub fn aliases(&self) -> &BTreeSet<Vec<u8>> {
         &self.aliases
     }
 
@@ -175,9 +175,9 @@ impl CatalogEntry {
     pub(super) fn add_fields(&mut self, args: &[Vec<u8>], fields: Vec<Field>) {
         definition::append_fields(&mut self.definition, args);
         for field in fields {
+            self.paths.add_field(self.index.schema().key_type, &field.path);
             self.index.add_field(field);
         }
-        self.paths = SchemaPaths::new(self.schema());
     }
 
     /// Replaces the index with an empty one that has the same schema and synonyms. Returns the old one.

@@ -10,7 +10,7 @@ use super::{ExecError, Request};
 use crate::analysis::{self, CjkRuns, FuzzyMatcher, Matcher, Piece, Splitter, fold_case, split_query_word};
 use crate::index::Index;
 use crate::index::postings::FieldMask;
-use crate::index::shape::Shape;
+use crate::index::shape::{MAX_POINTS, Shape};
 use crate::index::small_bytes::SmallBytes;
 use crate::index::text::Derived;
 use crate::query::{self, Attributes, Dialect, FieldName, NodeKind, Pattern, PatternKind, TagValue};
@@ -20,10 +20,8 @@ use aikv_sys::budget::Budget;
 /// Matching a pattern against one term can take time proportional to the product of their lengths, and cannot
 /// be interrupted.
 pub(super) const MAX_PATTERN_BYTES: usize = 1_024;
-/// The maximum number of shape and vector range clauses in a query. All of these clauses can refer to the
-/// same large parameter, so a short query could otherwise take long to plan. Planning cannot be interrupted.
-const MAX_COSTLY_CLAUSES: usize = 256;
-const MAX_SHAPE_POINTS: usize = 8_192;
+/// The maximum number of shape and vector range clauses in a query. Each may search a whole field.
+const MAX_COSTLY_CLAUSES: usize = 4_096;
 const CLAUSE_WORK: usize = 300;
 const TAG_WORK: usize = 40;
 /// The search width if neither the query nor the field sets EF_RUNTIME. Redis' default of 10 misses about one
@@ -503,10 +501,10 @@ impl<'a> Planner<'a> {
         let FieldKind::GeoShape(system) = self.field(id).kind else { return Ok(nothing()) };
         let shape = Shape::parse(wkt.as_bytes(), system, self.index.settings().rules)?;
         self.shape_points += shape.point_count();
-        if self.shape_points > MAX_SHAPE_POINTS {
+        if self.shape_points > MAX_POINTS {
             return Err(ExecError::TooManyCostlyClauses);
         }
-        self.budget.charge(shape.validation_steps())?;
+        self.budget.charge(shape.validation_steps(self.index.settings().rules)?)?;
         shape.validate()?;
         Ok(Node::new(Kind::Shape(Box::new(ShapeLeaf::new(id, relation, shape))), COSTLY_ESTIMATE))
     }

@@ -3,6 +3,7 @@
 use aikv_sys::budget::Budget;
 use roaring::RoaringBitmap;
 
+use super::Rules;
 use super::column::Column;
 use super::postings::FieldMask;
 use super::record::{self, ENTRY_WORK, IndexingError, Text, charge_entry};
@@ -15,6 +16,7 @@ use super::{ColumnValue, DocId, Failures, Index};
 use crate::analysis::fold_case;
 use crate::document::Value;
 use crate::schema::{Field, FieldFlags, FieldKind, KeyType, VectorType};
+use crate::work::MAX_DOCUMENT_STEPS;
 
 /// The structure that indexes the values of one field.
 pub(crate) enum Store {
@@ -177,7 +179,8 @@ impl FieldIndex {
             (FieldKind::GeoShape(system), _) => match &strings(values)?[..] {
                 [] => Content::None,
                 [text] => {
-                    self.read_shape(Shape::parse(text, *system, index.settings.rules)?, current, limit)?
+                    let rules = index.settings.rules;
+                    self.read_shape(Shape::parse(text, *system, rules)?, rules, current, limit)?
                 }
                 _ => return Err(IndexingError::MultipleShapes),
             },
@@ -210,11 +213,12 @@ impl FieldIndex {
     fn read_shape(
         &self,
         shape: Shape,
+        rules: Rules,
         current: Option<DocId>,
         limit: &Budget,
     ) -> Result<Content<'static>, IndexingError> {
         // An unchanged shape is charged too, because a node that rebuilds the index must validate it.
-        let steps = shape.validation_steps();
+        let steps = shape.validation_steps(rules).inspect_err(|_| limit.spend(MAX_DOCUMENT_STEPS))?;
         limit.charge(steps).inspect_err(|_| limit.spend(steps))?;
         charge_entry(limit, shape.memory_bytes())?;
         if current.and_then(|id| self.shapes()?.get(id)) != Some(&shape) {

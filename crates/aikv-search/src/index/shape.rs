@@ -14,8 +14,11 @@ use crate::query::ShapeRelation;
 use crate::schema::CoordinateSystem;
 use crate::work::MAX_DOCUMENT_STEPS;
 
-/// Validating a polygon can take quadratic time, and cannot be interrupted.
-const MAX_POINTS: usize = 4_096;
+/// Validating a polygon cannot be interrupted.
+pub(crate) const MAX_POINTS: usize = 250_000;
+const V5_MAX_POINTS: usize = 4_096;
+/// The work of sorting or indexing one edge.
+pub(super) const EDGE_WORK: usize = 40;
 /// Products of larger coordinates could overflow.
 const MAX_FLAT_COORDINATE: f64 = 1e50;
 /// The work that relating two rings takes for each pair of edges that may cross.
@@ -32,8 +35,8 @@ pub enum ShapeError {
     /// A point is outside the field's coordinate system.
     #[error("A coordinate is out of range")]
     Coordinate,
-    /// The polygon exceeds the fixed limit on points.
-    #[error("A polygon can have at most {MAX_POINTS} points")]
+    /// The polygon exceeds the fixed limit on points, or on the work of validating it.
+    #[error("The polygon has too many points, or too many long edges side by side")]
     TooLarge,
     /// The polygon is degenerate or intersects itself.
     #[error("invalid geometry")]
@@ -53,6 +56,10 @@ pub(crate) struct Shape {
 impl Shape {
     /// Parses a shape without checking its topology. See [`Shape::validate`].
     pub(crate) fn parse(text: &[u8], system: CoordinateSystem, rules: Rules) -> Result<Shape, ShapeError> {
+        let max_points = if rules == Rules::V5 { V5_MAX_POINTS } else { MAX_POINTS };
+        if text.split(|byte| *byte == b',').nth(max_points).is_some() {
+            return Err(ShapeError::TooLarge);
+        }
         let mut shape = Shape::parse_flat(text, system)?;
         if system == CoordinateSystem::Spherical {
             // These bounds hold under both rules, so the shape can be found as soon as the rules change.
@@ -68,9 +75,6 @@ impl Shape {
     fn parse_flat(text: &[u8], system: CoordinateSystem) -> Result<Shape, ShapeError> {
         let text = str::from_utf8(text).map_err(|_| ShapeError::Syntax)?.trim();
         let (keyword, body) = text.split_at(text.find('(').ok_or(ShapeError::Syntax)?);
-        if body.matches(',').count() >= MAX_POINTS {
-            return Err(ShapeError::TooLarge);
-        }
         let body = strip_parentheses(body)?;
         if keyword.trim_end().eq_ignore_ascii_case("POINT") {
             let point = parse_coordinates(body, system)?;
@@ -109,18 +113,32 @@ impl Shape {
         let is_valid = match self.system {
             CoordinateSystem::Flat => self.geometry.is_valid(),
             CoordinateSystem::Spherical => {
-                Figure::new(&self.geometry).is_valid(&Budget::with_steps(MAX_DOCUMENT_STEPS)) == Ok(true)
+                let limit = Budget::with_steps(MAX_DOCUMENT_STEPS);
+                Figure::new(&self.geometry).is_valid(&limit).map_err(|_| ShapeError::TooLarge)?
             }
         };
         if is_valid { Ok(()) } else { Err(ShapeError::Invalid) }
     }
 
-    /// Estimates the work of [`Shape::validate`], which compares all pairs of edges and relates all pairs of
-    /// rings.
-    pub(crate) fn validation_steps(&self) -> usize {
+    /// Estimates the work of [`Shape::validate`], which compares the edges of each ring and relates all pairs
+    /// of rings. Fails if the edges alone would take too long under any budget.
+    pub(crate) fn validation_steps(&self, rules: Rules) -> Result<usize, ShapeError> {
+        let mut edge_steps = self.point_count * (self.point_count / 2);
+        if rules == Rules::V6 && edge_steps > MAX_UNCOUNTED_PAIRS {
+            let comparisons = match self.system {
+                CoordinateSystem::Flat => self.rings().map(count_swept_pairs).sum(),
+                CoordinateSystem::Spherical => {
+                    Figure::new(&self.geometry).comparison_steps(MAX_DOCUMENT_STEPS)
+                }
+            };
+            edge_steps = edge_steps.min(2 * EDGE_WORK * self.point_count + comparisons);
+        }
+        if edge_steps > MAX_DOCUMENT_STEPS {
+            return Err(ShapeError::TooLarge);
+        }
         let holes = self.rings().count().saturating_sub(1);
         let crossings = if holes == 0 { 0 } else { self.crossing_steps(self, |ring, other| ring < other) };
-        self.point_count * (self.point_count / 2 + 20 * (1 + holes)) + crossings
+        Ok(edge_steps + self.point_count * 20 * (1 + holes) + crossings)
     }
 
     fn rings(&self) -> impl Iterator<Item = &LineString> {
@@ -212,6 +230,14 @@ impl Shape {
     fn tree_entry(&self, id: DocId) -> TreeEntry {
         GeomWithData::new(Rectangle::from_aabb(self.bounds), id)
     }
+}
+
+/// Counts the pairs of edges whose ranges of x overlap. The sweep that validates a flat ring compares these.
+fn count_swept_pairs(ring: &LineString) -> usize {
+    let mut ranges =
+        Vec::from_iter(ring.lines().map(|it| (it.start.x.min(it.end.x), it.start.x.max(it.end.x))));
+    ranges.sort_by(|a, b| a.0.total_cmp(&b.0));
+    ranges.iter().enumerate().map(|(at, range)| ranges[at + 1..].partition_point(|it| it.0 <= range.1)).sum()
 }
 
 fn strip_parentheses(text: &str) -> Result<&str, ShapeError> {

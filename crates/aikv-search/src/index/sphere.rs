@@ -5,9 +5,11 @@
 
 use aikv_sys::budget::{Budget, Exceeded};
 use geo::{Coord, CoordsIter, Geometry, LineString};
-use rstar::AABB;
+use rstar::primitives::{GeomWithData, Rectangle};
+use rstar::{AABB, RTree};
 use std::f64::consts::TAU;
 
+use super::shape::EDGE_WORK;
 use crate::query::ShapeRelation;
 
 /// Points within this angle, which is 6 µm on the earth, are the same. Rounding errors are far smaller.
@@ -21,6 +23,10 @@ const AMBIGUITY: f64 = 1e-9;
 const LOCATION_WORK: usize = 4;
 /// This many pairs of edges are compared in one step.
 const PAIRS_PER_STEP: usize = 2;
+/// The work of finding a pair of edges in an [`EdgeTree`], and comparing them.
+const NEAR_PAIR_WORK: usize = 3;
+/// Comparing an edge with this many others takes about as long as putting it into an [`EdgeTree`].
+const MAX_SCANNED_EDGES: usize = EDGE_WORK * PAIRS_PER_STEP;
 const NORTH: Vector = Vector([0.0, 0.0, 1.0]);
 
 #[derive(Clone, Copy)]
@@ -93,6 +99,16 @@ impl Edge {
             && self.from.plus(self.to).dot(point) > 0.0
     }
 
+    /// Returns a box around the arc, which rises above its chord by at most a quarter of the chord's square.
+    fn bounds(&self) -> AABB<[f64; 3]> {
+        let (chord, from, to) = (self.to.minus(self.from), self.from.0, self.to.0);
+        let margin = chord.dot(chord) / 4.0 + 4.0 * TOLERANCE;
+        AABB::from_corners(
+            std::array::from_fn(|axis| from[axis].min(to[axis]) - margin),
+            std::array::from_fn(|axis| from[axis].max(to[axis]) + margin),
+        )
+    }
+
     /// Returns the angle from the start of the edge to a point on it.
     fn angle_to(&self, point: Vector) -> f64 {
         self.from.cross(point).dot(self.normal).atan2(self.from.dot(point))
@@ -113,6 +129,22 @@ impl Edge {
             crosses_circle.then(|| other.from.times(end.abs()).plus(other.to.times(start.abs())).unit());
         contacts.extend([other.from, other.to].into_iter().chain(crossing).filter(|it| self.contains(*it)));
         contacts.extend([self.from, self.to].into_iter().filter(|it| other.contains(*it)));
+    }
+}
+
+/// The positions of some edges, by their bounds.
+struct EdgeTree(RTree<GeomWithData<Rectangle<[f64; 3]>, usize>>);
+
+impl EdgeTree {
+    fn new<'a>(edges: impl Iterator<Item = &'a Edge>) -> EdgeTree {
+        let entries =
+            edges.enumerate().map(|(at, edge)| GeomWithData::new(Rectangle::from_aabb(edge.bounds()), at));
+        EdgeTree(RTree::bulk_load(entries.collect()))
+    }
+
+    /// Returns the positions of the edges that may touch `edge`.
+    fn near(&self, edge: &Edge) -> impl Iterator<Item = usize> {
+        self.0.locate_in_envelope_intersecting(edge.bounds()).map(|entry| entry.data)
     }
 }
 
@@ -164,10 +196,14 @@ impl Ring {
             return false;
         }
         let mut contacts = Vec::new();
+        let tree = (self.0.len() > MAX_SCANNED_EDGES).then(|| EdgeTree::new(self.0.iter()));
         self.0.iter().enumerate().all(|(position, edge)| {
             // The last edge is a neighbor of the first.
-            for other in self.0[..self.0.len() - usize::from(position == 0)].iter().skip(position + 2) {
-                edge.find_contacts(other, &mut contacts);
+            let others = position + 2..self.0.len() - usize::from(position == 0);
+            let near = tree.iter().flat_map(|tree| tree.near(edge)).filter(|other| others.contains(other));
+            let scanned = if tree.is_some() { 0..0 } else { others.clone() };
+            for other in near.chain(scanned) {
+                edge.find_contacts(&self.0[other], &mut contacts);
             }
             contacts.is_empty()
         })
@@ -199,10 +235,23 @@ impl Trace {
     fn new(rings: &[Ring], polygon: &[Ring], limit: &Budget) -> Result<Trace, Exceeded> {
         let (mut trace, mut contacts) = (Trace::default(), Vec::new());
         let others = Vec::from_iter(polygon.iter().flat_map(|ring| &ring.0));
+        let mut tree = None;
+        if others.len().min(rings.iter().map(|ring| ring.0.len()).sum()) > MAX_SCANNED_EDGES {
+            limit.charge(EDGE_WORK * others.len())?;
+            tree = Some(EdgeTree::new(others.iter().copied()));
+        }
         for (position, edge) in rings.iter().flat_map(|ring| ring.0.iter().enumerate()) {
-            limit.charge(1 + others.len() / PAIRS_PER_STEP)?;
-            for other in &others {
-                edge.find_contacts(other, &mut contacts);
+            if let Some(tree) = &tree {
+                limit.charge(EDGE_WORK / 2)?;
+                for other in tree.near(edge) {
+                    limit.charge(NEAR_PAIR_WORK)?;
+                    edge.find_contacts(others[other], &mut contacts);
+                }
+            } else {
+                limit.charge(1 + others.len() / PAIRS_PER_STEP)?;
+                for other in &others {
+                    edge.find_contacts(other, &mut contacts);
+                }
             }
             // An edge without a contact has the location in which the previous edge has ended.
             if position > 0 && contacts.is_empty() {
@@ -271,6 +320,21 @@ impl Figure {
         let (west, east) = if wraps { (-180.0, 180.0) } else { (west, east) };
         let margin = MARGIN_DEGREES;
         AABB::from_corners([west - margin, south - margin], [east + margin, north + margin])
+    }
+
+    /// Estimates the work of comparing the edges within each ring. Stops counting above `max_steps`.
+    pub(super) fn comparison_steps(&self, max_steps: usize) -> usize {
+        let mut steps = 0;
+        for ring in self.rings() {
+            let tree = EdgeTree::new(ring.0.iter());
+            for edge in &ring.0 {
+                steps += NEAR_PAIR_WORK * tree.near(edge).count();
+                if steps > max_steps {
+                    return steps;
+                }
+            }
+        }
+        steps
     }
 
     /// Returns true if each ring is simple, and the holes lie apart from each other within the exterior.

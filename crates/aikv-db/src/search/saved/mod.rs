@@ -171,7 +171,7 @@ impl SavedIndex {
             db: entry.db(),
             name: entry.name().to_vec(),
             definition: entry.definition().to_vec(),
-            aliases: entry.aliases().iter().cloned().collect(),
+            aliases: entry.aliases().clone(),
             synonyms,
             graphs: BTreeMap::new(),
         }

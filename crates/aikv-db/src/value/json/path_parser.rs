@@ -7,9 +7,14 @@ use super::path::{Condition, Filter, JsonPath, Operand, Operator, Selector};
 use super::{JsonError, JsonString};
 
 /// Maximum nesting depth of filters and parentheses.
-const NESTED_MAX: usize = 8;
-/// Maximum number of selectors in a path, including those in filters.
+const NESTED_MAX: usize = 256;
+/// Maximum nesting depth of filters alone. Each can descend through the whole document again, on the stack.
+const FILTERS_MAX: usize = 8;
+/// Maximum number of selectors that lead to one value. The operands of a filter count separately.
 const STEPS_MAX: usize = 256;
+/// The limits of cluster version 5, which counts the selectors of all operands together.
+const V5_NESTED_MAX: usize = 8;
+const V5_ALL_STEPS_MAX: usize = 256;
 
 const TOO_LONG: JsonError = JsonError::new("ERR the path has too many steps or nested filters");
 
@@ -91,11 +96,17 @@ impl Rule {
 pub(super) fn parse(text: &str) -> Result<JsonPath, JsonError> {
     let mut parser = PathParser { text: text.as_bytes(), ..PathParser::default() };
     let steps = parser.query();
-    if parser.steps > STEPS_MAX || parser.nested > NESTED_MAX {
+    if parser.is_too_long {
         return Err(TOO_LONG);
     }
     let steps = steps.ok_or_else(|| parser.syntax_error(text))?;
-    Ok(JsonPath { steps, has_newer_operator: parser.has_newer_operator })
+    let is_too_long_for_v5 = parser.max_nested > V5_NESTED_MAX || parser.all_steps > V5_ALL_STEPS_MAX;
+    Ok(JsonPath {
+        steps,
+        has_newer_operator: parser.has_newer_operator,
+        is_too_long_for_v5,
+        patterns: parser.patterns,
+    })
 }
 
 /// Returns true if an unquoted name, such as `x+1`, could be an expression of Redis 8.10. A hyphen does not
@@ -113,7 +124,13 @@ struct PathParser<'t> {
     farthest: usize,
     tried: Vec<Rule>,
     nested: usize,
+    max_nested: usize,
+    filters: usize,
+    /// The selectors that lead to the current position.
     steps: usize,
+    all_steps: usize,
+    is_too_long: bool,
+    patterns: Vec<JsonString>,
     has_newer_operator: bool,
 }
 
@@ -216,9 +233,9 @@ impl<'t> PathParser<'t> {
             let mut steps = Vec::new();
             if r.element(&mut steps).is_none() {
                 steps.push(r.literal().or_else(|| r.all())?);
-                r.steps += 1;
+                r.count_step();
             }
-            while r.steps <= STEPS_MAX {
+            while !r.is_too_long {
                 let next = r.attempt(|r| {
                     r.skip_spaces();
                     r.element(&mut steps)
@@ -260,8 +277,14 @@ impl<'t> PathParser<'t> {
                 })?,
             });
         }
-        self.steps += 1;
+        self.count_step();
         Some(())
+    }
+
+    fn count_step(&mut self) {
+        self.steps += 1;
+        self.all_steps += 1;
+        self.is_too_long |= self.steps > STEPS_MAX;
     }
 
     fn literal(&mut self) -> Option<Selector> {
@@ -285,7 +308,10 @@ impl<'t> PathParser<'t> {
             let step = step.or_else(|| {
                 r.attempt(|r| {
                     r.token_and_spaces("?")?;
-                    r.filter().map(Selector::Filter)
+                    r.filters += 1;
+                    let filter = r.filter();
+                    r.filters -= 1;
+                    filter.map(Selector::Filter)
                 })
             })?;
             r.skip_spaces();
@@ -416,10 +442,12 @@ impl<'t> PathParser<'t> {
     }
 
     fn filter(&mut self) -> Option<Filter> {
-        self.nested += 1;
-        if self.nested > NESTED_MAX {
+        self.is_too_long |= self.nested == NESTED_MAX || self.filters > FILTERS_MAX;
+        if self.is_too_long {
             return None;
         }
+        self.nested += 1;
+        self.max_nested = self.max_nested.max(self.nested);
         let filter = self.rule(Rule::Filter, |r| {
             let mut any = vec![vec![r.condition()?]];
             loop {
@@ -439,8 +467,7 @@ impl<'t> PathParser<'t> {
                 }
             }
         });
-        // Leave the depth above the limit once it is exceeded, so that the entire path is rejected.
-        self.nested -= usize::from(self.nested <= NESTED_MAX);
+        self.nested -= 1;
         filter
     }
 
@@ -453,6 +480,9 @@ impl<'t> PathParser<'t> {
                 r.skip_spaces();
                 Some((operator, r.term()?))
             });
+            if let Some((Operator::Matches, Operand::Text(pattern, _))) = &compared {
+                r.patterns.push(pattern.clone());
+            }
             Some(match compared {
                 Some((operator, right)) => Condition::Comparison(left, operator, right),
                 None => Condition::Exists(left),
@@ -487,10 +517,12 @@ impl<'t> PathParser<'t> {
         let from = |r: &mut Self, rule, sign: &str| {
             r.rule(rule, |r| {
                 r.token(sign)?;
+                let outer_steps = r.steps;
                 let steps = r.attempt(|r| {
                     r.skip_spaces();
                     r.root()
                 });
+                r.steps = outer_steps;
                 Some(steps.unwrap_or_default())
             })
         };

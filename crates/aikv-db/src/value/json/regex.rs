@@ -4,15 +4,18 @@
 use crate::budget::{Budget, Exceeded};
 use ::regex::bytes::{Regex, RegexBuilder};
 
-/// Size limit of a compiled regular expression.
-const COMPILED_BYTES_MAX: usize = 1 << 18;
-/// Maximum number of *positions* in an expression that fits in `COMPILED_BYTES_MAX`. A position is one byte
-/// of the pattern after counted repetitions are expanded, so `a{3}` counts as `aaa`.
-const POSITIONS_MAX: usize = COMPILED_BYTES_MAX / 16;
+/// Size limit of the first attempt to compile an expression, and the only one of cluster version 5.
+const SMALL_BYTES_MAX: usize = 1 << 18;
+/// Size limit of a compiled literal, as in Redis.
+const LARGE_BYTES_MAX: usize = 10 << 20;
+/// The least size of a compiled *position*. A position is one byte of the pattern after counted repetitions
+/// are expanded, so `a{3}` counts as `aaa`.
+const POSITION_BYTES: usize = 16;
+const POSITIONS_MAX: usize = LARGE_BYTES_MAX / POSITION_BYTES;
 /// The fixed work of compiling an expression, regardless of its length.
 const COMPILE_STEPS: usize = 4_000;
 const COMPILE_STEPS_PER_BYTE: usize = 150;
-/// The work of building an automaton up to the size limit.
+/// The work of building an automaton up to `SMALL_BYTES_MAX`.
 const AUTOMATON_STEPS_MAX: usize = 170_000;
 /// The work of case folding a class that contains nearly all code points.
 const FOLDING_STEPS: usize = 600_000;
@@ -22,29 +25,58 @@ const FOLDING_STEPS: usize = 600_000;
 const SIMPLE_BYTES_MAX: usize = 64;
 const SIMPLE_OPERATORS_MAX: usize = 4;
 
+#[derive(Clone, Copy, Debug)]
+enum Failure {
+    Invalid,
+    TooLarge,
+}
+
 /// A regular expression. An invalid one matches nothing.
 #[derive(Debug)]
 pub(super) struct FilterRegex {
-    regex: Option<Regex>,
+    regex: Result<Regex, Failure>,
     /// Upper bound of the number of automaton states that the matcher updates for each byte of the text.
     active_states: usize,
 }
 
 impl FilterRegex {
+    /// Compiles a pattern that is used only once.
     pub(super) fn compile(pattern: &[u8], budget: &Budget) -> Result<FilterRegex, Exceeded> {
+        FilterRegex::compile_within(pattern, SMALL_BYTES_MAX, budget)
+    }
+
+    /// Compiles a pattern that is written in the path. Only a large one pays for the larger limit.
+    pub(super) fn compile_literal(pattern: &[u8], budget: &Budget) -> Result<FilterRegex, Exceeded> {
+        let small = FilterRegex::compile(pattern, budget)?;
+        if small.is_too_large() {
+            FilterRegex::compile_within(pattern, LARGE_BYTES_MAX, budget)
+        } else {
+            Ok(small)
+        }
+    }
+
+    fn compile_within(pattern: &[u8], max_bytes: usize, budget: &Budget) -> Result<FilterRegex, Exceeded> {
         budget.charge(COMPILE_STEPS + pattern.len() * COMPILE_STEPS_PER_BYTE)?;
-        let positions = positions(pattern);
-        let automaton_steps = (positions * steps_per_position(pattern)).min(AUTOMATON_STEPS_MAX);
+        let positions = positions(pattern).min(max_bytes / POSITION_BYTES);
+        let max_steps = AUTOMATON_STEPS_MAX * (max_bytes / SMALL_BYTES_MAX);
+        let automaton_steps = (positions * steps_per_position(pattern)).min(max_steps);
         budget.charge(automaton_steps + folded_classes(pattern) * FOLDING_STEPS)?;
-        let regex = std::str::from_utf8(pattern).ok().and_then(|pattern| {
-            let mut builder = RegexBuilder::new(pattern);
-            builder.size_limit(COMPILED_BYTES_MAX).dfa_size_limit(COMPILED_BYTES_MAX).build().ok()
+        let regex = std::str::from_utf8(pattern).map_err(|_| Failure::Invalid).and_then(|pattern| {
+            let built = RegexBuilder::new(pattern).size_limit(max_bytes).dfa_size_limit(max_bytes).build();
+            built.map_err(|error| match error {
+                ::regex::Error::CompiledTooBig(_) => Failure::TooLarge,
+                _ => Failure::Invalid,
+            })
         });
         Ok(FilterRegex { regex, active_states: if is_simple(pattern) { 1 } else { 2 * positions } })
     }
 
+    pub(super) fn is_too_large(&self) -> bool {
+        matches!(self.regex, Err(Failure::TooLarge))
+    }
+
     pub(super) fn is_match(&self, text: &[u8], budget: &Budget) -> Result<bool, Exceeded> {
-        let Some(regex) = &self.regex else { return Ok(false) };
+        let Ok(regex) = &self.regex else { return Ok(false) };
         budget.charge((text.len() + 1).saturating_mul(self.active_states) / 2)?;
         Ok(regex.is_match(text))
     }

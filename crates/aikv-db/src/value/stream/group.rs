@@ -472,17 +472,26 @@ impl ConsumerGroup {
         self.pending.len() + self.by_name.len()
     }
 
-    /// Returns the heap memory used by the group, in bytes.
-    pub(super) fn memory_bytes(&self) -> usize {
-        let consumers =
-            self.consumers().map(|consumer| 2 * consumer.name.len() + consumer.pending.memory_bytes());
+    /// Returns the heap memory used by the group, in bytes. Measures at most `samples` consumers.
+    pub(super) fn memory_bytes(&self, samples: usize) -> usize {
+        let (mut name_bytes, mut pending_bytes, mut other_pending) = (0, 0, self.pending.len());
+        for consumer in self.consumers().take(samples) {
+            name_bytes += 2 * consumer.name.len();
+            pending_bytes += consumer.pending.memory_bytes();
+            other_pending -= consumer.pending.len();
+        }
+        if self.consumers_len() > samples {
+            name_bytes = name_bytes * self.consumers_len() / samples;
+            pending_bytes += other_pending * size_of::<StreamId>();
+        }
         self.name.len()
             + self.pending.memory_bytes()
             + self.by_time.as_ref().map_or(0, SharedSet::memory_bytes)
             + self.slots.memory_bytes()
             + self.by_name.memory_bytes()
             + self.free.capacity() * size_of::<ConsumerId>()
-            + consumers.sum::<usize>()
+            + name_bytes
+            + pending_bytes
     }
 
     /// Asserts that the group's PEL, its indexes and the consumers' pending sets are consistent.

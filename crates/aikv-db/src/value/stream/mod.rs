@@ -670,14 +670,20 @@ impl Stream {
             + self.idmp.as_ref().map_or(0, |idmp| idmp.free_effort())
     }
 
-    /// Returns the memory used outside the entry, in bytes. Node sizes are extrapolated from `samples` nodes;
-    /// 0 measures all of them.
+    /// Returns the memory used outside the entry, in bytes. Extrapolates from `samples` nodes, and from at
+    /// least as many groups and consumers; 0 measures all of them.
     pub(crate) fn memory_bytes(&self, samples: usize) -> usize {
+        /// Groups differ more than nodes do.
+        const MIN_GROUP_SAMPLES: usize = 32;
+        let measured = if samples == 0 { usize::MAX } else { samples.max(MIN_GROUP_SAMPLES) };
+        let groups = self.groups.iter().step_by(self.groups.len().div_ceil(measured).max(1));
+        let taken = groups.len().max(1);
+        let group_bytes: usize = groups.map(|group| group.memory_bytes(measured)).sum();
         size_of::<Stream>()
             + self.nodes.memory_bytes(samples)
             + self.group_indexes.memory_bytes()
             + self.groups.capacity() * size_of::<ConsumerGroup>()
-            + self.groups.iter().map(ConsumerGroup::memory_bytes).sum::<usize>()
+            + group_bytes * self.groups.len() / taken
             + self.idmp.as_ref().map_or(0, |idmp| idmp.memory_bytes())
     }
 

@@ -1,9 +1,13 @@
 //! The `KEEPREF`, `DELREF` and `ACKED` policies, which determine how deleting or trimming entries affects the
 //! consumer groups that still refer to them.
 
+use super::group::ConsumerGroup;
 use super::id::StreamId;
 use super::node;
 use super::{Direction, Stream, TrimPrecision, TrimStrategy};
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
+use std::ops::Bound::{Excluded, Included};
 
 /// How a deletion treats consumer group references to an entry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -26,6 +30,38 @@ pub struct RemovedIds {
     pub pending: Vec<(usize, StreamId)>,
     /// True if an entry was kept although a newer one was deleted.
     pub has_holes: bool,
+}
+
+/// Merges the PELs of all groups for a walk over ascending IDs, so that an entry costs only the groups that
+/// refer to it.
+struct References {
+    /// Every group has read the entries up to this ID.
+    read_by_all: StreamId,
+    /// The next pending ID of each group that has one, with the index of the group.
+    pending: BinaryHeap<Reverse<(StreamId, usize)>>,
+}
+
+impl References {
+    fn new(groups: &[ConsumerGroup]) -> References {
+        let first = |(at, group): (usize, &ConsumerGroup)| Some(Reverse((group.pending_bounds()?.0, at)));
+        References {
+            read_by_all: groups.iter().map(|group| group.last_id).min().unwrap_or(StreamId::MAX),
+            pending: groups.iter().enumerate().filter_map(first).collect(),
+        }
+    }
+
+    /// Returns the index of another group in whose PEL `id` is. `id` must not decrease between calls.
+    fn next_holder(&mut self, groups: &[ConsumerGroup], id: StreamId) -> Option<usize> {
+        loop {
+            let Reverse((pending, at)) = *self.pending.peek().filter(|next| next.0.0 <= id)?;
+            self.pending.pop();
+            let from = if pending == id { Excluded(id) } else { Included(id) };
+            self.pending.extend(groups[at].next_pending(from).map(|next| Reverse((next, at))));
+            if pending == id {
+                return Some(at);
+            }
+        }
+    }
 }
 
 impl Stream {
@@ -52,6 +88,8 @@ impl Stream {
     ) -> RemovedIds {
         let mut removed = RemovedIds::default();
         let (mut from, mut skipped) = (Some(StreamId::MIN), false);
+        // An XADD that has nothing to trim does not visit the groups.
+        let mut references = None;
         while let Some(start) = from {
             let Some((master, lp)) = self.nodes.iter(start).find(|(master, _)| *master >= start) else {
                 break;
@@ -73,12 +111,20 @@ impl Stream {
                 if matches!(strategy, TrimStrategy::MaxLen(max) if self.meta.len <= max) {
                     return self.finish_trim(removed);
                 }
-                if policy == RefPolicy::Acked && self.is_referenced(id) {
-                    skipped = true;
-                    continue;
-                }
-                if policy == RefPolicy::Delete {
-                    self.unreference(id, &mut removed);
+                let references = references.get_or_insert_with(|| References::new(&self.groups));
+                match policy {
+                    RefPolicy::Acked if id > references.read_by_all => return self.finish_trim(removed),
+                    RefPolicy::Acked if references.next_holder(&self.groups, id).is_some() => {
+                        skipped = true;
+                        continue;
+                    }
+                    RefPolicy::Delete => {
+                        while let Some(at) = references.next_holder(&self.groups, id) {
+                            self.groups[at].acknowledge(id);
+                            removed.pending.push((at, id));
+                        }
+                    }
+                    RefPolicy::Acked | RefPolicy::Keep => {}
                 }
                 self.nodes.delete(id);
                 self.meta.len -= 1;

@@ -161,6 +161,21 @@ fn shapes_match_by_relation() {
     }
 }
 
+#[test]
+fn polygon_with_ten_thousand_points_is_indexed() {
+    let point = |at: u32| {
+        let angle = std::f64::consts::TAU * f64::from(at % 10_000) / 10_000.0;
+        format!("{} {}", 10.0 * angle.cos(), 10.0 * angle.sin())
+    };
+    let circle = format!("POLYGON(({}))", Vec::from_iter((0..=10_000).map(point)).join(","));
+    for system in [CoordinateSystem::Flat, CoordinateSystem::Spherical] {
+        let mut db = Db::new(vec![Field::new(b"s", FieldKind::GeoShape(system))]);
+        db.set("circle", &[("s", &circle)]);
+        assert_eq!(db.ranked(db.request_with("@s:[CONTAINS $p]", b"POINT(1 1)")), "circle");
+        assert_eq!(db.ranked(db.request_with("@s:[CONTAINS $p]", b"POINT(9 9)")), "");
+    }
+}
+
 /// Points on a small grid often coincide or lie on one line, which is hard for geometric algorithms.
 fn random_shape(rng: &mut Rng) -> String {
     let ring_count = 1 + rng.below(4) / 3;
@@ -185,7 +200,7 @@ fn random_shapes_are_rejected_or_contain_themselves() {
         }
     }
     assert!((100..1_400).contains(&db.index.failures().count));
-    let request = db.request_with(&"@s:[WITHIN $p] ".repeat(257), b"POINT(1 1)");
+    let request = db.request_with(&"@s:[WITHIN $p] ".repeat(4_097), b"POINT(1 1)");
     assert_eq!(db.error(request), ExecError::TooManyCostlyClauses);
 }
 
