@@ -205,8 +205,8 @@ fn indexing_failure_is_shown_while_its_key_exists() {
     assert!(!server.request(client, "INFO indexes").contains("cheap"));
 }
 
-/// The fields that exist only with an AOF or in a cluster.
-const OPTIONAL_PREFIXES: [&str; 2] = ["aof_", "cluster_"];
+/// The fields that exist only with an AOF, in a cluster or with a standby.
+const OPTIONAL_PREFIXES: [&str; 3] = ["aof_", "cluster_", "connected_standbys"];
 
 /// Renders the metrics of a replica that has run commands. Fails if INFO lacks a field of the table.
 fn render_all_metrics() -> String {
