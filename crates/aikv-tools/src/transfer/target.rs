@@ -38,6 +38,14 @@ const CHECK_AFTER_IDLE: Duration = Duration::from_millis(50);
 const ROLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const IMPORT_SOURCE_ON: &[&[u8]] = &[b"CLIENT", b"IMPORT-SOURCE", b"ON"];
 
+/// Checks a connection that has nothing in flight, without waiting for the server.
+fn require_open(connection: &mut Connection) -> ToolResult<()> {
+    if connection.wait_for_input(Duration::from_micros(1)) == Ok(false) {
+        return Ok(());
+    }
+    Err(format!("The target {} has closed the connection", connection.address()))
+}
+
 /// A primary of the target.
 struct TargetNode {
     connection: Connection,
@@ -386,9 +394,7 @@ impl Target {
         // A former primary may have stopped by now. Once a write is sent, its outcome would be unknown.
         if self.follows_failovers() && elapsed_since(self.nodes[node].used_at_us) >= CHECK_AFTER_IDLE {
             self.await_replies_of(node)?;
-            let connection = &mut self.nodes[node].connection;
-            if connection.wait_for_input(Duration::from_micros(1)) != Ok(false) {
-                let cause = format!("The target {} has closed the connection", connection.address());
+            if let Err(cause) = require_open(&mut self.nodes[node].connection) {
                 self.reconnect(node, &cause, &mut Backoff::default())?;
             }
         }
@@ -492,7 +498,8 @@ impl Target {
     fn check_roles(&mut self, min_idle: Duration) -> ToolResult<()> {
         for node in 0..self.nodes.len() {
             if self.is_import_source && elapsed_since(self.nodes[node].used_at_us) >= min_idle {
-                if let Err(cause) = require_primary(&mut self.nodes[node].connection) {
+                let check = if self.layout.is_cluster { require_primary } else { require_open };
+                if let Err(cause) = check(&mut self.nodes[node].connection) {
                     self.reconnect(node, &cause, &mut Backoff::default())?;
                 }
                 self.nodes[node].used_at_us = boot_time_us();
