@@ -386,9 +386,10 @@ impl Connection {
 
     /// Runs SCAN, and returns the keys. Advances `cursor`, which is `0` at the start and at the end.
     pub(super) fn scan(&mut self, cursor: &mut Vec<u8>, pattern: &[u8]) -> ToolResult<Vec<Vec<u8>>> {
-        let mut keys =
-            self.call(&[b"SCAN", cursor, b"MATCH", pattern, b"COUNT", b"1000"])?.into_strings().into_iter();
-        *cursor = keys.next().ok_or("Unexpected reply to SCAN")?;
+        let reply = self.call(&[b"SCAN", cursor, b"MATCH", pattern, b"COUNT", b"1000"])?;
+        let is_array = matches!(reply, Value::Array(_));
+        let mut keys = reply.into_strings().into_iter();
+        *cursor = keys.next().filter(|_| is_array).ok_or("Unexpected reply to SCAN")?;
         Ok(keys.collect())
     }
 

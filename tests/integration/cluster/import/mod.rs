@@ -217,7 +217,7 @@ fn fake_valkey() -> (String, Receiver<Vec<String>>) {
 #[test]
 fn field_ttls_are_exchanged_in_the_way_of_valkey() {
     let (server, (valkey, commands)) = ([start("")], fake_valkey());
-    Import::start(&valkey, &server[0], &[]).expect(false, "no snapshot");
+    Import::start(&valkey, &server[0], &[]).expect(false, "Unexpected reply to SCAN");
     assert!(commands.try_iter().any(|args| args == ["REPLCONF", "version", "9.0.0"]));
 
     run(&server, &["HSET hash a 1 b 2", "HPEXPIREAT hash 9999999999999 FIELDS 1 b"]);
