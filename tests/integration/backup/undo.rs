@@ -559,7 +559,7 @@ fn until_never_guesses_and_explains_its_result() {
         (&format!("flush --data-dir {dir}/new"), "outside the source"),
         ("flush --data-dir new", "several flushes"),
         ("flush --data-dir new --cluster-disk-reserve 9999999gb", "less than its reserve"),
-        ("2020-01-01T00:00:00 --data-dir new", "a time with a zone"),
+        ("2020-01-01T00:00:00 --data-dir new", "The zone of a time"),
         ("2020-01-01T00:00:00+01:00 --data-dir new", "Log without times"),
     ] {
         shell.fails(&restore(rest), reason);
@@ -657,6 +657,10 @@ const NODE_ENTRIES: &[&str] = &[
     "replconf GETACK aikv-repl-id 0123456789012345678901234567890123456789 1",
     "replconf GETACK aikv-backlog keep 1",
     "replconf GETACK aikv-undone 1 1",
+    "replconf GETACK aikv-users-digest 1 digest",
+    "replconf GETACK aikv-users-match 1 1",
+    r#"replconf GETACK aikv-role json {"standby":null,"promotion":null}"#,
+    r#"replconf GETACK aikv-position json {"replid":"a","offset":1,"db":0,"as_of_ms":1}"#,
 ];
 /// A node logs only the effects of these commands.
 const NEVER_LOGGED: &[&str] = &["eval", "evalsha", "fcall", "cluster|flushslot", "backup|record"];
