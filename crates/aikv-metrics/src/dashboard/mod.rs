@@ -43,7 +43,7 @@ pub struct DashboardSnapshot {
     pub cluster: Option<ClusterSnapshot>,
     /// `None` until the background scan has completed a pass.
     pub memory: Option<MemoryBreakdown>,
-    /// What a kill and a power cut can lose.
+    /// The writes that a kill and a power cut can lose.
     pub durability: String,
     /// True if `value-compression` is on.
     pub is_compressing: bool,

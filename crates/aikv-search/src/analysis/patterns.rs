@@ -167,7 +167,7 @@ impl FuzzyMatcher {
                 edited = before | before >> 1 | *cells << 1;
             }
             if within[self.max] == 0 {
-                // A later term with the same prefix can match only with a character of the word in place of `c`.
+                // A later term with the same prefix needs a character of the word in place of `c`.
                 let wanted = band.filter(|(k, _)| reachable >> k & 1 == 1).filter_map(|(_, wanted)| *wanted);
                 return FuzzyMatch::NoneBefore { prefix_len: at, next: wanted.filter(|it| *it > c).min() };
             }

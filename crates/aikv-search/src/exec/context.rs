@@ -122,8 +122,8 @@ impl Filter {
     }
 }
 
-/// Builds a set from IDs in any order. Inserting such an ID into a roaring bitmap moves up to 8 KB, so all but
-/// the first few go to a plain array of bits.
+/// Builds a set from IDs in any order. Inserting such an ID into a roaring bitmap moves up to 8 KB, so all
+/// but the first few go to a plain array of bits.
 #[derive(Default)]
 pub(super) struct Collector {
     count: usize,

@@ -3,8 +3,8 @@
 //! Each string is listed under its trigrams. That takes a few bytes for each byte of a string, far less than
 //! a trie of all suffixes. A lookup returns candidates, which the caller compares with the pattern.
 //!
-//! Changing the lists costs far more than the limits of a document allow for. A write therefore changes only a
-//! few, and leaves the others to the maintenance of the index.
+//! Changing the lists costs far more than the limits of a document allow for. A write therefore changes only
+//! a few, and leaves the others to the maintenance of the index.
 
 use aikv_sys::budget::Budget;
 use hashbrown::HashMap;
@@ -96,7 +96,7 @@ impl SuffixIndex {
         }
     }
 
-    /// Returns the string of a candidate. If that string was removed since, the result is empty or another one.
+    /// Returns the string of a candidate. If it was removed since, the result is empty or another one.
     pub(crate) fn string(&self, number: u32) -> &[u8] {
         string_at(&self.strings, number)
     }
@@ -210,7 +210,7 @@ impl SuffixIndex {
         }
     }
 
-    /// Returns the numbers of the strings that can match, or `None` if a scan of the sorted strings is faster.
+    /// Returns the numbers of the strings that can match, or `None` if a scan of all strings is faster.
     pub(crate) fn candidates(&self, matcher: &Matcher, work: &Budget) -> Option<roaring::bitmap::IntoIter> {
         if !matcher.prefix().is_empty() {
             return None;

@@ -51,8 +51,8 @@ pub(crate) struct SourceReport {
     pub indexes: u64,
     /// The source was scanned, and has changed in that time or could not be checked.
     pub is_doubtful: bool,
-    /// The parts other than keys that were not copied. They fail the import only after the keys are copied, because
-    /// a rollback has already deleted the old ones.
+    /// The parts other than keys that were not copied. They fail the import only after the keys are copied,
+    /// because a rollback has already deleted the old ones.
     pub omissions: Vec<String>,
     /// For each time bucket, the number of written keys that may expire in that bucket.
     expiries: BTreeMap<i64, u64>,
