@@ -33,7 +33,7 @@ impl ProbeFailure {
     }
 }
 
-/// What the probes of the other running voters show about a voter of an HA cluster. One passed probe
+/// The state of a voter of an HA cluster, by the probes of the other running voters. One passed probe
 /// outweighs all failures, because their cause can lie with the dialers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Dialability {
