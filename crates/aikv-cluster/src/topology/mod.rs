@@ -14,6 +14,7 @@ mod mode;
 mod new_node;
 mod placement;
 pub mod settings;
+pub mod shared_map;
 pub mod slot_migration;
 mod slots;
 #[cfg(test)]
