@@ -57,6 +57,7 @@ const JOBS: &[CronJob] = &[
     (100, Server::reset_cron),
     (100, Server::forget_cron),
     (100, |server| server.with_users(|users| users.update_stored_users())),
+    (100, |server| server.user_files.copy.sync_in_background()),
     (100, |server| server.waits().resume_postponed_clients()),
     (100, Server::check_session_pause),
     (100, Server::reader_port_cron),

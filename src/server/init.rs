@@ -65,6 +65,7 @@ impl Server {
             undo: Default::default(),
             lifecycle: Lifecycle::default(),
             acl,
+            user_files: Default::default(),
             pubsub: Pubsub::default(),
             tracking: Tracking::default(),
             scripting,

@@ -126,6 +126,7 @@ pub struct Server {
     pub lifecycle: Lifecycle,
     /// The ACL users.
     pub acl: Acl,
+    user_files: settings::users::UserFiles,
     /// The subscribers of each channel and pattern.
     pub pubsub: Pubsub,
     /// Client-side caching (CLIENT TRACKING).

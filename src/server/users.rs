@@ -4,6 +4,7 @@
 use super::Server;
 use super::effects::Effects;
 use super::exec::auth::{KeepClient, switch_user};
+use super::settings::users::UserFiles;
 use crate::cluster::Cluster;
 use crate::lifecycle::Lifecycle;
 use aikv_clients::acl::{Acl, DEFAULT_USER, User, Users};
@@ -12,7 +13,6 @@ use aikv_config::Config;
 use aikv_db::command::table::CommandTable;
 use aikv_db::propagation::ReplStream;
 use aikv_sys::file::read_user_text;
-use aikv_sys::util::quote::split_args;
 use std::sync::Arc;
 
 /// Maps a user name to its change: `None` if unchanged, `Some(None)` if deleted, or `Some(Some(new))`.
@@ -21,6 +21,7 @@ type UserChanges<'a> = dyn Fn(&[u8]) -> Option<Option<Arc<User>>> + 'a;
 /// The parts of the server that a change of users can access.
 pub(super) struct UserAdmin<'a> {
     pub acl: &'a mut Acl,
+    pub files: &'a mut UserFiles,
     pub clients: &'a mut Clients,
     pub repl_stream: &'a mut ReplStream,
     pub table: &'a CommandTable,
@@ -36,6 +37,7 @@ impl Server {
         let mut effects = Effects::default();
         let result = work(&mut UserAdmin {
             acl: &mut self.acl,
+            files: &mut self.user_files,
             clients: &mut self.clients,
             repl_stream: &mut self.repl_stream,
             table: &self.table,
@@ -167,38 +169,6 @@ impl UserAdmin<'_> {
         self.acl.set_file_users(users);
         Ok(())
     }
-}
-
-/// Returns the user `name` as `config` or its ACL file declares it now. If that declaration is unreadable,
-/// returns the user as it was last loaded or saved.
-pub(crate) fn read_file_user(acl: &Acl, config: &Config, name: &[u8]) -> Option<Arc<User>> {
-    let users = if config.aclfile.is_empty() {
-        parse_directive(acl, config, name)
-    } else {
-        read_line(acl, config, name)
-    };
-    users.as_ref().unwrap_or(acl.file_users()).get(name).cloned()
-}
-
-/// Parses the `user` directive for `name`, if there is one.
-fn parse_directive(acl: &Acl, config: &Config, name: &[u8]) -> Option<Users> {
-    let mut directives = config.users.iter().filter_map(|line| split_args(line.as_bytes()));
-    let Some(args) = directives.find(|args| args.first().is_some_and(|first| first == name)) else {
-        return Some(Users::new());
-    };
-    let rules = Vec::from_iter(args[1..].iter().map(Vec::as_slice));
-    let user = acl.apply_rules(name, None, &rules, config.new_users_have_all_channels()).ok()?;
-    Some([(name.to_vec(), Arc::new(user))].into())
-}
-
-/// Parses only the line for `name` in the ACL file, because ACL UNSET can name many users.
-fn read_line(acl: &Acl, config: &Config, name: &[u8]) -> Option<Users> {
-    let declares_user = |line: &&[u8]| {
-        line.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty()).nth(1) == Some(name)
-    };
-    let text = read_user_text(&config.aclfile).ok()?;
-    let lines = Vec::from_iter(text.split(|byte| *byte == b'\n').filter(declares_user)).join(&b'\n');
-    acl.parse_file(&config.aclfile, &lines, config.new_users_have_all_channels()).ok()
 }
 
 /// Reads and parses the ACL file.

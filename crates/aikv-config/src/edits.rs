@@ -1,8 +1,8 @@
 //! Notices the edits of a node's files that have no effect, because a cluster-wide command overrides the user
 //! or option. An *entry* is one such user or option. Only digests of its definitions are compared and stored.
 
-use aikv_sys::util::quote::{join_args, split_args};
-use std::collections::BTreeMap;
+use aikv_sys::util::quote::{join_delimited, split_args};
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The two definitions of an overridden entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -18,7 +18,7 @@ pub struct EntryDigests {
 pub struct EditWatch {
     /// The digests from the time before any edit.
     baselines: BTreeMap<Vec<u8>, EntryDigests>,
-    edited: Vec<Vec<u8>>,
+    edited: BTreeSet<Vec<u8>>,
 }
 
 impl EditWatch {
@@ -28,31 +28,41 @@ impl EditWatch {
         now.files != now.cluster && self.baselines.get(name).is_some_and(has_changed)
     }
 
-    /// Takes all entries that are overridden now. An entry without an edit gets a new baseline, so a new
-    /// override, or files that agree with the override, are what a later edit is compared with.
+    /// Takes all entries that are overridden now.
     pub fn update(&mut self, entries: impl Iterator<Item = (Vec<u8>, EntryDigests)>) {
-        let mut next = EditWatch::default();
-        for (name, mut digests) in entries {
-            if self.is_edited(&name, digests) {
-                digests = self.baselines[&name];
-                next.edited.push(name.clone());
-            }
-            next.baselines.insert(name, digests);
+        let mut old = std::mem::take(self).baselines;
+        for (name, digests) in entries {
+            self.baselines.extend(old.remove_entry(&name));
+            self.update_entry(name, digests);
         }
-        *self = next;
+    }
+
+    /// An entry without an edit gets a new baseline, so a new override, or files that agree with the
+    /// override, are what a later edit is compared with.
+    pub fn update_entry(&mut self, name: Vec<u8>, digests: EntryDigests) {
+        if self.is_edited(&name, digests) {
+            self.edited.insert(name);
+        } else {
+            self.edited.remove(&name);
+            self.baselines.insert(name, digests);
+        }
     }
 
     /// Returns the names of the entries that were edited as of the last update.
-    pub fn edited(&self) -> &[Vec<u8>] {
+    pub fn edited(&self) -> &BTreeSet<Vec<u8>> {
         &self.edited
     }
 
     /// Returns one line for each entry. Each line starts with the word `kind`.
     pub fn encode(&self, kind: &str) -> Vec<String> {
-        let encode = |(name, EntryDigests { cluster, files }): (&Vec<u8>, &EntryDigests)| {
-            format!("{kind} {} {cluster} {files}", String::from_utf8_lossy(&join_args([&name[..]])))
-        };
-        self.baselines.iter().map(encode).collect()
+        self.baselines.keys().filter_map(|name| self.encode_entry(kind, name)).collect()
+    }
+
+    /// Returns the line for the entry `name`, which replaces an earlier line for that entry.
+    pub fn encode_entry(&self, kind: &str, name: &[u8]) -> Option<String> {
+        let EntryDigests { cluster, files } = self.baselines.get(name)?;
+        let [cluster, files] = [cluster, files].map(u64::to_string);
+        Some(join_delimited(&[kind.as_bytes(), name, cluster.as_bytes()], files.as_bytes()))
     }
 
     /// Decodes the lines of [`EditWatch::encode`], and skips all others.
@@ -64,7 +74,7 @@ impl EditWatch {
             let digests = EntryDigests { cluster: number(&cluster)?, files: number(&files)? };
             (first == kind.as_bytes()).then_some((name, digests))
         };
-        EditWatch { baselines: lines.iter().filter_map(decode).collect(), edited: Vec::new() }
+        EditWatch { baselines: lines.iter().filter_map(decode).collect(), edited: BTreeSet::new() }
     }
 }
 

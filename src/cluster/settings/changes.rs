@@ -200,7 +200,8 @@ impl ClusterState {
         }
         let settings = &self.topology().settings;
         let draft = drafter(ctx, settings, call.args.as_args())?;
-        settings.check_size(&draft.to_change(settings)).map_err(topology_error)?;
+        let version = self.topology().cluster_version();
+        settings.check_size(&draft.to_change(settings), version).map_err(topology_error)?;
         Ok(Some(draft))
     }
 

@@ -5,7 +5,7 @@
 use crate::cluster::ClusterCtx;
 use crate::cluster::state::ClusterState;
 use crate::scripting::functions::Functions;
-use aikv_clients::acl::{Acl, StoredUsers};
+use aikv_clients::acl::StoredUsers;
 use aikv_cluster::health::{DefaultUser, SettingDigests, node_name};
 use aikv_cluster::ids::NodeId;
 use aikv_cluster::message::ClusterMessage;
@@ -62,19 +62,6 @@ fn option_digests(config: &Config, defaults: &Config) -> SettingDigests {
             || ADMISSION_OPTIONS.contains(&option.name)
     };
     OPTIONS.iter().filter(is_compared).filter_map(changed).collect()
-}
-
-/// Ignores the order of each user's passwords.
-fn users_digest(acl: &Acl) -> u64 {
-    let mut digest = Crc64::new();
-    for line in acl.lines() {
-        let mut words: Vec<&[u8]> = line.split(|byte| *byte == b' ').collect();
-        for passwords in words.chunk_by_mut(|a, b| a.starts_with(b"#") && b.starts_with(b"#")) {
-            passwords.sort();
-        }
-        digest.update(&words.join(&b' '));
-    }
-    digest.value()
 }
 
 /// Includes the number of functions, because a node keeps a replicated library whose code has failed there.
@@ -146,7 +133,7 @@ impl ClusterState {
             || !self.has_explicit_consistent_reads(ctx.config);
         let defaults = Config { cluster_consistent_reads, ..Config::default() };
         let mut digests = option_digests(ctx.config, &defaults);
-        digests.insert(USERS.to_owned(), users_digest(ctx.acl));
+        digests.insert(USERS.to_owned(), ctx.acl.users_digest().crc);
         digests.insert(FUNCTIONS.to_owned(), functions_digest(ctx.functions));
         digests.insert(RENAMED_COMMANDS.to_owned(), renamed_commands_digest(ctx.config));
         digests

@@ -6,7 +6,7 @@ use aikv_config::{
 };
 use aikv_sys::log;
 use aikv_sys::util::checksum::crc64;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The first word of an option's line in the stored copy.
 const DIGESTS: &str = "option-digests";
@@ -124,7 +124,7 @@ impl ClusterOptions {
     }
 
     /// Returns the names of the options whose edit in the files has no effect.
-    pub(crate) fn edited_names(&self) -> &[Vec<u8>] {
+    pub(crate) fn edited_names(&self) -> &BTreeSet<Vec<u8>> {
         self.edits.edited()
     }
 

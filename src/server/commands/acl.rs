@@ -4,8 +4,9 @@ use crate::cluster::ClusterCtx;
 use crate::cluster::settings::changes::{Draft, Drafter};
 use crate::server::exec::auth::{DenialDetail, denial_message};
 use crate::server::search::IndexAccess;
+use crate::server::settings::declarations::Declarations;
 use crate::server::settings::users::{MAX_LOGGED_NAMES, quote_names};
-use crate::server::users::{read_acl_file, read_file_user};
+use crate::server::users::read_acl_file;
 use crate::server::{ServerCtx, ServerHandler};
 use aikv_clients::acl::{
     AclLog, CommandCatalog, DEFAULT_USER, RuleListError, Selector, User, UserChange, UserRecord, has_spaces,
@@ -358,9 +359,9 @@ fn unset(ctx: &mut ServerCtx<'_>) -> CmdResult {
     ctx.check_can_unset("ACL")?;
     let acl = &ctx.server.acl;
     let would_be_open = || {
-        let files = ctx.server.cluster.options().read_files();
-        let declared = read_file_user(acl, &files, DEFAULT_USER);
-        acl.is_open_without_override(Some(&declared.unwrap_or_else(|| acl.implied_default_user(&files))))
+        let files = Declarations::read(ctx.server.cluster.options().read_files());
+        let user = files.user(acl, DEFAULT_USER).unwrap_or_else(|| acl.implied_default_user(files.config()));
+        acl.is_open_without_override(Some(&user))
     };
     if ctx.args.iter().skip(2).any(|name| name == DEFAULT_USER)
         && acl.user_to_change(DEFAULT_USER).is_some_and(|user| !user.is_open())

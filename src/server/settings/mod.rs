@@ -2,11 +2,15 @@
 //! shard's log, and on shards in the topology. The state is in `cluster::settings`.
 //!
 //! - `options`: options that are set on the service port.
-//! - `users`: changes of users, and the node's stored copy of them.
+//! - `users`: changes of users.
+//! - `stored_copy`: the file in which the node keeps those users for its next start.
+//! - `declarations`: reads the node's own files again for ACL UNSET.
 //! - `unknown_users`: limits the clients of a node that has not caught up with those changes.
 //! - `shards`: the users and options in the topology of a sharded cluster.
 
+pub(super) mod declarations;
 pub(super) mod options;
 mod shards;
+mod stored_copy;
 pub(super) mod unknown_users;
 pub(super) mod users;

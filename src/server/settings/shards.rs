@@ -7,8 +7,9 @@ use crate::cluster::fan_out::coordinator::ClusterCall;
 use crate::cluster::settings::changes::{Attempt, Decision, Draft, Drafter};
 use crate::cluster::settings::options::OptionValues;
 use crate::server::commands::config::set_options;
+use crate::server::users::UserAdmin;
 use crate::server::{Server, ServerCtx};
-use aikv_clients::acl::{CommandCounts, ReplicatedUsers, UserRecord};
+use aikv_clients::acl::{CommandCounts, ReplicatedUsers, StoredUsers, UserRecord};
 use aikv_clients::client::{BlockReason, Client};
 use aikv_cluster::topology::TopologyError;
 use aikv_cluster::topology::settings::SharedSettings;
@@ -72,14 +73,41 @@ impl ServerCtx<'_> {
     }
 }
 
+fn record_of(rules: Option<&[u8]>) -> UserRecord {
+    rules.map_or(UserRecord::Unset, UserRecord::from_bytes)
+}
+
+fn counts_of(settings: &SharedSettings) -> CommandCounts {
+    CommandCounts { password_changes: settings.password_changes(), loads: settings.loads() }
+}
+
 fn replicated_users(settings: &SharedSettings) -> ReplicatedUsers {
     let mut users = ReplicatedUsers::default();
     for (name, rules) in settings.users() {
-        users.insert(name, rules.map_or(UserRecord::Unset, UserRecord::from_bytes));
+        users.insert(name, record_of(rules));
     }
     users.lacks_old_deletions = settings.has_forgotten_deletions();
-    users.counts = CommandCounts { password_changes: settings.password_changes(), loads: settings.loads() };
+    users.counts = counts_of(settings);
     users
+}
+
+impl UserAdmin<'_> {
+    /// Applies only the changed users if nothing else differs, as between most revisions.
+    fn follow_shared_users(&mut self, old: &SharedSettings, new: &SharedSettings) {
+        let is_recovering = matches!(self.acl.stored, StoredUsers::Recovering(_));
+        let Some(changes) = new.user_changes_since(old).filter(|_| !is_recovering) else {
+            return self.switch_replicated_users(replicated_users(new));
+        };
+        for (name, rules) in changes {
+            let record = record_of(rules);
+            if self.acl.record(name) != Some(&record) {
+                self.adopt_record(name, record);
+            }
+        }
+        if counts_of(new) != counts_of(old) {
+            self.adopt_counts(counts_of(new));
+        }
+    }
 }
 
 impl Server {
@@ -101,7 +129,7 @@ impl Server {
                     );
                 }
             }
-            self.with_users(|admin| admin.switch_replicated_users(replicated_users(new)));
+            self.with_users(|admin| admin.follow_shared_users(old, new));
             let options = self.cluster.options_mut().update(OptionValues::from_pairs(new.options()), &[]);
             put_into_effect(self, &options);
         }

@@ -12,8 +12,10 @@
 //! A sharded cluster takes its replicated users from the topology instead; see `shards`. The rest of
 //! this file serves both modes.
 
+use super::declarations::Declarations;
+use super::stored_copy::StoredCopy;
 use crate::cluster::private_record::PrivateRecord;
-use crate::server::users::{UserAdmin, read_acl_file, read_file_user};
+use crate::server::users::{UserAdmin, read_acl_file};
 use aikv_clients::acl::{
     Acl, CommandCounts, DEFAULT_USER, ReplicatedUsers, StoredUsers, User, UserChange, UserRecord, Users,
 };
@@ -23,13 +25,21 @@ use aikv_cluster::node_file::USERS_FILE;
 use aikv_config::ClusterVersion;
 use aikv_db::client_id::ClientIndex;
 use aikv_db::resp::OwnedArgs;
-use aikv_sys::{file, log};
+use aikv_sys::log;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// A line of the server log names at most this many users.
 pub(crate) const MAX_LOGGED_NAMES: usize = 100;
+
+/// The node's access to its files of users.
+#[derive(Default)]
+pub(crate) struct UserFiles {
+    pub(in crate::server) copy: StoredCopy,
+    /// Kept until the end of the command, or of the batch of log entries, that has needed them.
+    declarations: Option<Declarations>,
+}
 
 /// Commands on this node.
 impl UserAdmin<'_> {
@@ -43,10 +53,11 @@ impl UserAdmin<'_> {
             propagate(PrivateRecord::AclUser { name, rules: record.as_bytes() });
         }
         if change.sets_password || change.file_users.is_some() {
-            let counts = &mut self.acl.replicated.counts;
+            let mut counts = self.acl.replicated.counts;
             counts.password_changes += u64::from(change.sets_password);
             counts.loads += u64::from(change.file_users.is_some());
-            propagate(PrivateRecord::AclCounts(*counts));
+            self.acl.record_counts(counts);
+            propagate(PrivateRecord::AclCounts(counts));
         }
         self.apply_own_change(change);
         self.refresh_running_client(client);
@@ -59,7 +70,11 @@ impl UserAdmin<'_> {
             self.acl.take_new_load();
             self.load_file_users(users);
         }
-        for name in change.records.keys() {
+        for (name, record) in &change.records {
+            // The record itself is already forgotten if the command has named very many users.
+            if *record == UserRecord::Unset && self.acl.record(name).is_none() {
+                self.return_to_files(name);
+            }
             self.apply_record(name);
         }
         self.update_stored_users();
@@ -83,7 +98,7 @@ impl UserAdmin<'_> {
 
     /// Catches up with the cluster's users after `cluster-ignore-replicated-acl` was turned off.
     pub(crate) fn resume_following(&mut self) {
-        for name in Vec::from_iter(self.acl.records().into_keys().map(<[u8]>::to_vec)) {
+        for name in Vec::from_iter(self.acl.records().map(|(name, _)| name.to_vec())) {
             self.follow_record(&name);
         }
         self.acl.mark_stored_users_outdated();
@@ -97,19 +112,29 @@ impl UserAdmin<'_> {
     /// cluster node ignores the change, because in Redis each replica has its own users.
     pub(crate) fn apply_replicated_user(&mut self, name: &[u8], record: &[u8]) {
         if self.config.is_ha_mode() {
-            let was_overridden = self.acl.is_overridden(name);
-            self.acl.record_replicated(name, UserRecord::from_bytes(record));
-            if was_overridden || self.acl.is_overridden(name) {
-                self.follow_record(name);
-            }
+            self.adopt_record(name, UserRecord::from_bytes(record));
+        }
+    }
+
+    pub(super) fn adopt_record(&mut self, name: &[u8], record: UserRecord) {
+        let was_overridden = self.acl.is_overridden(name);
+        self.acl.record_replicated(name, record);
+        if was_overridden || self.acl.is_overridden(name) {
+            self.follow_record(name);
         }
     }
 
     /// Applies the counts from the Raft log. A new load happens in [`UserAdmin::update_stored_users`].
     pub(crate) fn apply_command_counts(&mut self, counts: CommandCounts) {
         if self.config.is_ha_mode() {
-            self.change_records(|acl| acl.replicated.counts = counts);
-            self.acl.mark_stored_users_outdated();
+            self.adopt_counts(counts);
+        }
+    }
+
+    pub(super) fn adopt_counts(&mut self, counts: CommandCounts) {
+        self.acl.record_counts(counts);
+        if self.acl.is_overridden(DEFAULT_USER) {
+            self.follow_record(DEFAULT_USER);
         }
     }
 
@@ -177,13 +202,14 @@ impl UserAdmin<'_> {
     }
 
     fn return_to_files(&mut self, name: &[u8]) {
-        let files = self.cluster.options().read_files();
-        self.acl.set_file_user(name, read_file_user(self.acl, &files, name));
+        let read = || Declarations::read(self.cluster.options().read_files());
+        let files = self.files.declarations.get_or_insert_with(read);
+        self.acl.set_file_user(name, files.user(self.acl, name));
         if name == DEFAULT_USER {
             // A password from the environment is read only at the start.
             if !self.config.has_external_password() {
-                self.acl.set_file_password(&files);
-                self.config.requirepass = files.requirepass;
+                self.acl.set_file_password(files.config());
+                self.config.requirepass.clone_from(&files.config().requirepass);
             }
             self.acl.return_default_user_to_files();
         }
@@ -229,6 +255,7 @@ impl UserAdmin<'_> {
             self.acl.replicated = ReplicatedUsers::default();
             self.acl.stored = StoredUsers::Current;
         }
+        *self.files = UserFiles::default();
         let path = dir.join(USERS_FILE);
         let text = std::fs::read_to_string(&path).unwrap_or_else(|error| {
             if error.kind() != ErrorKind::NotFound {
@@ -249,36 +276,32 @@ impl UserAdmin<'_> {
     /// demands that, looks for edits that lose, and writes the stored copy. Waits while the node passes
     /// through old states. After a restart, it first switches from the stored copy to the replicated users.
     pub(crate) fn update_stored_users(&mut self) {
-        let Some(node) = self.cluster.node() else { return };
-        let is_ready = match self.acl.stored {
+        if let Some(path) = self.path_of_due_copy() {
+            if matches!(self.acl.stored, StoredUsers::Recovering(_)) {
+                self.change_records(Acl::on_caught_up);
+                self.effects.refresh_derived_state();
+            }
+            self.follow_loads();
+            if !self.acl.update_changed_lines().is_some_and(|lines| self.files.copy.append(&lines)) {
+                let lines = [self.acl.update_stored_copy(), self.cluster.options_mut().update_stored_copy()];
+                self.files.copy.replace(&path, &lines.concat());
+            }
+        }
+        self.files.declarations = None;
+    }
+
+    /// Returns the path of the stored copy if that must be written now.
+    fn path_of_due_copy(&self) -> Option<PathBuf> {
+        let node = self.cluster.node()?;
+        let is_due = match self.acl.stored {
             StoredUsers::Current => false,
             _ if !self.config.is_ha_mode() => node.is_following_settings(),
             StoredUsers::Recovering(_) => node.has_applied_acl_changes(self.lifecycle),
-            StoredUsers::Outdated => !node.shard.is_replaying() && !self.lifecycle.is_loading(),
+            StoredUsers::Outdated | StoredUsers::Lacks(_) => {
+                !node.shard.is_replaying() && !self.lifecycle.is_loading()
+            }
         };
-        if !is_ready {
-            return;
-        }
-        let path = node.dir().join(USERS_FILE);
-        if matches!(self.acl.stored, StoredUsers::Recovering(_)) {
-            self.change_records(Acl::on_caught_up);
-            self.effects.refresh_derived_state();
-        }
-        self.follow_loads();
-        let lines = [self.acl.update_stored_copy(), self.cluster.options_mut().update_stored_copy()];
-        store_copy(&path, &lines.concat().join("\n"));
-    }
-}
-
-/// Saves the fsync if the file has the text already.
-fn store_copy(path: &Path, text: &str) {
-    let is_current = match std::fs::read_to_string(path) {
-        Ok(old) => old == text,
-        Err(error) => error.kind() == ErrorKind::NotFound && text.is_empty(),
-    };
-    if !is_current && let Err(error) = file::write_atomically(path, text.as_bytes()) {
-        log::warn!("Failed to write the copy of the replicated users to {}: {error}", path.display());
-        file::remove_if_exists(path);
+        is_due.then(|| node.dir().join(USERS_FILE))
     }
 }
 

@@ -3,6 +3,7 @@
 
 mod catalog;
 mod databases;
+mod digest;
 mod foreign;
 mod log;
 mod replicated;
@@ -15,6 +16,7 @@ mod tests;
 mod user;
 
 pub use catalog::CommandCatalog;
+pub use digest::UsersDigest;
 pub use log::{AclLog, DenialContext, DenialEvent, DenialReason};
 pub use replicated::{CommandCounts, ReplicatedUsers, StoredUsers, UserRecord};
 pub use request::AclRequest;
@@ -25,7 +27,8 @@ pub use user::{RuleContext, User};
 use aikv_config::Config;
 use aikv_sys::util::quote::split_args;
 use sources::NodeSources;
-use std::collections::BTreeMap;
+use std::cell::OnceCell;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
@@ -134,7 +137,9 @@ pub type Users = BTreeMap<Vec<u8>, Arc<User>>;
 
 /// The server's ACL state: users, the command catalog and the ACL log.
 pub struct Acl {
+    /// Changes go through [`Acl::users_mut`].
     users: Users,
+    digest: OnceCell<UsersDigest>,
     node: NodeSources,
     /// The users that were changed for the whole cluster. `users` already includes these changes.
     pub replicated: ReplicatedUsers,
@@ -152,6 +157,7 @@ impl Acl {
     pub fn new(catalog: CommandCatalog) -> Acl {
         let mut acl = Acl {
             users: Users::new(),
+            digest: OnceCell::new(),
             node: NodeSources::default(),
             replicated: ReplicatedUsers::default(),
             stored: StoredUsers::Current,
@@ -185,6 +191,11 @@ impl Acl {
     /// Returns all users that are in effect.
     pub fn users(&self) -> &Users {
         &self.users
+    }
+
+    fn users_mut(&mut self) -> &mut Users {
+        self.digest.take();
+        &mut self.users
     }
 
     /// Looks up a user by its case-sensitive name.
@@ -244,14 +255,14 @@ impl Acl {
     /// Stores a user, replacing any user of the same name.
     pub fn replace(&mut self, user: User) -> Arc<User> {
         let user = Arc::new(user);
-        self.users.insert(user.name.clone(), user.clone());
+        self.users_mut().insert(user.name.clone(), user.clone());
         user
     }
 
     /// Replaces all users. If `users` has no default user, adds one that has all permissions and the
     /// passwords of `config`.
     pub fn replace_all(&mut self, users: Users, config: &Config) {
-        self.users = self.with_default_user(users, config);
+        *self.users_mut() = self.with_default_user(users, config);
     }
 
     /// Returns `users` with the default user that [`Acl::replace_all`] would add.
@@ -269,7 +280,7 @@ impl Acl {
     /// Panics if `name` is the default user.
     pub fn remove(&mut self, name: &[u8]) -> bool {
         assert_ne!(name, DEFAULT_USER, "the default user cannot be removed");
-        self.users.remove(name).is_some()
+        self.users_mut().remove(name).is_some()
     }
 
     /// Returns a copy of the default user with only the passwords `requirepass` and `second-password`, or
@@ -303,7 +314,7 @@ impl Acl {
     /// # Errors
     /// Fails at the first invalid or duplicate declaration. The users before it have been added.
     pub fn add_configured(&mut self, lines: &[String], all_channels: bool) -> Result<(), UsersError> {
-        let mut seen: Vec<Vec<u8>> = Vec::new();
+        let mut seen = BTreeSet::new();
         for line in lines {
             let args = split_args(line.as_bytes()).unwrap_or_default();
             let [name, rules @ ..] = args.as_slice() else { return Err(UsersError::MissingName) };
@@ -311,10 +322,9 @@ impl Acl {
             if has_spaces(name) {
                 return Err(UsersError::InvalidName);
             }
-            if seen.contains(name) {
+            if !seen.insert(name.clone()) {
                 return Err(UsersError::Duplicate(display_name.into()));
             }
-            seen.push(name.clone());
             let mut args: Vec<&[u8]> = if name == DEFAULT_USER { vec![b"reset"] } else { Vec::new() };
             args.extend(rules.iter().map(Vec::as_slice));
             let user = self.user_with_rules(name, &args, all_channels).map_err(|error| match error {

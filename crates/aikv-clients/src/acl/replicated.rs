@@ -2,12 +2,12 @@
 //! port of `cluster-mode ha`, or with `cluster-wide-settings` in a sharded cluster. `sources` decides which
 //! users follow from it.
 
-use aikv_sys::util::quote::{join_args, split_args};
-use std::collections::{BTreeMap, VecDeque};
+use aikv_sys::util::quote::{join_delimited, split_args};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// The number of recent records without rules that a node remembers although its own files do not need them.
-/// A secret manager can create and delete users without end, and each change rewrites the stored copy.
-const RECENT_DELETIONS: usize = 1024;
+/// A secret manager can create and delete users without end.
+pub(super) const RECENT_DELETIONS: usize = 1024;
 /// The first word of the line that holds the [`CommandCounts`].
 const COUNTS: &str = "counts";
 
@@ -58,8 +58,8 @@ pub struct CommandCounts {
 #[derive(Clone, Default)]
 pub struct ReplicatedUsers {
     pub(super) records: BTreeMap<Vec<u8>, UserRecord>,
-    /// The names of the records without rules, oldest first.
-    without_rules: VecDeque<Vec<u8>>,
+    /// The names of the recent records without rules, oldest first. Any other such record is a deletion.
+    recent: VecDeque<Vec<u8>>,
     /// The source of the records is known to have dropped old deletions.
     pub lacks_old_deletions: bool,
     /// The numbers of the latest commands.
@@ -73,19 +73,16 @@ pub enum StoredUsers {
     /// over the users in the replicated state. Otherwise, older versions of the users would take effect while
     /// the node loads the snapshot and replays the log.
     Recovering(ReplicatedUsers),
-    /// The copy lacks changes and must be written again.
+    /// The copy must be written again.
     Outdated,
+    /// The copy lacks only the records of these users, and the counts.
+    Lacks(BTreeSet<Vec<u8>>),
     /// The copy has all applied changes.
     Current,
 }
 
-/// Joins words into a line of a Raft snapshot or of the stored copy.
-pub(super) fn encode_line<const N: usize>(words: [&[u8]; N]) -> String {
-    String::from_utf8(join_args(words)).expect("non-ASCII bytes are escaped")
-}
-
 impl ReplicatedUsers {
-    /// Decodes the lines of [`ReplicatedUsers::encode`], and skips all others.
+    /// Decodes the lines of [`ReplicatedUsers::encode`], and skips all others. Of two lines, the later wins.
     pub fn decode(lines: &[String]) -> ReplicatedUsers {
         let number = |word: &[u8]| String::from_utf8_lossy(word).parse().unwrap_or(0);
         let mut users = ReplicatedUsers::default();
@@ -104,50 +101,60 @@ impl ReplicatedUsers {
 
     /// Returns one line per user and one for the counts, for a Raft snapshot.
     pub fn encode(&self) -> Vec<String> {
-        let with_rules = self.records.keys().filter(|name| self.records[*name].has_rules());
-        let encode = |name: &Vec<u8>| encode_line([name, self.records[name].as_bytes()]);
-        let mut lines: Vec<String> = with_rules.chain(&self.without_rules).map(encode).collect();
-        if self.counts != CommandCounts::default() {
-            lines.push(format!("{COUNTS} {} {}", self.counts.password_changes, self.counts.loads));
-        }
-        lines
+        let recent = BTreeSet::from_iter(&self.recent);
+        let older = self.records.keys().filter(|name| !recent.contains(name));
+        let records = older.chain(&self.recent).filter_map(|name| self.encode_record(name));
+        records.chain(self.encode_counts()).collect()
+    }
+
+    pub(super) fn encode_record(&self, name: &[u8]) -> Option<String> {
+        Some(join_delimited(&[name], self.records.get(name)?.as_bytes()))
+    }
+
+    pub(super) fn encode_counts(&self) -> Option<String> {
+        let CommandCounts { password_changes, loads } = self.counts;
+        (self.counts != CommandCounts::default()).then(|| format!("{COUNTS} {password_changes} \"{loads}\""))
     }
 
     /// Replaces the record of a user. Records without rules must arrive in the order in which they were made.
     pub fn insert(&mut self, name: &[u8], record: UserRecord) {
         let has_rules = record.has_rules();
         if self.records.insert(name.to_vec(), record).is_some_and(|old| !old.has_rules()) {
-            self.without_rules.retain(|other| other != name);
+            self.recent.retain(|other| other != name);
         }
         if !has_rules {
-            self.without_rules.push_back(name.to_vec());
+            self.recent.push_back(name.to_vec());
         }
     }
 
-    /// Forgets the old records without rules, except for the deletions of the users that `is_declared`.
+    /// Forgets the records without rules that are no longer recent, except for the deletions of the users
+    /// that `is_declared`.
     pub(super) fn forget_old_records(&mut self, is_declared: impl Fn(&[u8]) -> bool) {
-        let old_count = self.without_rules.len().saturating_sub(RECENT_DELETIONS);
-        let old: Vec<Vec<u8>> = self.without_rules.drain(..old_count).collect();
-        for name in old.into_iter().rev() {
-            if self.records[&name] == UserRecord::Deleted && is_declared(&name) {
-                self.without_rules.push_front(name);
-            } else {
+        let old_count = self.recent.len().saturating_sub(RECENT_DELETIONS);
+        for name in self.recent.drain(..old_count) {
+            if self.records[&name] != UserRecord::Deleted || !is_declared(&name) {
                 self.records.remove(&name);
             }
         }
+    }
+
+    /// Forgets the old deletions that [`ReplicatedUsers::forget_old_records`] would no longer keep.
+    pub(super) fn forget_undeclared(&mut self, is_declared: impl Fn(&[u8]) -> bool) {
+        let recent = BTreeSet::from_iter(&self.recent);
+        self.records.retain(|name, record| record.has_rules() || recent.contains(name) || is_declared(name));
     }
 
     /// Keeps the deletions in `earlier` that this node needs, and that the node from which a snapshot came
     /// may have forgotten. In a snapshot with few deletions, a missing one was never committed instead.
     pub(super) fn keep_deletions(&mut self, earlier: &ReplicatedUsers, is_declared: impl Fn(&[u8]) -> bool) {
         // Users that were created again have shortened the list.
-        if self.without_rules.len() < RECENT_DELETIONS / 2 && !self.lacks_old_deletions {
+        let without_rules = self.records.values().filter(|record| !record.has_rules()).count();
+        if without_rules < RECENT_DELETIONS / 2 && !self.lacks_old_deletions {
             return;
         }
-        for name in earlier.without_rules.iter().filter(|name| earlier.records[*name] == UserRecord::Deleted)
-        {
-            if is_declared(name) && !self.records.contains_key(name) {
-                self.insert(name, UserRecord::Deleted);
+        for (name, _) in earlier.records.iter().filter(|(_, record)| **record == UserRecord::Deleted) {
+            if is_declared(name) {
+                self.records.entry(name.clone()).or_insert(UserRecord::Deleted);
             }
         }
     }

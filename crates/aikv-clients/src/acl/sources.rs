@@ -1,15 +1,16 @@
 //! Decides which user is in effect on a cluster node. A cluster-wide command overrides the node's files until
 //! it is unset, and [`Sources::effective_user`] is the one place that knows the exceptions.
 
-use super::replicated::encode_line;
+use super::replicated::RECENT_DELETIONS;
 use super::{
-    Acl, AclRequest, DEFAULT_USER, ReplicatedUsers, StoredUsers, User, UserRecord, Users, merge_selector_args,
+    Acl, AclRequest, CommandCounts, DEFAULT_USER, ReplicatedUsers, StoredUsers, User, UserRecord, Users,
+    merge_selector_args,
 };
 use aikv_config::{Config, EditWatch, EntryDigests};
 use aikv_sys::log;
 use aikv_sys::util::checksum::crc64;
 use aikv_sys::util::digest::sha256_hex;
-use aikv_sys::util::quote::split_args;
+use aikv_sys::util::quote::{join_delimited, split_args};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -69,6 +70,8 @@ pub(super) struct NodeSources {
     /// The default user that stays in effect after ACL UNSET, because the files give it no password.
     kept_default: Option<Arc<User>>,
     edits: EditWatch,
+    /// The number of records in the stored copy, including those that later lines replace.
+    stored_records: usize,
 }
 
 /// The effect of one cluster-wide command.
@@ -174,9 +177,19 @@ impl Acl {
 impl Acl {
     /// Records the result of a cluster-wide command for one user.
     pub fn record_replicated(&mut self, name: &[u8], record: UserRecord) {
+        // No line removes the digests of an override that has ended.
+        if record == UserRecord::Unset {
+            self.mark_stored_users_outdated();
+        }
         self.replicated.insert(name, record);
         self.replicated.forget_old_records(|name| self.node.files.contains_key(name));
-        self.mark_stored_users_outdated();
+        self.mark_missing_in_copy(name);
+    }
+
+    /// Records the counts of the cluster-wide commands.
+    pub fn record_counts(&mut self, counts: CommandCounts) {
+        self.replicated.counts = counts;
+        self.mark_missing_in_copy(DEFAULT_USER);
     }
 
     /// Replaces all records, as from a snapshot.
@@ -192,14 +205,16 @@ impl Acl {
     }
 
     /// Returns all records that count.
-    pub fn records(&self) -> BTreeMap<&[u8], &UserRecord> {
-        let recovered = self.recovered().into_iter().flat_map(|users| &users.records);
-        self.replicated.records.iter().chain(recovered).map(|(name, record)| (&name[..], record)).collect()
+    pub fn records(&self) -> impl Iterator<Item = (&[u8], &UserRecord)> {
+        let recovered = self.recovered().map(|users| &users.records);
+        let counts = move |(name, _): &(&Vec<u8>, _)| !recovered.is_some_and(|it| it.contains_key(*name));
+        let records = self.replicated.records.iter().filter(counts).chain(recovered.into_iter().flatten());
+        records.map(|(name, record)| (&name[..], record))
     }
 
     /// Returns the records that override the files.
     pub fn overrides(&self) -> impl Iterator<Item = (&[u8], &UserRecord)> {
-        self.records().into_iter().filter(|(_, record)| **record != UserRecord::Unset)
+        self.records().filter(|(_, record)| **record != UserRecord::Unset)
     }
 
     /// Returns true if a cluster-wide command has changed or deleted the user, and was not unset.
@@ -345,14 +360,25 @@ impl Acl {
     fn recovered(&self) -> Option<&ReplicatedUsers> {
         match &self.stored {
             StoredUsers::Recovering(users) => Some(users),
-            StoredUsers::Outdated | StoredUsers::Current => None,
+            StoredUsers::Outdated | StoredUsers::Lacks(_) | StoredUsers::Current => None,
         }
     }
 
     /// Records that the stored copy must be written again. Does nothing during recovery.
     pub fn mark_stored_users_outdated(&mut self) {
-        if matches!(self.stored, StoredUsers::Current) {
+        if self.recovered().is_none() {
             self.stored = StoredUsers::Outdated;
+        }
+    }
+
+    fn mark_missing_in_copy(&mut self, name: &[u8]) {
+        match &mut self.stored {
+            StoredUsers::Current => self.stored = StoredUsers::Lacks([name.to_vec()].into()),
+            // A long replay must not collect the names of all short-lived users.
+            StoredUsers::Lacks(names) if names.len() < self.replicated.records.len() + RECENT_DELETIONS => {
+                names.insert(name.to_vec());
+            }
+            _ => self.mark_stored_users_outdated(),
         }
     }
 
@@ -379,36 +405,62 @@ impl Acl {
         self.node.password_changes_at_start = self.replicated.counts.password_changes;
     }
 
+    /// Like [`Acl::update_stored_copy`], but only for the changed users, whose lines can be appended. Returns
+    /// `None` if more has changed, or if most lines of the copy would be obsolete.
+    pub fn update_changed_lines(&mut self) -> Option<Vec<String>> {
+        let StoredUsers::Lacks(names) = &mut self.stored else { return None };
+        self.node.stored_records += names.len();
+        if self.node.stored_records > 2 * self.replicated.records.len() + RECENT_DELETIONS {
+            return None;
+        }
+        let mut lines = Vec::new();
+        for name in std::mem::take(names) {
+            if let Some(record) = self.record(&name).filter(|record| **record != UserRecord::Unset) {
+                let digests = self.digests(&self.node.files, &name, record);
+                self.node.edits.update_entry(name.clone(), digests);
+                lines.extend(self.replicated.encode_record(&name));
+                lines.extend(self.node.edits.encode_entry(DIGESTS, &name));
+            }
+            lines.extend(self.replicated.encode_counts().filter(|_| name == DEFAULT_USER));
+        }
+        self.stored = StoredUsers::Current;
+        Some(lines)
+    }
+
     /// Compares the files with the overrides, and returns the new lines of the stored copy.
     pub fn update_stored_copy(&mut self) -> Vec<String> {
+        self.replicated.forget_undeclared(|name| self.node.files.contains_key(name));
         let digests = self.override_digests(&self.node.files);
         let node = &mut self.node;
         node.edits.update(digests.into_iter());
         // A node that joins a cluster takes over its counts, which can be lower.
         node.password_changes_at_start =
             node.password_changes_at_start.min(self.replicated.counts.password_changes);
+        node.stored_records = self.replicated.records.len();
         self.stored = StoredUsers::Current;
         let mut lines = [self.replicated.encode(), node.edits.encode(DIGESTS)].concat();
-        lines.extend(node.kept_default.iter().map(|user| encode_line([KEPT, &user.name, &user.describe()])));
+        lines.extend(node.kept_default.iter().map(|it| join_delimited(&[KEPT, &it.name], &it.describe())));
         lines
     }
 
     /// Returns the names of the users whose edit in the files has no effect.
-    pub fn edited_names(&self) -> &[Vec<u8>] {
+    pub fn edited_names(&self) -> &BTreeSet<Vec<u8>> {
         self.node.edits.edited()
     }
 
     fn override_digests(&self, files: &Users) -> Vec<(Vec<u8>, EntryDigests)> {
-        let digests = |(name, record): (&[u8], &UserRecord)| {
-            // CONFIG REWRITE saves a deletion as a blank user if an included file declares that user.
-            let blank = User::new(name, self.rule_context(false));
-            let is_deletion = |user: &User| *user == blank && user.describe() != record.as_bytes();
-            let file_user = self.file_user(files, name).filter(|user| !is_deletion(user));
-            let file_rules = file_user.map(|user| user.describe()).unwrap_or_default();
-            let [cluster, files] = [record.as_bytes(), &file_rules].map(|rules| self.digest(name, rules));
-            (name.to_vec(), EntryDigests { cluster, files })
+        self.overrides().map(|(name, record)| (name.to_vec(), self.digests(files, name, record))).collect()
+    }
+
+    fn digests(&self, files: &Users, name: &[u8], record: &UserRecord) -> EntryDigests {
+        // CONFIG REWRITE saves a deletion as a blank user if an included file declares that user.
+        let is_deletion = |user: &User| {
+            *user == User::new(name, self.rule_context(false)) && user.describe() != record.as_bytes()
         };
-        self.overrides().map(digests).collect()
+        let file_user = self.file_user(files, name).filter(|user| !is_deletion(user));
+        let file_rules = file_user.map(|user| user.describe()).unwrap_or_default();
+        let [cluster, files] = [record.as_bytes(), &file_rules].map(|rules| self.digest(name, rules));
+        EntryDigests { cluster, files }
     }
 
     /// Ignores the order of the passwords, and all of them if the environment replaces those in the files.
@@ -496,6 +548,40 @@ mod tests {
             Vec::from_iter(PASSWORDS.into_iter().filter(|word| user.check_password(word.as_bytes())))
                 .join(" ")
         }
+    }
+
+    #[test]
+    fn appended_lines_recover_like_a_new_copy_and_stay_few() {
+        let acl = Acl::new(CommandCatalog::new(Vec::new()));
+        let mut node = Node { acl, cluster: ReplicatedUsers::default(), copy: Vec::new() };
+        node.run("start");
+        let (acl, mut copy, mut rewrites) = (&mut node.acl, Vec::new(), 0);
+        for step in 0..3000_u64 {
+            let rules = if step % 7 == 0 { String::new() } else { format!("on ~{step}") };
+            acl.record_replicated(
+                format!("u {}", step % 50).as_bytes(),
+                UserRecord::from_bytes(rules.as_ref()),
+            );
+            if step % 100 == 0 {
+                acl.record_counts(CommandCounts { password_changes: step, loads: 12 });
+            }
+            match acl.update_changed_lines() {
+                Some(lines) => copy.extend(lines),
+                None => (copy, rewrites) = (acl.update_stored_copy(), rewrites + 1),
+            }
+        }
+        assert_eq!(rewrites, 2);
+        let recover = |lines: &[String]| {
+            let mut records = ReplicatedUsers::decode(lines).encode();
+            records.sort();
+            (records, EditWatch::decode(DIGESTS, lines).encode(DIGESTS))
+        };
+        let whole = acl.update_stored_copy();
+        assert_eq!(recover(&copy), recover(&whole));
+        // A power cut can leave any beginning of a line.
+        let torn = whole.iter().flat_map(|line| (0..line.len()).map(|len| line[..len].to_owned()));
+        let (users, edits) = recover(&[whole.clone(), torn.collect()].concat());
+        assert_eq!((users, edits), recover(&whole));
     }
 
     #[test]

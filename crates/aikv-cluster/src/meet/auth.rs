@@ -28,9 +28,9 @@ const MAX_UNAUTHENTICATED_REPLY_BYTES: u64 = 4096;
 /// Maximum length of an encrypted response, which contains a topology.
 const MAX_RESPONSE_BYTES: u64 = 64 << 20;
 
-/// Maximum length of an encrypted request, which the main thread decrypts. The topology of 1,000 nodes with
-/// fragmented slots takes less than half of this.
-pub const MAX_REQUEST_BYTES: usize = 8 << 20;
+/// Maximum length of an encrypted request, which the main thread decrypts. It contains a topology too,
+/// with the search definitions and a digest of each user.
+pub const MAX_REQUEST_BYTES: usize = MAX_RESPONSE_BYTES as usize;
 /// Maximum length of any other argument of `CLUSTER INVITE`. The longest is the list of proofs.
 pub const MAX_ARGUMENT_BYTES: usize = 128 * MAX_CREDENTIALS;
 

@@ -2,7 +2,7 @@
 
 use super::definitions::{DefinitionChange, MAX_DEFINITION_BYTES};
 use super::merge::{MergeRank, PendingMerge};
-use super::settings::{MAX_SETTINGS_BYTES, SettingsChange};
+use super::settings::SettingsChange;
 use super::slot_migration::{Cutover, SlotMigration};
 use super::{Admission, ClientAddress, JoiningNode, NodeAddress, Topology, TopologyMode, codec};
 use crate::ids::{
@@ -357,8 +357,8 @@ pub enum TopologyError {
     #[error("TRYAGAIN Other clients keep changing the users or options of the cluster")]
     SettingsChanged,
     /// The shared users and options would exceed their size limit.
-    #[error("ERR The users and options of a cluster are limited to {} bytes", MAX_SETTINGS_BYTES)]
-    SettingsTooLarge,
+    #[error("ERR The users and options of a cluster are limited to {0} bytes")]
+    SettingsTooLarge(usize),
     /// A merge would change this user in one of the clusters.
     #[error("ERR The user '{0}' differs between the two clusters; set or delete it in both of them first")]
     UserDiffers(String),

@@ -2,19 +2,26 @@
 //! contents are opaque here. The proposing node computes a change from one revision, and the topology accepts
 //! the change only if that revision is still current.
 
+use super::shared_map::SharedMap;
 use super::{TopologyChange, TopologyError};
 use crate::byte_string::ByteString;
-use crate::ids::Revision;
+use crate::ids::{ClusterVersion, Revision};
 use aikv_sys::util::digest::sha256_hex;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 
-/// Limit for the size of the users and options, and separately for the names of the deleted users. Every
-/// topology change copies them.
-pub(super) const MAX_SETTINGS_BYTES: usize = 1 << 20;
+/// Limit for the size of the users and options. The Raft thread encodes all of them for each snapshot.
+const MAX_SETTINGS_BYTES: usize = 8 << 20;
+/// The limit below cluster version 6, because a node of release 0.1.0 copies all users for each change.
+const MAX_V5_SETTINGS_BYTES: usize = 1 << 20;
+/// Limit for the names of the deletions that the topology remembers.
+const MAX_DELETED_BYTES: usize = 1 << 20;
 /// The number of deletions that the topology remembers. Each node keeps the older ones that its files need.
 const MAX_DELETIONS: usize = 1024;
+
+/// The name and the rules of a user. The rules are empty for a deleted user, and `None` for an unset one.
+pub type UserRules<'a> = (&'a [u8], Option<&'a [u8]>);
 
 /// A user that was changed, deleted or unset.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,6 +39,11 @@ impl SharedUser {
     fn is_deleted(&self) -> bool {
         self.rules.0.is_empty()
     }
+
+    /// Returns `None` for an unset user.
+    fn rules(&self) -> Option<&[u8]> {
+        (!self.is_unset).then_some(&self.rules.0)
+    }
 }
 
 impl fmt::Debug for SharedUser {
@@ -44,7 +56,7 @@ impl fmt::Debug for SharedUser {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SharedSettings {
     revision: Revision,
-    users: BTreeMap<ByteString, SharedUser>,
+    users: SharedMap<SharedUser>,
     /// The names of the deleted entries in `users`, oldest first.
     deleted: VecDeque<ByteString>,
     /// Some older deletions have been dropped.
@@ -117,15 +129,32 @@ impl SharedSettings {
         self.revision == Revision::default()
     }
 
-    /// Iterates over the names and rules of the users. The rules are empty for a deleted user, and `None` for
-    /// an unset one. Those users come last, with the oldest first.
-    pub fn users(&self) -> impl Iterator<Item = (&[u8], Option<&[u8]>)> {
-        let existing = self.users.iter().filter(|(_, user)| !user.is_deleted()).map(|(name, _)| name);
-        existing.chain(&self.deleted).map(|name| (&name.0[..], self.rules(name)))
+    /// Iterates over the users. The deleted and unset ones come last, with the oldest first.
+    pub fn users(&self) -> impl Iterator<Item = UserRules<'_>> {
+        let existing = self.existing_users().map(|(name, user)| (name, user.rules()));
+        existing.chain(self.deleted.iter().map(|name| (&name.0[..], self.rules(&name.0))))
     }
 
-    fn rules(&self, name: &ByteString) -> Option<&[u8]> {
-        self.users.get(name).filter(|user| !user.is_unset).map(|user| &user.rules.0[..])
+    fn existing_users(&self) -> impl Iterator<Item = (&[u8], &SharedUser)> {
+        self.users.iter().filter(|(_, user)| !user.is_deleted())
+    }
+
+    fn rules(&self, name: &[u8]) -> Option<&[u8]> {
+        self.users.get(name)?.rules()
+    }
+
+    /// Returns the entries of [`SharedSettings::users`] that are new since `old`. Returns `None` if the
+    /// options differ too, or if more than old deletions have disappeared, as in a merge.
+    pub fn user_changes_since<'a>(&'a self, old: &'a SharedSettings) -> Option<Vec<UserRules<'a>>> {
+        let mut changes = Vec::new();
+        for (name, user) in self.users.changes_since(&old.users) {
+            match user {
+                Some(user) => changes.push((name, user.rules())),
+                None if self.has_forgotten_deletions && old.users.get(name)?.is_deleted() => {}
+                None => return None,
+            }
+        }
+        (self.options == old.options && !old.is_initial()).then_some(changes)
     }
 
     /// Returns the number of commands that have set the passwords of the default user.
@@ -145,15 +174,14 @@ impl SharedSettings {
 
     /// Returns true if the command with this digest has made the latest change of the user `name`.
     pub fn is_latest_command(&self, name: &[u8], command_digest: &str) -> bool {
-        self.users.get(&name.into()).is_some_and(|user| user.command_digest == command_digest)
+        self.users.get(name).is_some_and(|user| user.command_digest == command_digest)
     }
 
     /// Returns the names of the existing users and of the options that `other` has no entry for.
     pub fn missing_in<'a>(&'a self, other: &'a SharedSettings) -> impl Iterator<Item = &'a [u8]> {
-        let users =
-            self.users.iter().filter(|(name, user)| !user.is_deleted() && !other.users.contains_key(name));
+        let users = self.existing_users().map(|(name, _)| name).filter(|it| other.users.get(it).is_none());
         let options = self.options.keys().filter(|name| !other.options.contains_key(name));
-        users.map(|(name, _)| name).chain(options).map(|name| &name.0[..])
+        users.chain(options.map(|name| &name.0[..]))
     }
 
     /// Returns an empty change that is based on this revision.
@@ -172,20 +200,20 @@ impl SharedSettings {
     /// # Errors
     /// Fails if the settings would grow beyond their limit, or if the change alone exceeds it. The names of
     /// all users are below the limit, so users can always be deleted.
-    pub fn check_size(&self, change: &SettingsChange) -> Result<(), TopologyError> {
+    pub fn check_size(&self, change: &SettingsChange, version: ClusterVersion) -> Result<(), TopologyError> {
+        let limit = if version < ClusterVersion::V6 { MAX_V5_SETTINGS_BYTES } else { MAX_SETTINGS_BYTES };
         let mut after = self.clone();
         after.apply(change)?;
         let name_bytes: usize = change.users.keys().map(|name| name.0.len()).sum();
-        if name_bytes > MAX_SETTINGS_BYTES || after.bytes() > self.bytes().max(MAX_SETTINGS_BYTES) {
-            return Err(TopologyError::SettingsTooLarge);
+        if name_bytes > limit || (after.bytes() > limit && after.bytes() > self.bytes()) {
+            return Err(TopologyError::SettingsTooLarge(limit));
         }
         Ok(())
     }
 
     fn bytes(&self) -> usize {
-        let users = self.users().filter_map(|(name, rules)| Some((name, rules.filter(|it| !it.is_empty())?)));
-        let entries = users.chain(self.options());
-        entries.map(|(name, contents)| name.len() + contents.len()).sum()
+        let entries = self.existing_users().map(|(name, user)| (name, &user.rules.0[..]));
+        entries.chain(self.options()).map(|(name, contents)| name.len() + contents.len()).sum()
     }
 
     pub(super) fn apply(&mut self, change: &SettingsChange) -> Result<(), TopologyError> {
@@ -196,7 +224,7 @@ impl SharedSettings {
         self.loads += u64::from(change.loads_files);
         let mut is_changed = change.sets_password || change.loads_files;
         for (name, user) in &change.users {
-            is_changed |= self.insert_user(name, user);
+            is_changed |= self.insert_user(&name.0, user);
         }
         for (name, value) in &change.options {
             let old = match value {
@@ -211,24 +239,26 @@ impl SharedSettings {
     }
 
     /// Returns false if the entry was there already.
-    fn insert_user(&mut self, name: &ByteString, user: &SharedUser) -> bool {
-        let old = self.users.insert(name.clone(), user.clone());
-        match (old.as_ref().is_some_and(SharedUser::is_deleted), user.is_deleted()) {
-            (false, true) => self.deleted.push_back(name.clone()),
-            (true, false) => self.deleted.retain(|other| other != name),
+    fn insert_user(&mut self, name: &[u8], user: &SharedUser) -> bool {
+        let old = self.users.get(name);
+        match (old.is_some_and(SharedUser::is_deleted), user.is_deleted()) {
+            (false, true) => self.deleted.push_back(name.into()),
+            (true, false) => self.deleted.retain(|other| other.0 != name),
             _ => {}
         }
-        old.as_ref() != Some(user)
+        let is_new = old != Some(user);
+        self.users.insert(name, user.clone());
+        is_new
     }
 
     /// Keeps all deletions of `change`, however many they are, so that every running node sees them.
     fn forget_old_deletions(&mut self, change: &SettingsChange) {
         let mut bytes: usize = self.deleted.iter().map(|name| name.0.len()).sum();
-        while (self.deleted.len() > MAX_DELETIONS || bytes > MAX_SETTINGS_BYTES)
+        while (self.deleted.len() > MAX_DELETIONS || bytes > MAX_DELETED_BYTES)
             && let Some(name) = self.deleted.pop_front_if(|name| !change.users.contains_key(name))
         {
             bytes -= name.0.len();
-            self.users.remove(&name);
+            self.users.remove(&name.0);
             self.has_forgotten_deletions = true;
         }
     }
@@ -240,9 +270,9 @@ impl SharedSettings {
 
     /// Replaces the rules of each user with their digest, which suffices to check a merge.
     pub fn hide_rules(&mut self) {
-        for user in self.users.values_mut().filter(|user| !user.is_deleted()) {
-            user.rules = ByteString(sha256_hex(&user.rules.0).into_bytes());
-            user.command_digest.clear();
+        for (name, user) in self.clone().existing_users() {
+            let rules = ByteString(sha256_hex(&user.rules.0).into_bytes());
+            self.users.insert(name, SharedUser { rules, ..SharedUser::default() });
         }
     }
 
@@ -277,9 +307,9 @@ impl SharedSettings {
     }
 
     fn check_contained_in(&self, other: &SharedSettings) -> Result<(), TopologyError> {
-        let differs = |name: &&ByteString| self.rules(name).is_some_and(|own| other.rules(name) != Some(own));
-        if let Some(name) = self.users.keys().find(differs) {
-            return Err(TopologyError::UserDiffers(name.0.escape_ascii().to_string()));
+        let differs = |name: &&[u8]| self.rules(name).is_some_and(|own| other.rules(name) != Some(own));
+        if let Some(name) = self.users.iter().map(|(name, _)| name).find(differs) {
+            return Err(TopologyError::UserDiffers(name.escape_ascii().to_string()));
         }
         match self.options.iter().find(|(name, value)| other.options.get(name) != Some(value)) {
             Some((name, _)) => Err(TopologyError::OptionDiffers(name.0.escape_ascii().to_string())),
@@ -324,12 +354,22 @@ mod tests {
 
     #[test]
     fn full_settings_refuse_a_user_and_accept_a_deletion() {
-        let settings = with_users(&[("a", &"x".repeat(MAX_SETTINGS_BYTES - 1))]);
-        assert_eq!(
-            settings.check_size(&change(&settings, &[("b", "on")])),
-            Err(TopologyError::SettingsTooLarge)
-        );
-        assert_eq!(settings.check_size(&change(&settings, &[("b", "")])), Ok(()));
+        let limits = [(ClusterVersion::V5, MAX_V5_SETTINGS_BYTES), (ClusterVersion::V6, MAX_SETTINGS_BYTES)];
+        for (version, limit) in limits {
+            let settings = with_users(&[("a", &"x".repeat(limit - 4))]);
+            let check = |name, rules| settings.check_size(&change(&settings, &[(name, rules)]), version);
+            assert_eq!(check("b", "off"), Err(TopologyError::SettingsTooLarge(limit)));
+            assert_eq!([check("b", "on"), check("b", "")], [Ok(()), Ok(())]);
+        }
+    }
+
+    #[test]
+    fn changes_of_users_are_listed_unless_a_user_has_disappeared() {
+        let old = with_users(&[("app", "on"), ("web", "on")]);
+        let mut new = old.clone();
+        assert_eq!(new.apply(&change(&old, &[("app", ""), ("web", "on")])), Ok(()));
+        assert_eq!(new.user_changes_since(&old), Some(vec![(&b"app"[..], Some(&b""[..]))]));
+        assert_eq!(with_users(&[("web", "on")]).user_changes_since(&new), None);
     }
 
     #[test]
@@ -340,12 +380,12 @@ mod tests {
         }
         let first = Vec::from_iter(settings.users().take(2));
         assert_eq!(first, [(&b"kept"[..], Some(&b"on"[..])), (b"1", Some(b""))]);
-        assert_eq!(settings.users.len(), MAX_DELETIONS + 1);
+        assert_eq!(settings.users().count(), MAX_DELETIONS + 1);
         assert!(settings.has_forgotten_deletions());
 
         let names = Vec::from_iter((0..2 * MAX_DELETIONS).map(|number| format!("u{number}")));
         let settings = with_users(&Vec::from_iter(names.iter().map(|name| (&name[..], ""))));
-        assert!(settings.users.len() == names.len() && !settings.has_forgotten_deletions());
+        assert!(settings.users().count() == names.len() && !settings.has_forgotten_deletions());
     }
 
     #[test]

@@ -107,6 +107,14 @@ pub fn join_args<'a>(args: impl IntoIterator<Item = &'a [u8]>) -> Vec<u8> {
     line
 }
 
+/// Like [`join_args`], but always quotes the `last` argument, so that a truncated line is invalid or shorter.
+pub fn join_delimited(args: &[&[u8]], last: &[u8]) -> String {
+    let mut line = join_args(args.iter().copied());
+    line.push(b' ');
+    push_quoted(&mut line, last);
+    String::from_utf8(line).expect("non-ASCII bytes are escaped")
+}
+
 /// Appends `bytes` in double quotes with unprintable bytes escaped, in a form that [`split_args`] can parse.
 pub fn push_quoted(out: &mut Vec<u8>, bytes: &[u8]) {
     out.push(b'"');

@@ -15,7 +15,7 @@ const DIFFER: &str = "the ACL users of this standby differ from those of its sou
 
 impl Server {
     fn users_digest(&self, check_id: u64) -> String {
-        hmac_sha256_hex(&check_id.to_le_bytes(), &self.acl.lines().join(&b'\n'))
+        hmac_sha256_hex(&check_id.to_le_bytes(), self.acl.users_digest().sha256.as_bytes())
     }
 
     /// Sends this standby's digest to the source, if that is due. Redis and Valkey ignore it.

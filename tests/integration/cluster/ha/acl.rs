@@ -139,7 +139,10 @@ fn old_deletions_are_forgotten_unless_a_file_declares_the_user() {
     let path = service.cluster.dirs[node].path().join("cluster/users");
     let copy = || std::fs::read_to_string(&path).unwrap_or_default();
     wait_until("the copy", || copy().contains("lease-999"));
-    assert_eq!(copy().lines().filter(|line| !line.starts_with("user-digests")).count(), 1024 + 2);
+    // A change of an option replaces the file, which drops the obsolete lines.
+    assert_eq!(client.line("CONFIG SET slowlog-max-len 7"), ok());
+    wait_until("the new copy", || copy().contains("slowlog-max-len"));
+    assert_eq!(copy().lines().filter(|line| !line.contains("-digests")).count(), 1024 + 2);
     service.cluster.nodes[node].kill();
     assert_eq!(client.line("ACL SETUSER late"), ok());
     service.restart(node, &[]);
@@ -187,6 +190,26 @@ fn restart_does_not_bring_back_a_revoked_password() {
     }
     wait_until("the end of the session", || session.try_call(&[b"PING"]).is_none());
     service.cluster.run(node, "AUTH kept any").assert_error("WRONGPASS");
+}
+
+#[test]
+fn change_of_a_user_is_appended_before_its_reply() {
+    let dir = tempfile::tempdir().expect("create a temporary directory");
+    let mut service = start_with_acl_files(dir.path());
+    let leader = service.leader(&[0, 1, 2]);
+    let mut client = service.connect(leader);
+    let path = service.cluster.dirs[leader].path().join("cluster/users");
+    assert_eq!(client.line("ACL SETUSER zoe on nopass"), ok());
+    let before = std::fs::read_to_string(&path).expect("read the copy");
+    assert_eq!(client.line("ACL SETUSER revoked on"), ok());
+    assert_eq!(client.line("ACL DELUSER revoked"), Reply::Int(1));
+    for index in [leader, (leader + 1) % 3, (leader + 2) % 3] {
+        service.cluster.nodes[index].kill();
+    }
+    assert!(std::fs::read_to_string(&path).expect("read the copy").starts_with(&before));
+    service.restart(leader, &[]);
+    service.cluster.run(leader, "AUTH revoked any").assert_error("WRONGPASS");
+    assert_eq!(service.cluster.run(leader, "AUTH zoe any"), ok());
 }
 
 #[test]
