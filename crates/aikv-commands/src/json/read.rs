@@ -12,7 +12,7 @@ use aikv_db::command::{Ctx, Outcome};
 use aikv_db::keyspace::HashedKey;
 use aikv_db::resp::{Args, Proto, Reply};
 use aikv_db::value::Entry;
-use aikv_db::value::json::cost::{NODE_STEPS, charge_traversal, lookup_steps};
+use aikv_db::value::json::cost::{NODE_STEPS, charge_traversal, estimate_nodes, lookup_steps};
 use aikv_db::value::json::print::{print_key, print_list, to_json_text};
 use aikv_db::value::json::{Elements, Found, JsonView, Node, PrintOptions, parse, print};
 use aikv_db::value::json::{NodeExt, ObjectExt};
@@ -172,7 +172,10 @@ pub(super) fn get(ctx: &mut Ctx<'_>) -> CmdResult {
     let write = move |read: ReadCtx<'_>| {
         GetArgs::parse(read.args, name, read.reply.proto)?.write(read.value(), read.reply, read.budget)
     };
-    let outcome = inline.reply_from(&[Some(&entry)], ReplyKind::Unknown, ctx.reply, |_| false, write)?;
+    // Otherwise the main thread would print much of a large document before it defers the read.
+    let is_whole = ctx.args.len() <= 3 && matches!(ctx.args.try_get(2), None | Some(b"$" | b"."));
+    let is_large = |nodes| is_whole && common::of(&entry).is_ok_and(|root| estimate_nodes(root) >= nodes);
+    let outcome = inline.reply_from(&[Some(&entry)], ReplyKind::Unknown, ctx.reply, is_large, write)?;
     if matches!(outcome, Outcome::Defer(_)) {
         let request = GetArgs::parse(ctx.args, name, ctx.reply.proto)?;
         if !request.costs_a_copy(common::of(&entry)?) {

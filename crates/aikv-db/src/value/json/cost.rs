@@ -48,6 +48,23 @@ pub fn charge_traversal(node: &Node, budget: &Budget) -> Result<(), Exceeded> {
     node.children().iter().try_for_each(|child| charge_traversal(child, budget))
 }
 
+/// Estimates the number of nodes in the top levels of a document. The middle child stands for all children of
+/// a wide node.
+pub fn estimate_nodes(document: &Node) -> usize {
+    const LEVELS: usize = 4;
+    const WIDE: usize = 16;
+    fn descendants(node: &Node, levels: usize) -> usize {
+        match node.children() {
+            children if levels == 1 => children.len(),
+            children if children.len() >= WIDE => {
+                children.len() * (1 + descendants(&children[children.len() / 2], levels - 1)).min(1 << 20)
+            }
+            children => children.iter().map(|child| 1 + descendants(child, levels - 1)).sum(),
+        }
+    }
+    descendants(document, LEVELS)
+}
+
 /// Returns the approximate size of a node's text. Objects share their keys, so the text can be far larger
 /// than the node.
 pub fn text_bytes(node: &Node) -> usize {
