@@ -211,7 +211,12 @@ fn slots_can_be_counted_listed_and_moved() {
     for key in all.keys() {
         by_slot[usize::from(key_slot(key))].insert(key.clone());
     }
+    for (first, last) in [(0, SLOTS - 1), (0, 127), (128, 5460), (5461, 10_922), (16_000, SLOTS - 1)] {
+        let keys: usize = by_slot[usize::from(first)..=usize::from(last)].iter().map(BTreeSet::len).sum();
+        assert_eq!(from.db(0).slot_range_len(first, last), keys);
+    }
     for (slot, expected) in (0..SLOTS).zip(by_slot) {
+        assert_eq!(from.db(0).slot_range_len(slot, slot), expected.len());
         assert_eq!(from.db(0).slot_len(slot), expected.len());
         let listed = from.db(0).slot_keys(slot, usize::MAX);
         assert_eq!(listed.into_iter().map(Vec::from).collect::<BTreeSet<_>>(), expected);

@@ -10,7 +10,7 @@ use aikv_cluster::byte_string::ByteString;
 use aikv_cluster::fan_out::{
     Body, FanOutMessage, OpenSlot, PROGRESS_INTERVAL_MS, Pacing, Refusal, Request, RequestId, Scope,
 };
-use aikv_cluster::ids::{NodeId, Term};
+use aikv_cluster::ids::{NodeId, SlotRange, Term};
 use aikv_cluster::topology::slots_in;
 use aikv_config::WriteAcks;
 use aikv_db::budget::Exceeded;
@@ -289,11 +289,10 @@ fn resolve_shard_handler(ctx: &ClusterCtx<'_>, args: &OwnedArgs) -> Option<(&'st
 /// Returns the filter for the keys in `scope`, or `None` if all keys on this node are in `scope`.
 fn key_filter(keyspace: &Keyspace, scope: &Scope) -> Option<KeyFilter> {
     let db = keyspace.db(0);
+    let count = |range: &SlotRange| db.slot_range_len(range.first, range.last);
     let mut covered = match scope {
         Scope::Imported { covered, .. } => covered.clone(),
-        _ if slots_in(scope.slots()).map(|slot| db.slot_len(slot)).sum::<usize>() == db.len() => {
-            return None;
-        }
+        _ if scope.slots().iter().map(count).sum::<usize>() == db.len() => return None,
         _ => Vec::new(),
     };
     covered.sort_unstable();

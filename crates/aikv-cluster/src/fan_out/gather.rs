@@ -272,12 +272,8 @@ impl Gather {
 /// Assigns every slot to the primary of its shard.
 fn divide_slots(topology: &Topology) -> Result<Vec<(&NodeId, Scope)>, GatherError> {
     let mut slots = BTreeMap::<ShardId, Vec<SlotRange>>::new();
-    let mut first = 0;
-    for run in topology.slot_owners.chunk_by(|a, b| a == b) {
-        let end = first + run.len() as u16;
-        let shard_id = run[0].ok_or(GatherError::SlotNotServed(first))?;
-        slots.entry(shard_id).or_default().push(SlotRange::new(first, end - 1));
-        first = end;
+    for (range, owner) in topology.owner_runs() {
+        slots.entry(owner.ok_or(GatherError::SlotNotServed(range.first))?).or_default().push(range);
     }
     let assign = |(shard_id, ranges): (ShardId, Vec<SlotRange>)| {
         let primary = topology.primary_of(shard_id).ok_or(GatherError::SlotNotServed(ranges[0].first))?;

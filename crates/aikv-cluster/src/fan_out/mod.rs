@@ -153,14 +153,22 @@ impl Scope {
     /// Returns [`Refusal::SlotsMoved`] if the shard does not hold all slots of the scope.
     pub fn check(&self, topology: &Topology, shard_id: ShardId) -> Result<Vec<OpenSlot>, Refusal> {
         let is_owned = |slot: u16| topology.owner_of(slot) == Some(shard_id);
-        let is_held = |slot: u16| match self {
-            // The import has finished. Refuse if the slot is already migrating to yet another shard, because
-            // some of its keys may have left this shard again.
-            Scope::Imported { .. } if is_owned(slot) => !topology.migrating.contains_key(&slot),
-            Scope::Imported { .. } => topology.is_importing(slot, shard_id),
-            Scope::Node | Scope::Settings | Scope::Owned(_) => is_owned(slot),
+        // If the import has finished, refuse a slot that is already migrating to yet another shard, because
+        // some of its keys may have left this shard again.
+        let is_imported = |slot: u16| {
+            if is_owned(slot) {
+                !topology.migrating.contains_key(&slot)
+            } else {
+                topology.is_importing(slot, shard_id)
+            }
         };
-        if !slots_in(self.slots()).all(is_held) {
+        let is_held = match self {
+            Scope::Imported { .. } => slots_in(self.slots()).all(is_imported),
+            Scope::Node | Scope::Settings | Scope::Owned(_) => {
+                self.slots().iter().all(|range| topology.owns_range(shard_id, *range))
+            }
+        };
+        if !is_held {
             return Err(Refusal::SlotsMoved);
         }
         let is_open = |slot: u16| is_owned(slot) && ranges_contain(self.slots(), slot);

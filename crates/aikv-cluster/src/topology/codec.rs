@@ -69,16 +69,7 @@ pub(super) mod slot_owners {
     use super::*;
 
     pub(crate) fn serialize<S: Serializer>(owners: &[Option<ShardId>], output: S) -> Result<S::Ok, S::Error> {
-        let mut ranges = BTreeMap::<ShardId, Vec<SlotRange>>::new();
-        let mut first = 0;
-        for run in owners.chunk_by(|a, b| a == b) {
-            let end = first + run.len() as u16;
-            if let Some(shard_id) = run[0] {
-                ranges.entry(shard_id).or_default().push(SlotRange::new(first, end - 1));
-            }
-            first = end;
-        }
-        ranges.serialize(output)
+        crate::topology::slots::ranges_by_owner(owners).serialize(output)
     }
 
     pub(crate) fn deserialize<'de, D: Deserializer<'de>>(input: D) -> Result<Vec<Option<ShardId>>, D::Error> {

@@ -29,18 +29,49 @@ impl ShardSlots {
     }
 }
 
+/// Returns the number of leading entries that equal `owner`. Each search on shards scans the slot table.
+fn run_len(owners: &[Option<ShardId>], owner: Option<ShardId>) -> usize {
+    const BLOCK: usize = 32;
+    // Without an early exit, the compiler compares several entries at once.
+    let is_same = |block: &&[_; BLOCK]| block.iter().fold(true, |all, other| all & (*other == owner));
+    let skipped = BLOCK * owners.as_chunks().0.iter().take_while(is_same).count();
+    skipped + owners[skipped..].iter().take_while(|other| **other == owner).count()
+}
+
+fn owner_runs(owners: &[Option<ShardId>]) -> impl Iterator<Item = (SlotRange, Option<ShardId>)> {
+    let mut end = 0;
+    std::iter::from_fn(move || {
+        let (first, owner) = (end, *owners.get(end)?);
+        end += run_len(&owners[first..], owner);
+        Some((SlotRange::new(first as u16, end as u16 - 1), owner))
+    })
+}
+
+pub(super) fn ranges_by_owner(owners: &[Option<ShardId>]) -> BTreeMap<ShardId, Vec<SlotRange>> {
+    let mut ranges = BTreeMap::<ShardId, Vec<SlotRange>>::new();
+    for (range, owner) in owner_runs(owners) {
+        if let Some(owner) = owner {
+            ranges.entry(owner).or_default().push(range);
+        }
+    }
+    ranges
+}
+
 impl Topology {
     /// Scans the slot table.
     pub fn shard_slots(&self) -> ShardSlots {
-        let (mut ranges, mut first) = (BTreeMap::<ShardId, Vec<SlotRange>>::new(), 0);
-        for run in self.slot_owners.chunk_by(|a, b| a == b) {
-            let end = first + run.len() as u16;
-            if let Some(owner) = run[0] {
-                ranges.entry(owner).or_default().push(SlotRange::new(first, end - 1));
-            }
-            first = end;
-        }
-        ShardSlots(ranges)
+        ShardSlots(ranges_by_owner(&self.slot_owners))
+    }
+
+    /// Iterates over the longest ranges of slots that have one owner, or none.
+    pub(crate) fn owner_runs(&self) -> impl Iterator<Item = (SlotRange, Option<ShardId>)> {
+        owner_runs(&self.slot_owners)
+    }
+
+    /// Returns true if `shard` owns all slots of `range`.
+    pub(crate) fn owns_range(&self, shard: ShardId, range: SlotRange) -> bool {
+        let owners = &self.slot_owners[usize::from(range.first)..=usize::from(range.last)];
+        run_len(owners, Some(shard)) == owners.len()
     }
 
     /// Applies the changes of one transaction. As in Redis, a rejected change does not stop the others.

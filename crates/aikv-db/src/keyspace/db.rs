@@ -468,6 +468,11 @@ impl Db {
         self.tables.slot(slot).map_or(0, |(_, counts)| counts.keys)
     }
 
+    /// Returns the number of keys in the hash slots from `first` to `last`.
+    pub fn slot_range_len(&self, first: u16, last: u16) -> usize {
+        self.tables.len_below(usize::from(last) + 1) - self.tables.len_below(usize::from(first))
+    }
+
     /// Returns up to `max` keys of a hash slot.
     pub fn slot_keys(&self, slot: u16, max: usize) -> Vec<Box<[u8]>> {
         let table = self.tables.slot(slot).map(|(table, _)| table);

@@ -352,6 +352,15 @@ impl DbTables {
         Some((slots.tables.get(usize::from(slot))?, slots.counts[usize::from(slot)]))
     }
 
+    /// Returns the number of keys in the slots below `end`.
+    pub(super) fn len_below(&self, end: usize) -> usize {
+        let DbTables::BySlot(slots) = self else { return 0 };
+        let group = end / SLOTS_PER_GROUP;
+        // The tables of an empty database are not allocated.
+        let rest = slots.counts.get(group * SLOTS_PER_GROUP..end).unwrap_or_default();
+        slots.groups[..group].iter().sum::<usize>() + rest.iter().map(|counts| counts.keys).sum::<usize>()
+    }
+
     /// Installs a table in a slot and returns the previous one.
     pub(crate) fn replace_slot(&mut self, slot: u16, new: SlotTable) -> SlotTable {
         let DbTables::BySlot(slots) = self else { panic!("database has no per-slot tables") };
