@@ -1,8 +1,8 @@
 //! Index definitions in a sharded cluster. The topology holds the authoritative definitions, and each node
 //! updates its search catalog to match. A command that changes the definitions takes these steps:
 //!
-//! 1. The command's ordinary handler runs on a copy of the definitions. This run produces the reply and the
-//!    change.
+//! 1. The command's ordinary handler runs on a copy of the definitions that it names. This run produces the
+//!    reply and the change.
 //! 2. The shards do any work that must precede the change, such as deleting documents.
 //! 3. The node proposes the change. If a concurrent change was committed first, the handler runs again.
 //! 4. The node waits until the other nodes have the change, so that the client can send its next command to
@@ -18,20 +18,20 @@ use crate::cluster::state::proposals::Purpose;
 use crate::cluster::{Cluster, ClusterCtx};
 use aikv_cluster::byte_string::ByteString;
 use aikv_cluster::fan_out::Audience;
-use aikv_cluster::topology::definitions::{DefinitionChange, DefinitionMap};
-use aikv_cluster::topology::{Topology, TopologyChange, TopologyError};
-use aikv_config::ClusterVersion;
+use aikv_cluster::topology::definitions::{DefinitionChange, DefinitionMap, Definitions};
+use aikv_cluster::topology::{TopologyChange, TopologyError};
+use aikv_config::{ClusterVersion, Config};
 use aikv_db::budget::{Budget, request_limits};
 use aikv_db::client_id::ClientId;
 use aikv_db::command::cluster_scope::ClusterScope;
 use aikv_db::command::table::Handler;
 use aikv_db::command::task::Progress;
 use aikv_db::command::{CmdError, Ctx};
+use aikv_db::keyspace::Keyspace;
 use aikv_db::resp::Reply;
-use aikv_db::search::saved::SavedCatalog;
+use aikv_db::search::saved::{AliasUse, SavedCatalog};
 use aikv_db::search::{Catalog, CatalogEntry};
 use aikv_sys::log;
-use std::sync::Arc;
 
 /// Number of times that a change may conflict with a concurrent change before its client gets `TRYAGAIN`.
 pub(in crate::cluster) const MAX_CONFLICTS: u32 = 100;
@@ -71,9 +71,14 @@ enum Step {
 
 /// The definitions that this node's catalog currently has.
 #[derive(Default)]
-pub(crate) struct DefinitionState {
-    /// The topology from which the catalog was last updated.
-    applied: Option<Arc<Topology>>,
+pub(crate) enum DefinitionState {
+    #[default]
+    Unknown,
+    /// The catalog has exactly these definitions, so it can resolve aliases and follow single entries.
+    Exact(Definitions),
+    /// These definitions have an entry that this node rejects, or a contested alias. The outcome then depends
+    /// on all entries, so every step uses all of them. The next command leaves each alias to one index.
+    Inexact(Definitions),
 }
 
 impl Cluster {
@@ -93,7 +98,7 @@ impl Cluster {
             ClusterScope::Definitions { prepare } => prepare(&call.args.as_args()).is_some(),
             _ => false,
         };
-        match node.draft_change(ctx, &call, node.topology().definitions.entries()) {
+        match node.draft_change(ctx, &call, &node.topology().definitions) {
             Err(error) => return Some(Completion::Error(error)),
             Ok(Draft { reply, change: None }) => return Some(Completion::Reply(reply)),
             Ok(_) if needs_preparation => {
@@ -153,10 +158,10 @@ impl ClusterState {
         conflicts: u32,
     ) -> Option<FinishedCall> {
         let definitions = &self.topology().definitions;
-        let mut others = definitions.entries().clone();
-        others.remove(&ByteString(SavedCatalog::index_entry_name(call.args.as_args().get(1))));
-        let draft = self.draft_change(ctx, &call, &others);
-        match draft.and_then(|_| definitions.change_to(others).map_err(topology_error)) {
+        let name = SavedCatalog::index_entry_name(call.args.as_args().get(1));
+        let draft = self.draft_change(ctx, &call, &definitions.without(&name));
+        let removal = definitions.replacement(&definitions.select([name]), DefinitionMap::new());
+        match draft.and_then(|_| removal.map_err(topology_error)) {
             Ok(change) => {
                 self.propose_definitions(ProposedChange { call, step: Step::DropFlushed, conflicts }, change);
                 None
@@ -173,7 +178,7 @@ impl ClusterState {
         call: ClusterCall,
         conflicts: u32,
     ) -> Option<FinishedCall> {
-        let completion = match self.draft_change(ctx, &call, self.topology().definitions.entries()) {
+        let completion = match self.draft_change(ctx, &call, &self.topology().definitions) {
             Err(error) => Completion::Error(error),
             Ok(Draft { reply, change: None }) => Completion::Reply(reply),
             Ok(Draft { reply, change: Some(change) }) => {
@@ -187,22 +192,30 @@ impl ClusterState {
         Some(FinishedCall { call, completion })
     }
 
-    /// Runs the handler of a command on a copy of `entries`, in an empty keyspace.
+    /// Returns the names of the entries that a command can read or change.
+    fn entry_names(&self, ctx: &ClusterCtx<'_>, call: &ClusterCall) -> Vec<Vec<u8>> {
+        let current = &self.topology().definitions;
+        if !matches!(&self.definitions, DefinitionState::Exact(applied) if applied == current) {
+            return current.entries().iter().map(|(name, _)| name.to_vec()).collect();
+        }
+        let args = call.args.as_args();
+        let names = [1, 2].into_iter().filter_map(|position| args.try_get(position));
+        names.flat_map(|name| SavedCatalog::entry_names_for(name, ctx.search)).collect()
+    }
+
+    /// Runs the handler of a command on a copy of the `definitions` that it names, in an empty keyspace.
     fn draft_change(
         &self,
         ctx: &ClusterCtx<'_>,
         call: &ClusterCall,
-        entries: &DefinitionMap,
+        definitions: &Definitions,
     ) -> Result<Draft, CmdError> {
         let Handler::Data(handler) = call.command.handler else { return Err(DISABLED) };
-        let definitions = &self.topology().definitions;
         let (mut keyspace, mut catalog) =
             (ctx.keyspace.new_temp(ctx.config, ctx.time.now.wall_ms), Catalog::default());
-        let before = decode_catalog(entries).ok_or_else(|| INVALID_ENTRY.to_owned());
-        before
-            .and_then(|before| {
-                before.install(&mut catalog, &mut keyspace, ctx.config).map_err(|error| error.to_string())
-            })
+        let before = definitions.select(self.entry_names(ctx, call));
+        let entries = before.iter().map(|(name, contents)| (&name.0[..], contents));
+        impose_all(entries, &mut catalog, &mut keyspace, ctx.config)
             .map_err(|error| CmdError::text(format!("ERR {error}")))?;
         let (args, mut reply, mut run) = (call.args.as_args(), Reply::new(call.proto), None);
         let name = call.command.spec.name;
@@ -213,15 +226,14 @@ impl ClusterState {
         if catalog.iter().any(|entry| entry.schema().idle_timeout_s.is_some()) {
             return Err(TEMPORARY);
         }
-        let after = encode_catalog(&SavedCatalog::definitions_of(&catalog));
+        let after = encode_catalog(&catalog);
         // An import must go on. Its source, too, would cover the older keys after a restart.
         let skips_scan = created_index(call, &catalog).is_some_and(CatalogEntry::skips_initial_scan);
-        if skips_scan && after != *entries && !ctx.config.import_mode {
+        if skips_scan && after != before && !ctx.config.import_mode {
             return Err(SKIP_INITIAL_SCAN);
         }
-        let change =
-            (after != *entries).then(|| definitions.change_to(after)).transpose().map_err(topology_error)?;
-        Ok(Draft { reply: reply.take(), change })
+        let change = (after != before).then(|| definitions.replacement(&before, after));
+        Ok(Draft { reply: reply.take(), change: change.transpose().map_err(topology_error)? })
     }
 
     fn propose_definitions(&mut self, proposed: ProposedChange, change: DefinitionChange) {
@@ -230,9 +242,11 @@ impl ClusterState {
 
     /// Updates the catalog if the definitions in the topology have changed.
     pub(crate) fn follow_definitions(&mut self, ctx: &mut ClusterCtx<'_>) {
-        let is_current = |applied: &Arc<Topology>| applied.definitions == self.topology().definitions;
-        if !self.definitions.applied.as_ref().is_some_and(is_current) {
-            self.impose_definitions(ctx);
+        let wanted = self.topology().definitions.clone();
+        match &mut self.definitions {
+            DefinitionState::Exact(applied) if impose_changes(applied, &wanted, ctx) => *applied = wanted,
+            DefinitionState::Inexact(applied) if *applied == wanted => *applied = wanted,
+            _ => self.impose_definitions(ctx),
         }
     }
 
@@ -241,12 +255,12 @@ impl ClusterState {
         if ctx.config.is_ha_mode() {
             return;
         }
-        let topology = Arc::clone(self.topology());
-        let wanted = decode_catalog(topology.definitions.entries());
-        self.definitions.applied = Some(topology);
-        let result = wanted.ok_or_else(|| INVALID_ENTRY.to_owned()).and_then(|wanted| {
-            wanted.impose_on(ctx.search, ctx.keyspace, ctx.config).map_err(|error| error.to_string())
-        });
+        let wanted = self.topology().definitions.clone();
+        let result = impose_all(wanted.entries().iter(), ctx.search, ctx.keyspace, ctx.config);
+        self.definitions = match result {
+            Ok(AliasUse::Unique) => DefinitionState::Exact(wanted),
+            Ok(AliasUse::Contested) | Err(_) => DefinitionState::Inexact(wanted),
+        };
         if let Err(error) = result {
             // The node can safely keep running. A query fails if any shard lacks the index, so clients never
             // get an incomplete result.
@@ -261,10 +275,33 @@ fn created_index<'a>(call: &ClusterCall, catalog: &'a Catalog) -> Option<&'a Cat
     catalog.get(catalog.find_name(0, call.args.as_args().get(1))?)
 }
 
-fn encode_catalog(catalog: &SavedCatalog) -> DefinitionMap {
-    catalog.to_entries().map(|(name, contents)| (ByteString(name), ByteString(contents))).collect()
+fn impose_all<'a>(
+    entries: impl Iterator<Item = (&'a [u8], &'a ByteString)>,
+    catalog: &mut Catalog,
+    keyspace: &mut Keyspace,
+    config: &Config,
+) -> Result<AliasUse, String> {
+    let wanted = decode_catalog(entries).ok_or(INVALID_ENTRY)?;
+    wanted.impose_on(catalog, keyspace, config).map_err(|error| error.to_string())
 }
 
-fn decode_catalog(entries: &DefinitionMap) -> Option<SavedCatalog> {
-    SavedCatalog::from_entries(entries.iter().map(|(name, contents)| (&*name.0, &*contents.0)))
+/// Updates only the entries that differ from `applied`. Returns true if the catalog then has exactly the
+/// `wanted` definitions.
+fn impose_changes(applied: &Definitions, wanted: &Definitions, ctx: &mut ClusterCtx<'_>) -> bool {
+    let names = Vec::from_iter(wanted.entries().changes_since(applied.entries()).map(|(name, _)| name));
+    if names.is_empty() {
+        return true;
+    }
+    let entries = names.iter().filter_map(|name| Some((*name, wanted.entries().get(name)?)));
+    let Some(changed) = decode_catalog(entries) else { return false };
+    matches!(changed.impose_entries_on(&names, ctx.search, ctx.keyspace, ctx.config), Ok(AliasUse::Unique))
+}
+
+fn encode_catalog(catalog: &Catalog) -> DefinitionMap {
+    let entries = SavedCatalog::entries_of(catalog);
+    entries.map(|(name, contents)| (ByteString(name), ByteString(contents))).collect()
+}
+
+fn decode_catalog<'a>(entries: impl Iterator<Item = (&'a [u8], &'a ByteString)>) -> Option<SavedCatalog> {
+    SavedCatalog::from_entries(entries.map(|(name, contents)| (name, &contents.0[..])))
 }

@@ -163,7 +163,7 @@ fn parts_of_an_older_revision_are_discarded() {
     for request in gather.take_outgoing() {
         gather.on_message(&model.topology, model.respond(request), at(0));
     }
-    let change = model.topology.definitions.change_to(BTreeMap::new()).unwrap();
+    let change = model.topology.definitions.replacement(&BTreeMap::new(), BTreeMap::new()).unwrap();
     model.topology.apply(3, &TopologyChange::Define(change)).unwrap();
     assert_eq!((gather.poll(&model.topology, at(0)), gather.poll(&model.topology, at(1))), (None, None));
     assert_eq!(gather.take_outgoing().len(), 2);

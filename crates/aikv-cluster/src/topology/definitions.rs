@@ -3,13 +3,14 @@
 //! if that revision is still current.
 
 use super::TopologyError;
+use super::shared_map::SharedMap;
 use crate::byte_string::ByteString;
 use crate::ids::Revision;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// Limit for the total size of the names and contents of all definitions. The limit exists because every
-/// topology change copies the definitions.
+/// Limit for the total size of the names and contents of all definitions. The limit exists because the
+/// whole topology must fit in one message.
 pub(crate) const MAX_DEFINITION_BYTES: usize = 4 << 20;
 
 /// The contents of definitions, by name.
@@ -19,7 +20,7 @@ pub type DefinitionMap = BTreeMap<ByteString, ByteString>;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Definitions {
     revision: Revision,
-    entries: DefinitionMap,
+    entries: SharedMap<ByteString>,
 }
 
 /// A change of [`Definitions`].
@@ -38,8 +39,21 @@ impl Definitions {
     }
 
     /// Returns all definitions by name.
-    pub fn entries(&self) -> &DefinitionMap {
+    pub fn entries(&self) -> &SharedMap<ByteString> {
         &self.entries
+    }
+
+    /// Copies those of the named entries that exist.
+    pub fn select(&self, names: impl IntoIterator<Item = Vec<u8>>) -> DefinitionMap {
+        let copy = |name: Vec<u8>| self.entries.get(&name).map(|it| (ByteString(name), it.clone()));
+        names.into_iter().filter_map(copy).collect()
+    }
+
+    /// Returns a copy that lacks the entry `name`.
+    pub fn without(&self, name: &[u8]) -> Definitions {
+        let mut others = self.clone();
+        others.entries.remove(name);
+        others
     }
 
     /// Returns true if the definitions have never been changed.
@@ -47,14 +61,21 @@ impl Definitions {
         self.revision == Revision::default()
     }
 
-    /// Returns the change that makes `wanted` the new entries.
+    /// Returns the change that replaces `old`, a selection of the entries, with `wanted`. All other entries
+    /// stay, and `wanted` must not name them.
     ///
     /// # Errors
-    /// Fails if `wanted` exceeds [`MAX_DEFINITION_BYTES`].
-    pub fn change_to(&self, mut wanted: DefinitionMap) -> Result<DefinitionChange, TopologyError> {
-        let bytes: usize = wanted.iter().map(|(name, contents)| name.0.len() + contents.0.len()).sum();
-        let remove: Vec<_> = self.entries.keys().filter(|name| !wanted.contains_key(name)).cloned().collect();
-        wanted.retain(|name, contents| self.entries.get(name) != Some(contents));
+    /// Fails if the result exceeds [`MAX_DEFINITION_BYTES`].
+    pub fn replacement(
+        &self,
+        old: &DefinitionMap,
+        mut wanted: DefinitionMap,
+    ) -> Result<DefinitionChange, TopologyError> {
+        let size = |(name, contents): (&ByteString, &ByteString)| name.0.len() + contents.0.len();
+        let total: usize = self.entries.iter().map(|(name, contents)| name.len() + contents.0.len()).sum();
+        let bytes = total + wanted.iter().map(size).sum::<usize>() - old.iter().map(size).sum::<usize>();
+        let remove: Vec<_> = old.keys().filter(|name| !wanted.contains_key(name)).cloned().collect();
+        wanted.retain(|name, contents| old.get(name) != Some(contents));
         // Always allow a change that only removes definitions, because a merge of two clusters can leave the
         // total above the limit.
         if bytes > MAX_DEFINITION_BYTES && !wanted.is_empty() {
@@ -67,8 +88,12 @@ impl Definitions {
         if change.base != self.revision {
             return Err(TopologyError::DefinitionsChanged);
         }
-        self.entries.retain(|name, _| !change.remove.contains(name));
-        self.entries.extend(change.set.clone());
+        for name in &change.remove {
+            self.entries.remove(&name.0);
+        }
+        for (name, contents) in &change.set {
+            self.entries.insert(&name.0, contents.clone());
+        }
         self.revision.0 += 1;
         Ok(())
     }
@@ -80,10 +105,11 @@ impl Definitions {
         if self.is_initial() && other.is_initial() {
             return Ok(());
         }
-        for (name, contents) in other.entries {
-            if *self.entries.entry(name.clone()).or_insert_with(|| contents.clone()) != contents {
-                return Err(TopologyError::DefinitionInBothClusters(name.0.escape_ascii().to_string()));
+        for (name, contents) in other.entries.iter() {
+            if self.entries.get(name).is_some_and(|own| own != contents) {
+                return Err(TopologyError::DefinitionInBothClusters(name.escape_ascii().to_string()));
             }
+            self.entries.insert(name, contents.clone());
         }
         self.revision = Revision(self.revision.max(other.revision).0 + 1);
         Ok(())
@@ -100,7 +126,9 @@ mod tests {
     }
 
     fn define(topology: &Topology, entries: DefinitionMap) -> TopologyChange {
-        TopologyChange::Define(topology.definitions.change_to(entries).expect("small definitions"))
+        let definitions = &topology.definitions;
+        let all = definitions.select(definitions.entries.iter().map(|(name, _)| name.to_vec()));
+        TopologyChange::Define(definitions.replacement(&all, entries).expect("small definitions"))
     }
 
     fn cluster(name: &str, n: u64, entries: &[(&str, &str)]) -> Topology {
@@ -116,7 +144,8 @@ mod tests {
         let (first, second) = (define(&topology, wanted.clone()), define(&topology, map(&[])));
         assert_eq!(topology.apply(3, &first), Ok(()));
         assert_eq!(topology.apply(4, &second), Err(TopologyError::DefinitionsChanged));
-        assert_eq!(topology.definitions, Definitions { revision: Revision(2), entries: wanted });
+        let entries = wanted.into_iter().collect();
+        assert_eq!(topology.definitions, Definitions { revision: Revision(2), entries });
     }
 
     #[test]
@@ -138,14 +167,16 @@ mod tests {
         assert_eq!(conflict, Err(TopologyError::DefinitionInBothClusters("both".to_owned())));
         let source = cluster("b", 2, &[("both", "1"), ("b", "3")]);
         assert_eq!(target.definitions.merge(source.definitions), Ok(()));
-        let entries = map(&[("a", "2"), ("b", "3"), ("both", "1")]);
+        let entries = map(&[("a", "2"), ("b", "3"), ("both", "1")]).into_iter().collect();
         assert_eq!(target.definitions, Definitions { revision: Revision(2), entries });
     }
 
     #[test]
     fn oversized_definitions_are_rejected() {
-        let large = "x".repeat(MAX_DEFINITION_BYTES);
-        let result = Definitions::default().change_to(map(&[("a", &large)]));
-        assert_eq!(result, Err(TopologyError::DefinitionsTooLarge));
+        let half = "x".repeat(MAX_DEFINITION_BYTES / 2);
+        let definitions = cluster("a", 1, &[("a", &half)]).definitions;
+        let replace = |old| definitions.replacement(&old, map(&[("b", &half)])).err();
+        assert_eq!(replace(map(&[])), Some(TopologyError::DefinitionsTooLarge));
+        assert_eq!(replace(map(&[("a", &half)])), None);
     }
 }

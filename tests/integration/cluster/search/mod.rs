@@ -1,5 +1,6 @@
 //! Search in a sharded cluster. A standalone server with the same documents provides the expected replies.
 
+mod definitions;
 mod model;
 
 use super::harness::{Cluster, call, text};

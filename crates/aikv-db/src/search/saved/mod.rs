@@ -9,6 +9,8 @@ pub mod codec;
 pub mod redisearch;
 mod shared;
 
+pub use shared::AliasUse;
+
 use super::backlog::ScanReason;
 use super::{Catalog, CatalogEntry, Definition, IndexId, SearchError, definition, dictionary_rdb};
 use crate::keyspace::Keyspace;

@@ -5,11 +5,22 @@ use super::codec::decode_strings;
 use super::{RestoreError, SavedCatalog, SavedIndex};
 use crate::keyspace::Keyspace;
 use crate::resp::byte_list::encode_list;
-use crate::search::{Catalog, IndexId, SearchError};
+use crate::search::{Catalog, CatalogEntry, IndexId, SearchError};
 use aikv_config::Config;
+use std::collections::{BTreeMap, BTreeSet};
 
 const INDEX_PREFIX: &[u8] = b"index:";
 const DICTIONARY_PREFIX: &[u8] = b"dictionary:";
+
+/// Whether the entries agree on the index of each alias.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AliasUse {
+    /// Each alias belongs to one index.
+    Unique,
+    /// Several indexes list the same alias, which a merge of two clusters can cause. The index that was
+    /// imposed last has the alias.
+    Contested,
+}
 
 impl SavedCatalog {
     /// Returns the name of the entry that holds an index with its aliases and synonyms.
@@ -17,11 +28,19 @@ impl SavedCatalog {
         [INDEX_PREFIX, index].concat()
     }
 
-    /// Returns the name and the contents of each entry.
-    pub fn to_entries(&self) -> impl Iterator<Item = (Vec<u8>, Vec<u8>)> {
+    /// Returns the names of the entries that an argument can refer to, as an index, an alias or a dictionary.
+    pub fn entry_names_for<'a>(argument: &'a [u8], catalog: &'a Catalog) -> impl Iterator<Item = Vec<u8>> {
+        let target = catalog.find_alias(0, argument).and_then(|id| catalog.get(id)).map(CatalogEntry::name);
+        let indexes = [Some(argument), target].into_iter().flatten().map(SavedCatalog::index_entry_name);
+        indexes.chain([[DICTIONARY_PREFIX, argument].concat()])
+    }
+
+    /// Returns the name and the contents of an entry for each index and each dictionary.
+    pub fn entries_of(catalog: &Catalog) -> impl Iterator<Item = (Vec<u8>, Vec<u8>)> {
         let entry = |prefix: &[u8], name: &[u8], contents| ([prefix, name].concat(), contents);
-        let indexes = self.indexes.iter().map(move |index| entry(INDEX_PREFIX, &index.name, index.encode()));
-        let dictionaries = self
+        let indexes = catalog.iter().map(SavedIndex::definition_of);
+        let indexes = indexes.map(move |index| entry(INDEX_PREFIX, &index.name, index.encode()));
+        let dictionaries = catalog
             .dictionaries
             .iter()
             .map(move |(name, words)| entry(DICTIONARY_PREFIX, name, encode_list(words)));
@@ -35,10 +54,9 @@ impl SavedCatalog {
             if name.starts_with(INDEX_PREFIX) {
                 catalog.indexes.push(SavedIndex::decode(contents).filter(|index| index.db == 0)?);
             } else {
-                let words: Vec<Vec<u8>> = decode_strings(contents)?;
                 catalog
                     .dictionaries
-                    .add(name.strip_prefix(DICTIONARY_PREFIX)?, words.iter().map(Vec::as_slice));
+                    .replace(name.strip_prefix(DICTIONARY_PREFIX)?, decode_strings(contents)?);
             }
         }
         Some(catalog)
@@ -50,35 +68,69 @@ impl SavedCatalog {
     /// # Errors
     /// Returns an error that names the first index that cannot be created.
     pub fn impose_on(
-        &self,
+        self,
         catalog: &mut Catalog,
         keyspace: &mut Keyspace,
         config: &Config,
-    ) -> Result<(), RestoreError> {
+    ) -> Result<AliasUse, RestoreError> {
         // Apply the pending changes first, because a flush among them would invalidate the index IDs that are
         // collected below.
         catalog.sync(keyspace);
-        catalog.dictionaries.clone_from(&self.dictionaries);
-        let existing: Vec<_> =
-            catalog.iter().map(|entry| (entry.id(), SavedIndex::definition_of(entry))).collect();
-        for (id, old) in existing {
-            for alias in &old.aliases {
-                catalog.remove_alias(old.db, alias);
-            }
-            let new = self.indexes.iter().find(|new| new.extends(&old));
-            if new.is_none_or(|new| new.add_difference(&old, catalog, id).is_err()) {
-                catalog.remove(keyspace, id);
-            }
-        }
-        for index in &self.indexes {
-            let id = match catalog.find_name(index.db, &index.name) {
-                Some(id) => id,
-                None => index.create(catalog, keyspace, config).map_err(|error| index.rejected(error))?,
-            };
-            index.add_aliases(catalog, id);
-        }
-        Ok(())
+        catalog.dictionaries = self.dictionaries;
+        let old = catalog.iter().map(CatalogEntry::id).collect();
+        replace_indexes(old, &self.indexes, catalog, keyspace, config)
     }
+
+    /// Like [`SavedCatalog::impose_on`], but changes only the entries `names`, which include all of `self`.
+    ///
+    /// # Errors
+    /// Returns an error that names the first index that cannot be created.
+    pub fn impose_entries_on(
+        mut self,
+        names: &[&[u8]],
+        catalog: &mut Catalog,
+        keyspace: &mut Keyspace,
+        config: &Config,
+    ) -> Result<AliasUse, RestoreError> {
+        catalog.sync(keyspace);
+        for name in names.iter().filter_map(|name| name.strip_prefix(DICTIONARY_PREFIX)) {
+            catalog.dictionaries.replace(name, self.dictionaries.replace(name, BTreeSet::new()));
+        }
+        let old = names.iter().filter_map(|name| catalog.find_name(0, name.strip_prefix(INDEX_PREFIX)?));
+        replace_indexes(old.collect(), &self.indexes, catalog, keyspace, config)
+    }
+}
+
+fn replace_indexes(
+    old_ids: Vec<IndexId>,
+    wanted: &[SavedIndex],
+    catalog: &mut Catalog,
+    keyspace: &mut Keyspace,
+    config: &Config,
+) -> Result<AliasUse, RestoreError> {
+    let by_name = BTreeMap::from_iter(wanted.iter().map(|index| (&index.name, index)));
+    for id in old_ids {
+        let Some(old) = catalog.get(id).map(SavedIndex::definition_of) else { continue };
+        for alias in &old.aliases {
+            catalog.remove_alias(old.db, alias);
+        }
+        let new = by_name.get(&old.name).filter(|new| new.extends(&old));
+        if new.is_none_or(|new| new.add_difference(&old, catalog, id).is_err()) {
+            catalog.remove(keyspace, id);
+        }
+    }
+    let mut alias_use = AliasUse::Unique;
+    for index in wanted {
+        let id = match catalog.find_name(index.db, &index.name) {
+            Some(id) => id,
+            None => index.create(catalog, keyspace, config).map_err(|error| index.rejected(error))?,
+        };
+        if index.aliases.iter().any(|alias| catalog.find_alias(index.db, alias).is_some()) {
+            alias_use = AliasUse::Contested;
+        }
+        index.add_aliases(catalog, id);
+    }
+    Ok(alias_use)
 }
 
 impl SavedIndex {
