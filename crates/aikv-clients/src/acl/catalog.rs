@@ -11,20 +11,23 @@ pub type CommandId = usize;
 pub struct CommandCatalog {
     specs: Vec<&'static Spec>,
     by_name: HashMap<&'static str, CommandId>,
-    subcommands: HashMap<CommandId, Vec<CommandId>>,
+    /// Indexed like `specs`, as is `categories`.
+    subcommands: Vec<Vec<CommandId>>,
+    categories: Vec<Acl>,
 }
 
 impl CommandCatalog {
     /// Builds the catalog. A command's ID is its index in `specs`.
     pub fn new(specs: Vec<&'static Spec>) -> CommandCatalog {
         let by_name: HashMap<_, _> = specs.iter().enumerate().map(|(id, spec)| (spec.name, id)).collect();
-        let mut subcommands: HashMap<CommandId, Vec<CommandId>> = HashMap::new();
+        let mut subcommands = vec![Vec::new(); specs.len()];
         for (id, spec) in specs.iter().enumerate() {
             if let Some(container) = spec.container() {
-                subcommands.entry(by_name[container]).or_default().push(id);
+                subcommands[by_name[container]].push(id);
             }
         }
-        CommandCatalog { specs, by_name, subcommands }
+        let categories = specs.iter().map(|spec| spec.acl_categories()).collect();
+        CommandCatalog { specs, by_name, subcommands, categories }
     }
 
     /// Returns the number of commands, including subcommands.
@@ -45,7 +48,7 @@ impl CommandCatalog {
 
     /// Returns the subcommands of a container command, or an empty slice for other commands.
     pub(crate) fn subcommands(&self, id: CommandId) -> &[CommandId] {
-        self.subcommands.get(&id).map_or(&[], Vec::as_slice)
+        &self.subcommands[id]
     }
 
     /// Finds a category by name, ignoring case.
@@ -55,7 +58,6 @@ impl CommandCatalog {
 
     /// Returns the commands and subcommands in a category, in table order.
     pub fn in_category(&self, category: Acl) -> impl Iterator<Item = CommandId> {
-        let specs = self.specs.iter().enumerate();
-        specs.filter(move |(_, spec)| spec.acl_categories().any(category)).map(|(id, _)| id)
+        self.categories.iter().enumerate().filter(move |(_, own)| own.any(category)).map(|(id, _)| id)
     }
 }

@@ -11,7 +11,7 @@ use aikv_db::command::spec::{ChannelArgs, Flags, Spec, access};
 use aikv_db::resp::Args;
 use aikv_sys::util::glob::{self, Case};
 use aikv_sys::util::quote::push_quoted;
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Key permission bit for `%R`.
 pub(super) const READ: u8 = 1;
@@ -38,7 +38,7 @@ pub struct Selector {
     /// Set by `+@all`, and cleared when any command is removed.
     all_commands: bool,
     /// For otherwise denied commands, the first arguments that are allowed (`+select|0`).
-    first_args: HashMap<CommandId, Vec<Vec<u8>>>,
+    first_args: BTreeMap<CommandId, Vec<Vec<u8>>>,
     all_keys: bool,
     keys: Vec<KeyPattern>,
     /// Positions in `keys`.
