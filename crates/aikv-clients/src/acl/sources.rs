@@ -415,6 +415,10 @@ impl Acl {
         }
         let mut lines = Vec::new();
         for name in std::mem::take(names) {
+            // A deletion that is forgotten already has no line to replace the user's old one.
+            if self.record(&name).is_none() && name != DEFAULT_USER {
+                return None;
+            }
             if let Some(record) = self.record(&name).filter(|record| **record != UserRecord::Unset) {
                 let digests = self.digests(&self.node.files, &name, record);
                 self.node.edits.update_entry(name.clone(), digests);
@@ -582,6 +586,23 @@ mod tests {
         let torn = whole.iter().flat_map(|line| (0..line.len()).map(|len| line[..len].to_owned()));
         let (users, edits) = recover(&[whole.clone(), torn.collect()].concat());
         assert_eq!((users, edits), recover(&whole));
+    }
+
+    #[test]
+    fn stored_copy_has_no_user_of_a_batch_with_more_deletions_than_are_remembered() {
+        let mut acl = Acl::new(CommandCatalog::new(Vec::new()));
+        let names = Vec::from_iter((0..3 * RECENT_DELETIONS).map(|number| format!("u{number}").into_bytes()));
+        for name in &names {
+            acl.record_replicated(name, UserRecord::from_bytes(b"on nopass"));
+        }
+        let (copy, deleted) = (acl.update_stored_copy(), &names[..RECENT_DELETIONS + 1]);
+        for name in deleted {
+            acl.record_replicated(name, UserRecord::Deleted);
+        }
+        let appended = acl.update_changed_lines().map(|lines| [copy, lines].concat());
+        let copy = appended.unwrap_or_else(|| acl.update_stored_copy());
+        acl.recover_stored_copy(&copy);
+        assert!(deleted.iter().all(|name| acl.resolve_user(name).is_none()));
     }
 
     #[test]
