@@ -81,6 +81,11 @@ pub enum StoredUsers {
     Current,
 }
 
+/// Tells a record from the second word of a longer line that a power cut has truncated.
+fn is_record(bytes: &[u8]) -> bool {
+    matches!(bytes.split(|byte| *byte == b' ').next(), Some(b"on" | b"off" | b"unset" | b""))
+}
+
 impl ReplicatedUsers {
     /// Decodes the lines of [`ReplicatedUsers::encode`], and skips all others. Of two lines, the later wins.
     pub fn decode(lines: &[String]) -> ReplicatedUsers {
@@ -88,7 +93,7 @@ impl ReplicatedUsers {
         let mut users = ReplicatedUsers::default();
         for words in lines.iter().filter_map(|line| split_args(line.as_bytes())) {
             match &words[..] {
-                [name, record] => users.insert(name, UserRecord::from_bytes(record)),
+                [name, record] if is_record(record) => users.insert(name, UserRecord::from_bytes(record)),
                 [first, passwords, loads] if first == COUNTS.as_bytes() => {
                     users.counts =
                         CommandCounts { password_changes: number(passwords), loads: number(loads) };
