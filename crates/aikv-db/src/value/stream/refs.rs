@@ -39,6 +39,8 @@ struct References {
     read_by_all: StreamId,
     /// The next pending ID of each group that has one, with the index of the group.
     pending: BinaryHeap<Reverse<(StreamId, usize)>>,
+    /// The group that has kept the previous entry.
+    last_holder: Option<usize>,
 }
 
 impl References {
@@ -47,7 +49,16 @@ impl References {
         References {
             read_by_all: groups.iter().map(|group| group.last_id).min().unwrap_or(StreamId::MAX),
             pending: groups.iter().enumerate().filter_map(first).collect(),
+            last_holder: None,
         }
+    }
+
+    /// Returns true if `id` is in any PEL. Asks the last holder first, so that entries which all groups have
+    /// pending do not cost every group.
+    fn is_pending(&mut self, groups: &[ConsumerGroup], id: StreamId) -> bool {
+        let last_holder = self.last_holder.filter(|at| groups[*at].get_pending(id).is_some());
+        self.last_holder = last_holder.or_else(|| self.next_holder(groups, id));
+        self.last_holder.is_some()
     }
 
     /// Returns the index of another group in whose PEL `id` is. `id` must not decrease between calls.
@@ -114,7 +125,7 @@ impl Stream {
                 let references = references.get_or_insert_with(|| References::new(&self.groups));
                 match policy {
                     RefPolicy::Acked if id > references.read_by_all => return self.finish_trim(removed),
-                    RefPolicy::Acked if references.next_holder(&self.groups, id).is_some() => {
+                    RefPolicy::Acked if references.is_pending(&self.groups, id) => {
                         skipped = true;
                         continue;
                     }
