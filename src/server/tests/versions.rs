@@ -25,13 +25,18 @@ fn check_and_reply_ok(ctx: &mut Ctx<'_>) -> CmdResult {
     reply_ok(ctx)
 }
 
-fn replies_at(version: ClusterVersion) -> [String; 3] {
+fn node_at(version: ClusterVersion) -> TestServer {
     let mut server: TestServer = node();
     let cluster = server.cluster.expect_node();
     let mut topology = serde_json::to_value(Topology::clone(cluster.topology())).unwrap();
     topology["cluster_version"] = version.0.into();
     cluster.set_topology(Arc::new(serde_json::from_value(topology).unwrap()));
     server.refresh_derived_state();
+    server
+}
+
+fn replies_at(version: ClusterVersion) -> [String; 3] {
+    let mut server = node_at(version);
     let client = server.connect();
     ["NEW-COMMAND", "NEW-ARGUMENT", "EVAL_RO 'return redis.call(\"NEW-COMMAND\")' 0"]
         .map(|request| server.request(client, request))
@@ -43,4 +48,41 @@ fn new_commands_and_arguments_wait_for_their_cluster_version() {
         assert!(reply.contains(&format!("needs cluster version {PROTOCOL_VERSION}")), "{reply}");
     }
     assert_eq!(replies_at(PROTOCOL_VERSION), ["+OK\r\n"; 3]);
+}
+
+#[test]
+fn json_writes_beyond_the_old_path_limits_wait_for_cluster_version_6() {
+    let nested = |depth| format!("$[?{}@{}]", "(".repeat(depth), ")".repeat(depth));
+    let steps = |count| format!("$[?({})]", vec!["@.a"; count].join("||"));
+    let regex = |count| format!(r#"$[?(@.a=~"(x{{1000}}){{{count}}}")]"#);
+    let writes = [
+        "SET k % 1",
+        "MERGE k % 1",
+        "MSET k % 1",
+        "DEL k %",
+        "CLEAR k %",
+        "TOGGLE k %",
+        "NUMINCRBY k % 1",
+        "STRAPPEND k % '\"\"'",
+        "ARRAPPEND k % 1",
+        "ARRINSERT k % 0 1",
+        "ARRTRIM k % 0 0",
+        "ARRPOP k %",
+    ];
+    for version in [ClusterVersion::V5, ClusterVersion::V6] {
+        let mut server = node_at(version);
+        let client = server.connect();
+        let mut is_gated = |request: &str, path: &str| {
+            assert_eq!(server.request(client, "JSON.SET k $ []"), "+OK\r\n");
+            let reply = server.request(client, &format!("JSON.{request}").replace('%', &format!("'{path}'")));
+            reply.contains("needs cluster version 6")
+        };
+        for (old, new) in [(nested(7), nested(8)), (steps(255), steps(256)), (regex(1), regex(20))] {
+            assert!(!is_gated("GET k %", &new), "{new}");
+            for write in writes {
+                assert!(!is_gated(write, &old), "{write} {old}");
+                assert_eq!(is_gated(write, &new), version == ClusterVersion::V5, "{write} {new}");
+            }
+        }
+    }
 }
