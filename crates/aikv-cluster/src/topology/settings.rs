@@ -354,7 +354,7 @@ mod tests {
 
     #[test]
     fn full_settings_refuse_a_user_and_accept_a_deletion() {
-        let limits = [(ClusterVersion::V5, MAX_V5_SETTINGS_BYTES), (ClusterVersion::V6, MAX_SETTINGS_BYTES)];
+        let limits = [(ClusterVersion(5), MAX_V5_SETTINGS_BYTES), (ClusterVersion::V6, MAX_SETTINGS_BYTES)];
         for (version, limit) in limits {
             let settings = with_users(&[("a", &"x".repeat(limit - 4))]);
             let check = |name, rules| settings.check_size(&change(&settings, &[(name, rules)]), version);
