@@ -69,7 +69,7 @@ fn json_writes_beyond_the_old_path_limits_wait_for_cluster_version_6() {
         "ARRTRIM k % 0 0",
         "ARRPOP k %",
     ];
-    for version in [ClusterVersion::V5, ClusterVersion::V6] {
+    for version in [ClusterVersion(5), ClusterVersion::V6] {
         let mut server = node_at(version);
         let client = server.connect();
         let mut is_gated = |request: &str, path: &str| {
@@ -81,7 +81,7 @@ fn json_writes_beyond_the_old_path_limits_wait_for_cluster_version_6() {
             assert!(!is_gated("GET k %", &new), "{new}");
             for write in writes {
                 assert!(!is_gated(write, &old), "{write} {old}");
-                assert_eq!(is_gated(write, &new), version == ClusterVersion::V5, "{write} {new}");
+                assert_eq!(is_gated(write, &new), version == ClusterVersion(5), "{write} {new}");
             }
         }
     }
