@@ -1,8 +1,13 @@
 //! The regular expressions of JSONPath filters. The `regex` crate cannot be interrupted, so compiling and
-//! matching are charged in advance with an upper bound that is derived from the pattern.
+//! matching are charged in advance with an upper bound that is derived from the pattern. That bound is far
+//! too high for most patterns, so a filter that has paid much switches to a DFA whose total work is bounded.
 
 use crate::budget::{Budget, Exceeded};
 use ::regex::bytes::{Regex, RegexBuilder};
+use regex_automata::hybrid::dfa::{Cache, DFA};
+use regex_automata::nfa::thompson;
+use regex_automata::{Input, util::syntax};
+use std::cell::RefCell;
 
 /// Size limit of the first attempt to compile an expression, and the only one of cluster version 5.
 const SMALL_BYTES_MAX: usize = 1 << 18;
@@ -24,6 +29,37 @@ const FOLDING_STEPS: usize = 600_000;
 /// constant time per byte.
 const SIMPLE_BYTES_MAX: usize = 64;
 const SIMPLE_OPERATORS_MAX: usize = 4;
+/// The most work that filling the cache of a lazy DFA may take. A filter pays as much before it gets one.
+const DFA_STEPS: usize = 4_000_000;
+const TRANSITION_BYTES: usize = 4;
+
+/// A lazy DFA that gives up when its cache is full. Apart from filling it, each byte takes constant time.
+#[derive(Debug)]
+enum LazyDfa {
+    Unbuilt { charged_steps: usize },
+    Ready(Box<(DFA, Cache)>),
+    Abandoned,
+}
+
+impl LazyDfa {
+    fn build(pattern: &str, active_states: usize) -> LazyDfa {
+        let capacity = 2 * DFA_STEPS / active_states * TRANSITION_BYTES;
+        let limits = DFA::config().cache_capacity(capacity).minimum_cache_clear_count(Some(0));
+        let built = DFA::builder()
+            .configure(limits.unicode_word_boundary(true))
+            .syntax(syntax::Config::new().utf8(false))
+            .thompson(thompson::Config::new().utf8(false).nfa_size_limit(Some(SMALL_BYTES_MAX)))
+            .build(pattern);
+        built.map_or(LazyDfa::Abandoned, |dfa| LazyDfa::Ready(Box::new((dfa.clone(), dfa.create_cache()))))
+    }
+
+    /// Returns `None` if the DFA cannot decide.
+    fn is_match(&mut self, text: &[u8]) -> Option<bool> {
+        let LazyDfa::Ready(ready) = self else { return None };
+        let found = ready.0.try_search_fwd(&mut ready.1, &Input::new(text).earliest(true));
+        found.inspect_err(|_| *self = LazyDfa::Abandoned).ok().map(|end| end.is_some())
+    }
+}
 
 #[derive(Clone, Copy, Debug)]
 enum Failure {
@@ -37,6 +73,7 @@ pub(super) struct FilterRegex {
     regex: Result<Regex, Failure>,
     /// Upper bound of the number of automaton states that the matcher updates for each byte of the text.
     active_states: usize,
+    dfa: RefCell<LazyDfa>,
 }
 
 impl FilterRegex {
@@ -68,7 +105,12 @@ impl FilterRegex {
                 _ => Failure::Invalid,
             })
         });
-        Ok(FilterRegex { regex, active_states: if is_simple(pattern) { 1 } else { 2 * positions } })
+        let (active_states, dfa) = if is_simple(pattern) {
+            (1, LazyDfa::Abandoned)
+        } else {
+            (2 * positions, LazyDfa::Unbuilt { charged_steps: 0 })
+        };
+        Ok(FilterRegex { regex, active_states, dfa: RefCell::new(dfa) })
     }
 
     pub(super) fn is_too_large(&self) -> bool {
@@ -77,7 +119,19 @@ impl FilterRegex {
 
     pub(super) fn is_match(&self, text: &[u8], budget: &Budget) -> Result<bool, Exceeded> {
         let Ok(regex) = &self.regex else { return Ok(false) };
-        budget.charge((text.len() + 1).saturating_mul(self.active_states) / 2)?;
+        let worst_steps = (text.len() + 1).saturating_mul(self.active_states) / 2;
+        let dfa = &mut *self.dfa.borrow_mut();
+        if let LazyDfa::Unbuilt { charged_steps } = dfa {
+            *charged_steps = charged_steps.saturating_add(worst_steps);
+            if *charged_steps > DFA_STEPS {
+                budget.charge(DFA_STEPS + AUTOMATON_STEPS_MAX)?;
+                *dfa = LazyDfa::build(regex.as_str(), self.active_states);
+            }
+        }
+        if let Some(is_match) = dfa.is_match(text) {
+            return budget.charge(1 + text.len() / 2).map(|()| is_match);
+        }
+        budget.charge(worst_steps)?;
         Ok(regex.is_match(text))
     }
 }
@@ -159,4 +213,33 @@ fn repetitions(text: &[u8]) -> usize {
         largest = largest.max(count);
     }
     largest
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn count_matches(pattern: &str, texts: &[String], budget: &Budget) -> Result<usize, Exceeded> {
+        let regex = FilterRegex::compile_literal(pattern.as_bytes(), budget)?;
+        texts.iter().map(|text| regex.is_match(text.as_bytes(), budget).map(usize::from)).sum()
+    }
+
+    #[test]
+    fn ordinary_patterns_cost_little_for_many_texts() {
+        let end = |number: usize| ["com", "org"][number % 2];
+        let texts =
+            Vec::from_iter((0..50_000).map(|number| format!("user.{number}@example.{}", end(number))));
+        let words = "alpha|bravo|charlie|delta|echo|foxtrot|golf|hotel|india|org";
+        for pattern in ["^[a-z0-9._]{1,64}@[a-z0-9.]{1,63}[.]com$", words] {
+            assert_eq!(count_matches(pattern, &texts, &Budget::with_steps(10_000_000)), Ok(25_000));
+        }
+    }
+
+    #[test]
+    fn pattern_with_too_many_states_pays_for_the_worst_case() {
+        let bits = |number: u64| format!("{:064b}", number.wrapping_mul(0x9e37_79b9_7f4a_7c15));
+        let texts = Vec::from_iter((0..50_000).map(bits));
+        let result = count_matches("1[01]{20}2", &texts, &Budget::with_steps(10_000_000));
+        assert_eq!(result, Err(Exceeded::Work));
+    }
 }
