@@ -112,6 +112,10 @@ pub struct Catalog {
     prefixes: PrefixTable,
     /// The indexes that may have background work.
     busy: BTreeSet<IndexId>,
+    /// The TEMPORARY indexes.
+    temporary: BTreeSet<IndexId>,
+    /// The cron runs since the last one that has looked at all indexes.
+    runs_since_sweep: usize,
     /// The index that did the last step of background work. The next step goes to the next busy index, so
     /// that the indexes take turns.
     last_served: IndexId,
@@ -147,6 +151,8 @@ impl Default for Catalog {
             aliases: NameTable::default(),
             prefixes: PrefixTable::default(),
             busy: BTreeSet::new(),
+            temporary: BTreeSet::new(),
+            runs_since_sweep: 0,
             last_served: IndexId(0),
             last_id: IndexId(0),
             flush_policy: FlushPolicy::default(),
@@ -316,12 +322,14 @@ impl Catalog {
         }
         self.prefixes.insert(&entry.schema().prefixes, id);
         self.busy.insert(id);
+        self.temporary.extend(entry.schema().idle_timeout_s.map(|_| id));
         self.entries.insert(id, entry);
         id
     }
 
     fn unregister(&mut self, id: IndexId) -> Option<CatalogEntry> {
         let entry = self.entries.remove(&id)?;
+        self.temporary.remove(&id);
         self.names.remove(entry.name(), id);
         for alias in &entry.aliases {
             self.aliases.remove(alias, id);
@@ -672,9 +680,15 @@ impl Catalog {
     /// Schedules background work that arose without a write. For example, a deleted document can be purged
     /// once the last query that could read it has ended.
     pub fn schedule_maintenance(&mut self) {
-        let busy = self.entries.values().filter(|entry| entry.has_background_work(&self.throttle));
-        self.busy.extend(busy.map(|entry| entry.id));
-        self.deferred_bytes = self.iter().map(|entry| entry.backlog.key_bytes()).sum();
+        /// With more indexes, a sweep is rarer, so that an idle server stays idle.
+        const INDEXES_PER_RUN: usize = 256;
+        self.runs_since_sweep += 1;
+        if self.deferred_bytes > 0 || self.runs_since_sweep * INDEXES_PER_RUN >= self.entries.len() {
+            self.runs_since_sweep = 0;
+            let busy = self.entries.values().filter(|entry| entry.has_background_work(&self.throttle));
+            self.busy.extend(busy.map(|entry| entry.id));
+            self.deferred_bytes = self.iter().map(|entry| entry.backlog.key_bytes()).sum();
+        }
         self.log_pause();
     }
 
@@ -696,8 +710,10 @@ impl Catalog {
 
     /// Restarts the timers of the TEMPORARY indexes. Call this while the server may not see their queries.
     pub fn restart_idle_timers(&mut self) {
-        for entry in self.entries.values_mut() {
-            entry.restart_idle_timer();
+        for id in &self.temporary {
+            if let Some(entry) = self.entries.get_mut(id) {
+                entry.restart_idle_timer();
+            }
         }
     }
 
@@ -711,7 +727,7 @@ impl Catalog {
     /// Returns the database and the name of each TEMPORARY index that was used since the last call.
     pub fn take_used_temporary_indexes(&mut self) -> Vec<(usize, Vec<u8>)> {
         let used = |entry: &mut CatalogEntry| entry.take_new_use().then(|| (entry.db, entry.name().to_vec()));
-        self.entries.values_mut().filter_map(used).collect()
+        self.temporary.iter().filter_map(|id| self.entries.get_mut(id).and_then(used)).collect()
     }
 
     /// Closes the cursors of the index that keeps the most memory in old versions of documents. Writes make
@@ -731,10 +747,8 @@ impl Catalog {
 
     /// Advances the timers of the TEMPORARY indexes, and returns the indexes whose idle timeout has passed.
     pub fn idle_indexes(&mut self, now: MonoMs) -> Vec<IndexId> {
-        self.entries
-            .values_mut()
-            .filter_map(|entry| entry.check_idle_timeout(now).then_some(entry.id))
-            .collect()
+        let is_idle = |id: &IndexId| self.entries.get_mut(id).is_some_and(|it| it.check_idle_timeout(now));
+        self.temporary.iter().copied().filter(is_idle).collect()
     }
 }
 

@@ -471,7 +471,7 @@ impl CatalogEntry {
     /// Returns true if this is a TEMPORARY index that a command has used since the last call.
     pub(super) fn take_new_use(&mut self) -> bool {
         let reported = std::mem::replace(&mut self.usage.reported_commands, self.usage.commands);
-        reported != self.usage.commands && self.schema().idle_timeout_s.is_some()
+        reported != self.usage.commands
     }
 
     pub(super) fn restart_idle_timer(&mut self) {
