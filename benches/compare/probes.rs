@@ -5,7 +5,7 @@ use crate::client::{LoadGenerator, connect, encode, info, number};
 use crate::load::TURN;
 use crate::production::{bgsave, cluster, io_threads, latency, value_sizes};
 use crate::report::{
-    CLUSTER, IO_THREADS, MEMORY, PERSISTENCE, REQUESTS, SHIPPED, SNAPSHOTS, STALLS, Section,
+    CLUSTER, EVERYSEC, IO_THREADS, MEMORY, PERSISTENCE, REQUESTS, SNAPSHOTS, STALLS, Section,
 };
 use crate::server::{BenchServer, ServerKind};
 use crate::{BenchResult, median, start};
@@ -44,9 +44,9 @@ pub const PROBES: &[Probe] = &[
     probe("GET and SET without io_uring", &REQUESTS, crate::load::without_io_uring),
     probe("PUBLISH to 100 subscribers", &REQUESTS, crate::publish::fan_out),
     probe("BullMQ", &REQUESTS, crate::queue::jobs),
-    probe("AOF: GET and SET with fsync everysec", &SHIPPED, crate::aof::requests_under_everysec),
-    probe("light load", &SHIPPED, crate::light::cpu),
-    probe("latency at a fixed rate", &SHIPPED, latency::percentiles),
+    probe("AOF: GET and SET with fsync everysec", &EVERYSEC, crate::aof::requests_under_everysec),
+    probe("light load", &EVERYSEC, crate::light::cpu),
+    probe("latency at a fixed rate", &EVERYSEC, latency::percentiles),
     probe("AOF: SET with fsync always", &PERSISTENCE, crate::aof::sets_under_always),
     probe("AOF: GET during SET", &PERSISTENCE, crate::aof::gets_during_sets),
     probe("replication: stream", &PERSISTENCE, crate::replication::stream),

@@ -13,8 +13,8 @@ pub struct Section {
     configuration: &'static str,
 }
 
-pub const SHIPPED: Section = Section {
-    title: "Requests with the shipped configuration",
+pub const EVERYSEC: Section = Section {
+    title: "Requests with an AOF",
     configuration: "\
 All servers write an AOF with `appendfsync everysec`, the default of Redis. Automatic rewrites and
 save points are off. 50 connections read or overwrite 1M keys with values of 64 bytes. The latency rows send
@@ -102,7 +102,7 @@ the requests. Approximate searches run with the same options on all servers, so 
 };
 
 const SECTIONS: [&Section; 11] = [
-    &SHIPPED,
+    &EVERYSEC,
     &SNAPSHOTS,
     &IO_THREADS,
     &CLUSTER,

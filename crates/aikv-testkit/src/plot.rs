@@ -1,4 +1,4 @@
-//! Renders selected benchmark results as the tables and SVG bar charts of the performance page. Runs no
+//! Renders selected benchmark results as the tables and the SVG bar chart of the performance page. Runs no
 //! benchmarks.
 
 use std::fmt::Write;
@@ -7,38 +7,10 @@ use std::path::Path;
 /// The file with all results, relative to the repository.
 pub const RESULTS: &str = "benches/results.md";
 const PAGE: &str = "docs/reference/performance.md";
-/// The results on Redis' benchmark specification, with each suite's ratio in the second column.
-const SUITES: &str = "benches/specification.md";
-const SUITES_CHART: &str = "docs/reference/performance-specification.svg";
+const CHART: &str = "docs/reference/performance.svg";
 
-/// A bar chart in `docs/reference/`.
-struct Chart {
-    /// The file name, without a directory.
-    file: &'static str,
-    /// The plotted rows: name in the table, label in the chart, and unit. Rows without a result are left out.
-    rows: &'static [(&'static str, &'static str, &'static str)],
-}
-
-/// The charts that `make bench` and `make docs` write.
-const CHARTS: [Chart; 2] = [
-    Chart { file: "performance.svg", rows: WITHOUT_PERSISTENCE },
-    Chart { file: "performance-production.svg", rows: PRODUCTION },
-];
-
-const PRODUCTION: &[(&str, &str, &str)] = &[
-    ("GET pipeline 1, fsync everysec", "GET with AOF", "µs CPU"),
-    ("SET pipeline 1, fsync everysec", "SET with AOF", "µs CPU"),
-    ("SET pipeline 64, fsync everysec", "pipelined SET, AOF", "µs CPU"),
-    ("SET p99 at 30,000 requests/s", "SET with AOF, p99", "ms"),
-    ("extra memory under writes, share of dataset, thread", "BGSAVE, extra RAM", "% of the dataset"),
-    ("longest SET during BGSAVE, thread", "BGSAVE, longest SET", "ms"),
-    ("GET, main thread", "GET, io-threads 2", "µs in main thread"),
-    ("replicated SET, 1 client", "replicated SET", "ms"),
-    ("resident memory per key, values of 33 to 128 B", "RSS, 33 to 128 B", "bytes per key"),
-    ("resident memory per key, values of 513 to 4096 B", "RSS, 513 to 4096 B", "bytes per key"),
-];
-
-const WITHOUT_PERSISTENCE: &[(&str, &str, &str)] = &[
+/// The plotted rows: name in the table, label in the chart, and unit. Rows without a result are left out.
+const CHART_ROWS: &[(&str, &str, &str)] = &[
     ("GET pipeline 64", "GET, pipelined", "µs CPU"),
     ("SET pipeline 64", "SET, pipelined", "µs CPU"),
     ("GET pipeline 1", "GET, no pipelining", "µs CPU"),
@@ -87,18 +59,15 @@ fn row_values<'a>(results: &'a str, name: &str) -> Vec<(&'a str, f64)> {
     cells.filter_map(|(server, value)| Some((server, value.parse().ok()?))).collect()
 }
 
-/// Returns the relative path and the up-to-date content of the page and of each chart.
+/// Returns the relative path and the up-to-date content of the page and of the chart.
 ///
 /// # Panics
 /// Panics if a file cannot be read, or if the page quotes a row that is not in the results.
 pub fn render_documents(repository: &Path) -> Vec<(String, String)> {
-    let [results, suites, page] =
-        [RESULTS, SUITES, PAGE].map(|path| std::fs::read_to_string(repository.join(path)).expect(path));
-    let charts = CHARTS.map(|chart| (format!("docs/reference/{}", chart.file), plot(&results, chart.rows)));
+    let [results, page] =
+        [RESULTS, PAGE].map(|path| std::fs::read_to_string(repository.join(path)).expect(path));
     let paragraphs: Vec<_> = page.split("\n\n").map(|text| refresh_paragraph(text, &results)).collect();
-    let others =
-        [(SUITES_CHART.to_owned(), plot_suites(&suites)), (PAGE.to_owned(), paragraphs.join("\n\n"))];
-    charts.into_iter().chain(others).collect()
+    vec![(CHART.to_owned(), plot(&results, CHART_ROWS)), (PAGE.to_owned(), paragraphs.join("\n\n"))]
 }
 
 /// Updates a table whose first column is `Benchmark`. The page selects the rows and the columns by name. All
@@ -157,34 +126,6 @@ fn plot(document: &str, rows: &[(&str, &str, &str)]) -> String {
         y += GAP;
     }
     svg(y, &format!("{}\n{body}", legend(&servers)))
-}
-
-/// Draws a column for each suite, sorted by ratio. The axis ends at a ratio of 2.
-fn plot_suites(table: &str) -> String {
-    let mut ratios: Vec<f64> = table.lines().filter_map(|line| cells(line).get(1)?.parse().ok()).collect();
-    ratios.sort_by(f64::total_cmp);
-    let (y_of, step) = (|ratio: f64| 280.0 - 120.0 * ratio.min(2.0), 710.0 / ratios.len() as f64);
-    let mut body = format!(
-        "<text x=\"40\" y=\"17\">CPU time of AiKv relative to the better of Redis and Valkey, in {} suites. \
-         Lower is better.</text>\n",
-        ratios.len()
-    );
-    for ratio in [0.0, 0.5, 1.0, 1.5, 2.0] {
-        let (y, color) = (y_of(ratio), if ratio == 1.0 { 1 } else { 3 });
-        writeln!(
-            body,
-            "<rect class=\"b{color}\" x=\"40\" y=\"{y}\" width=\"710\" height=\"1\"/>\
-             <text class=\"s\" x=\"32\" y=\"{}\" text-anchor=\"end\">{ratio}</text>",
-            y + 5.0
-        )
-        .expect(INFALLIBLE);
-    }
-    for (i, ratio) in ratios.into_iter().enumerate() {
-        let (x, y, color) = (40.0 + step * i as f64, y_of(ratio), u8::from(ratio > 1.0));
-        let size = format!("width=\"{:.1}\" height=\"{:.0}\"", step - 1.0, y_of(0.0) - y.round());
-        write!(body, "<rect class=\"b{color}\" x=\"{x:.1}\" y=\"{}\" {size}/>", y.round()).expect(INFALLIBLE);
-    }
-    svg(290, &body)
 }
 
 fn svg(height: usize, body: &str) -> String {
