@@ -9,6 +9,7 @@ use aikv_db::value::{EncodingLimits, Entry};
 use aikv_persistence::aof::manifest::Manifest;
 use aikv_persistence::manager::aof::lost_manifest;
 use aikv_persistence::manager::aof_dir_in;
+use aikv_persistence::manager::data_dir::{paired_aof_dir_name, port_rdb_name};
 use aikv_persistence::rdb::read::{ChecksumMode, RejectReason};
 use aikv_persistence::rdb::{AccessInfo, RdbLoadStatus, RdbLoader, RdbVisitor};
 use aikv_sys::log;
@@ -130,10 +131,9 @@ fn standalone_data_files_of_port(config: &Config, port: u16) -> Vec<PathBuf> {
     if let Some(dir) = config.dir_for_port(port) {
         return standalone_data_files_in(&dir, config);
     }
-    let stem = format!("{}-port{port}", config.dbfilename.strip_suffix(".rdb").unwrap_or(&config.dbfilename));
     let mut renamed = config.clone();
-    renamed.dbfilename = format!("{stem}.rdb");
-    renamed.appenddirname = format!("{}-{stem}", config.appenddirname);
+    renamed.dbfilename = port_rdb_name(config, port);
+    renamed.appenddirname = paired_aof_dir_name(config, &renamed.dbfilename);
     standalone_data_files_in(&config.dir, &renamed)
 }
 

@@ -6,6 +6,7 @@ use super::StartupError;
 use super::data_dir::dir_error;
 use aikv_config::Config;
 use aikv_persistence::manager::aof_dir_in;
+use aikv_persistence::manager::data_dir::{paired_aof_dir_name, port_rdb_name};
 use aikv_persistence::manager::rdb::ownership::OwnRdbFiles;
 use aikv_sys::{file, log};
 use std::io;
@@ -16,13 +17,13 @@ pub(super) fn use_own_files_if_present(config: &mut Config) -> Result<(), Startu
     if config.has_explicit_aidb() {
         return Ok(());
     }
-    let rdb = port_rdb_name(config);
-    if exists(config, &rdb)? || exists(config, &aof_dir_name(config, &rdb))? {
+    let rdb = port_rdb_name(config, config.identifying_port());
+    if exists(config, &rdb)? || exists(config, &paired_aof_dir_name(config, &rdb))? {
         return switch_to_own_rdb(config);
     }
     let is_aof_of_other =
         config.is_aof_unset() && listed_rdb_files(config).is_unrelated_to(&config.dbfilename);
-    if is_aof_of_other || exists(config, &aof_dir_name(config, &config.dbfilename))? {
+    if is_aof_of_other || exists(config, &paired_aof_dir_name(config, &config.dbfilename))? {
         switch_to_own_aof(config);
     }
     Ok(())
@@ -30,12 +31,12 @@ pub(super) fn use_own_files_if_present(config: &mut Config) -> Result<(), Startu
 
 /// Selects the RDB file of this port, and the AOF that belongs to that file.
 pub(super) fn switch_to_own_rdb(config: &mut Config) -> Result<(), StartupError> {
-    let name = port_rdb_name(config);
+    let name = port_rdb_name(config, config.identifying_port());
     log_switch(config, &name, &config.dbfilename);
     config.dbfilename = name;
     // The configured AOF stays with a server that asks for it, or that has saved its RDB file with it.
     let has_claim = !config.is_aof_unset() || listed_rdb_files(config).is_own(&config.dbfilename);
-    if !has_claim || exists(config, &aof_dir_name(config, &config.dbfilename))? {
+    if !has_claim || exists(config, &paired_aof_dir_name(config, &config.dbfilename))? {
         switch_to_own_aof(config);
     }
     Ok(())
@@ -43,7 +44,7 @@ pub(super) fn switch_to_own_rdb(config: &mut Config) -> Result<(), StartupError>
 
 /// Selects the AOF directory that is named after the RDB file.
 pub(super) fn switch_to_own_aof(config: &mut Config) {
-    let name = aof_dir_name(config, &config.dbfilename);
+    let name = paired_aof_dir_name(config, &config.dbfilename);
     if config.writes_aof() {
         log_switch(config, &name, &config.appenddirname);
     }
@@ -68,18 +69,4 @@ fn exists(config: &Config, name: &str) -> Result<bool, StartupError> {
         Err(error) if error.kind() == io::ErrorKind::InvalidFilename => Ok(false),
         result => result.map_err(|error| dir_error(config, &error)),
     }
-}
-
-/// Returns a name such as `dump-port6380.rdb`.
-fn port_rdb_name(config: &Config) -> String {
-    format!("{}-port{}.rdb", stem(&config.dbfilename), config.identifying_port())
-}
-
-/// Returns a name such as `appendonlydir-dump-port6380`.
-fn aof_dir_name(config: &Config, rdb_name: &str) -> String {
-    format!("{}-{}", config.appenddirname, stem(rdb_name))
-}
-
-fn stem(rdb_name: &str) -> &str {
-    rdb_name.strip_suffix(".rdb").unwrap_or(rdb_name)
 }

@@ -145,6 +145,20 @@ impl DataLocks {
     }
 }
 
+/// Returns the name of the RDB file for the server on `port` in a shared directory: `dump-port6380.rdb`.
+pub fn port_rdb_name(config: &Config, port: u16) -> String {
+    format!("{}-port{port}.rdb", rdb_stem(&config.dbfilename))
+}
+
+/// Returns the name of the AOF directory for `rdb_name` in a shared directory: `appendonlydir-dump-port6380`.
+pub fn paired_aof_dir_name(config: &Config, rdb_name: &str) -> String {
+    format!("{}-{}", config.appenddirname, rdb_stem(rdb_name))
+}
+
+fn rdb_stem(rdb_name: &str) -> &str {
+    rdb_name.strip_suffix(".rdb").unwrap_or(rdb_name)
+}
+
 /// Returns true if a server has locked the whole working directory.
 pub fn is_dir_locked() -> bool {
     LockProbe::of(Path::new(LOCK_FILE)).is_busy()
