@@ -209,7 +209,7 @@ impl AccessOptions {
         })?;
         let value = |name: &str| matches.get_one::<String>(name).cloned();
         let own_password =
-            value(self.password).or(name.password).or_else(|| variable(self.password_variable));
+            value(self.password).or(name.password).or_else(|| variable(&[self.password_variable]));
         let password = match own_password.or_else(|| value(COMMON.password)) {
             None if self.uses_default_password => default_password()?,
             password => password,
@@ -249,12 +249,13 @@ impl AccessOptions {
     }
 }
 
-fn variable(name: &str) -> Option<String> {
-    std::env::var(name).ok().filter(|value| !value.is_empty())
+/// Returns the first of these environment variables that is not empty.
+pub(super) fn variable(names: &[&str]) -> Option<String> {
+    names.iter().filter_map(|name| std::env::var(name).ok()).find(|value| !value.is_empty())
 }
 
 fn default_password() -> ToolResult<Option<String>> {
-    match (variable(COMMON.password_variable), variable("REDISCLI_AUTH_FILE")) {
+    match (variable(&[COMMON.password_variable]), variable(&["REDISCLI_AUTH_FILE"])) {
         (None, Some(path)) => read_password(&path).map(Some),
         (password, _) => Ok(password),
     }

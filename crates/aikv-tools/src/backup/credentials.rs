@@ -2,8 +2,9 @@
 //! (EKS with IRSA), and the container's endpoint (ECS and EKS Pod Identity). Only a variable selects a
 //! source, so nothing is probed.
 
-use super::http::{Failure, create_agent, element, proxy_for, variable};
+use super::http::{Failure, create_agent, element, proxy_for};
 use crate::ToolResult;
+use crate::command_line::variable;
 use aikv_sys::util::text::io_error_text;
 use jiff::{SignedDuration, Timestamp};
 use rusty_s3::Credentials;

@@ -1,6 +1,7 @@
 //! The HTTP client for S3 and for the services that issue its credentials.
 
 use crate::ToolResult;
+use crate::command_line::variable;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -48,11 +49,6 @@ impl From<Failure> for io::Error {
         let (Failure::Transient(reason) | Failure::Missing(reason) | Failure::Permanent(reason)) = failure;
         io::Error::other(reason)
     }
-}
-
-/// Returns the first of these environment variables that is not empty.
-pub(super) fn variable(names: &[&str]) -> Option<String> {
-    names.iter().filter_map(|name| std::env::var(name).ok()).find(|value| !value.is_empty())
 }
 
 /// Returns the text after an opening XML tag, or an empty string.

@@ -1,9 +1,10 @@
 //! Stores backups in S3 or a compatible store. `rusty-s3` signs the requests, and `ureq` sends them.
 
 use super::credentials::Provider;
-use super::http::{Failure, create_agent, element, proxy_for, variable};
+use super::http::{Failure, create_agent, element, proxy_for};
 use super::store::{Listed, OnSent, Sink, Store, Upload, join};
 use crate::ToolResult;
+use crate::command_line::variable;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use md5::{Digest, Md5};
 use rusty_s3::actions::{ListObjectsV2, ListObjectsV2Response};
