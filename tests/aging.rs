@@ -1,4 +1,4 @@
-//! The effects of age, with a fake clock. See `docs/design/aging.md`.
+//! The effects of age, with a fake clock. See `docs/design/data-structures.md`.
 
 #![allow(clippy::unwrap_used)] // test helpers may unwrap
 

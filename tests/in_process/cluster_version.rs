@@ -30,7 +30,7 @@ A node of the last release would halt at these in a rolling upgrade. Do not add 
   Ctx::require_cluster_version. Then add the line above to GATED_IN_CODE in this test.
 - Restore what was removed, because the logs of the last release can contain it.
 - Keep the names of placeholders and constants, because the list cannot change.
-See 'Add a command' in CONTRIBUTING.md.";
+See 'Add a command' in docs/development.md.";
 
 /// Something that a follower must be able to apply.
 struct Feature {

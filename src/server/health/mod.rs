@@ -1,5 +1,5 @@
 //! Decides whether the server is healthy. `INFO health`, the health checks and the dashboard report the
-//! result. See `docs/design/monitoring.md`.
+//! result. See `docs/reference/monitoring.md`.
 
 mod migrations;
 pub(super) mod overrides;

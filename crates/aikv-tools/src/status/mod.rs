@@ -1,5 +1,5 @@
 //! `aikv status`: reports the health of a server or cluster, and lists its problems. The tool has no
-//! thresholds of its own. See `docs/design/command-line.md`.
+//! thresholds of its own. See `docs/design/procedures.md`.
 //!
 //! - `survey`: queries the servers. `groups`: parses CLUSTER RAFT.
 //! - `assess`: derives the verdict. `render`: the report for a person.
