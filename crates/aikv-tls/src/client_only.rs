@@ -65,7 +65,7 @@ impl TlsContext {
                 let files = IdentityFiles {
                     certificate: PemFile { option: "client certificate", path: cert },
                     key: PemFile { option: "client key", path: key },
-                    password_option: "openssl pkey, or remove the password",
+                    password_advice: "remove its password with openssl pkey",
                     password: "",
                 };
                 let identity = files.load(&provider, own_trust.as_ref())?;

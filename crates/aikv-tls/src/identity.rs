@@ -17,8 +17,8 @@ use x509_cert::der::{Decode, Encode, Tag, TagMode, TagNumber};
 pub(super) struct IdentityFiles<'a> {
     pub(super) certificate: PemFile<'a>,
     pub(super) key: PemFile<'a>,
-    /// Names the source of `password` in error messages.
-    pub(super) password_option: &'static str,
+    /// What to do if `password` does not decrypt the key.
+    pub(super) password_advice: &'static str,
     pub(super) password: &'a str,
 }
 
@@ -29,12 +29,12 @@ impl IdentityFiles<'_> {
         provider: &CryptoProvider,
         trust: Option<&TrustStore>,
     ) -> Result<Arc<CertifiedKey>, TlsError> {
-        let IdentityFiles { certificate, key, password_option, password } = *self;
+        let IdentityFiles { certificate, key, password_advice, password } = *self;
         if let Some(file) = [certificate, key].into_iter().find(|file| file.path.is_empty()) {
             return Err(TlsError::MissingIdentity(file.option));
         }
         let mut chain = certificate.certificates()?;
-        let der = key.key(password_option, password)?;
+        let der = key.key(password_advice, password)?;
         let Some(leaf) = Certificate::parse(&chain[0]) else {
             return Err(certificate.error("invalid certificate", "regenerate it"));
         };

@@ -176,21 +176,21 @@ fn has_client_identity(config: &Config) -> bool {
 }
 
 fn identity_files(config: &Config, role: TlsRole) -> IdentityFiles<'_> {
-    let (certificate, key, password_option, password) = match role {
+    let (certificate, key, password_advice, password) = match role {
         TlsRole::Server => (
             PemFile { option: "tls-cert-file", path: &config.tls_cert_file },
             PemFile { option: "tls-key-file", path: &config.tls_key_file },
-            "tls-key-file-pass",
+            "set its password with tls-key-file-pass",
             config.tls_key_file_pass.reveal(),
         ),
         TlsRole::Client => (
             PemFile { option: "tls-client-cert-file", path: &config.tls_client_cert_file },
             PemFile { option: "tls-client-key-file", path: &config.tls_client_key_file },
-            "tls-client-key-file-pass",
+            "set its password with tls-client-key-file-pass",
             config.tls_client_key_file_pass.reveal(),
         ),
     };
-    IdentityFiles { certificate, key, password_option, password }
+    IdentityFiles { certificate, key, password_advice, password }
 }
 
 /// Loads the trusted certificates. Returns `None` if none are configured and no option requires them.

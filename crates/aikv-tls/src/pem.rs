@@ -48,11 +48,11 @@ impl PemFile<'_> {
         if found.is_empty() { Err(self.error("no certificate found", CERTIFICATE_ADVICE)) } else { Ok(found) }
     }
 
-    /// Returns the private key in the file. `password` decrypts an encrypted PKCS#8 key. `password_option` is
-    /// the name of the option that holds the password, for error messages.
+    /// Returns the private key in the file. `password` decrypts an encrypted PKCS#8 key. `password_advice`
+    /// ends the error for a missing or wrong password.
     pub(super) fn key(
         &self,
-        password_option: &str,
+        password_advice: &str,
         password: &str,
     ) -> Result<PrivateKeyDer<'static>, TlsError> {
         let text = self.read()?;
@@ -61,8 +61,7 @@ impl PemFile<'_> {
             return Err(self.encryption_error("key uses insecure legacy PEM encryption"));
         }
         if text.contains(ENCRYPTED) {
-            let error_message =
-                |reason| self.error(reason, &format!("set its password with {password_option}"));
+            let error_message = |reason| self.error(reason, password_advice);
             if password.is_empty() {
                 return Err(error_message("key is encrypted"));
             }
