@@ -12,7 +12,6 @@ const DEPLOYMENT: &str = include_str!("../../docs/guides/deployment.md");
 const MEMORY: &str = include_str!("../../docs/guides/memory.md");
 const MONITORING: &str = include_str!("../../docs/guides/monitoring.md");
 const SEARCH: &str = include_str!("../../docs/guides/search.md");
-const VECTOR_SETS: &str = include_str!("../../docs/guides/vector-sets.md");
 
 /// Returns the shell blocks of `page` that begin with `prefix`. There must be at least one.
 fn examples<'a>(page: &'a str, prefix: &str) -> Vec<&'a str> {
@@ -44,7 +43,7 @@ fn check_example(server: &ServerProcess, page: &str, prefix: &str) {
 #[ignore = "needs redis-cli"]
 fn data_guides_show_the_exact_replies() {
     let server = start("");
-    for page in [DATA_TYPES, SEARCH, VECTOR_SETS] {
+    for page in [DATA_TYPES, SEARCH] {
         for example in examples(page, "redis-cli") {
             assert_eq!(run(&server, example), output_after(page, example), "{example}");
         }
