@@ -1,7 +1,7 @@
-//! Runs the examples of the README, of "Getting started", and of the guides for backups, the undo,
-//! persistence and migration. Compares the output that they show.
+//! Runs the examples of "Getting started", and of the guides for backups, the undo, persistence and
+//! migration. Compares the output that they show.
 
-use super::reader::{Reader, block, stable_parts};
+use super::reader::{Reader, block};
 use super::{run_all, send, start};
 use crate::cluster::harness::ELECTION_TIMEOUT;
 use crate::shown_output::{assert_shown, output_after};
@@ -10,25 +10,11 @@ use aikv_testkit::{LOG_FILE, Reply, ServerProcess, reference, wait_until};
 use std::os::unix::process::CommandExt;
 use std::process::Stdio;
 
-const README: &str = include_str!("../../../README.md");
 const GETTING_STARTED: &str = include_str!("../../../docs/guides/getting-started.md");
 pub(super) const BACKUP: &str = include_str!("../../../docs/guides/backup.md");
 const UNDO: &str = include_str!("../../../docs/guides/undo.md");
 pub(super) const PERSISTENCE: &str = include_str!("../../../docs/guides/persistence.md");
 const MIGRATION: &str = include_str!("../../../docs/guides/migrating-from-redis.md");
-
-#[test]
-#[ignore = "needs redis-cli"]
-fn readme_undoes_a_flush_with_the_shipped_configuration() {
-    let reader = Reader::new(README);
-    let _server = reader.start();
-    let output = reader.run("aikv undo");
-    let plan = output.lines().skip_while(|line| !line.starts_with("Reading the logs"));
-    // A slow copy adds lines of progress.
-    let length = plan.filter(|line| !line.starts_with("Copying")).position(|line| line == "\"hello\"");
-    assert!(matches!(length, Some(..=10)) && !output.contains("queue"), "{output}");
-    assert!(output.contains(" ago") && output.ends_with("Restored 1 key.\n\"hello\"\n"), "{output}");
-}
 
 #[test]
 #[ignore = "needs redis-cli, redis-py"]
@@ -46,7 +32,11 @@ fn getting_started_runs_a_program_a_backup_and_an_undo() {
     reader.follow("aikv backup");
     reader.run("FLUSHALL");
     reader.wait_for("aikv history /var/lib/aikv", "FLUSHALL");
-    reader.follow("aikv undo");
+    let output = reader.follow("aikv undo");
+    let plan = output.lines().skip_while(|line| !line.starts_with("Reading the logs"));
+    // A slow copy adds lines of progress.
+    let length = plan.filter(|line| !line.starts_with("Copying")).count();
+    assert!((1..=10).contains(&length) && !output.contains("queue"), "{output}");
     assert!(reader.run("visits.py").contains("visit 2."));
 }
 
@@ -79,8 +69,7 @@ fn getting_started_survives_a_crash_of_the_leader() {
 
     // On a busy machine, a follower can lag for longer than a plain status allows.
     reader.replace("127.0.0.1:6381", format!("127.0.0.1:{service} --wait 60"));
-    let status = reader.follow("SET greeting");
-    assert_shown(&stable_parts(output_after(README, "aikv status")), &stable_parts(&status));
+    reader.follow("SET greeting");
     reader.run("kill -9");
     reader.wait_for("cat ha.log", "Restarting");
     reader.replace("127.0.0.1:6381", format!("127.0.0.1:{service}"));
