@@ -4,7 +4,7 @@
 use crate::source_checks::read_files;
 use regex::Regex;
 
-/// The section from this heading on was tried by hand, and has no program.
+/// The section from this heading on has no program.
 const UNTESTED: &str = "\n## Frameworks\n";
 
 /// Returns the lines of each part of `text` between two marks, without indentation and empty lines.
