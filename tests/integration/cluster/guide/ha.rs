@@ -2,7 +2,7 @@
 
 use super::machines::{Machines, Node, PASSWORD, log_in, node};
 use super::operator::{Application, LOSE_DISK, Mode, WAIT, rotate, wait_for_groups};
-use super::pages::{assert_output, config, step, steps};
+use super::pages::{assert_output, config, cutover, step, steps};
 use super::standalone::start_sentinel;
 use crate::cluster::ha::ok;
 use crate::cluster::harness::text;
@@ -221,10 +221,10 @@ fn move_into_ha_mode_and_back(program: &str) {
     let mut application = Application::new(machines, &[REDIS]);
     assert!(application.write_key());
     let output = application.write_during(|| {
-        let [follow, switch, disable] = steps("Move from Redis");
+        let [follow, switch, disable] = steps("Migrate to HA mode");
         machines.run(REDIS.machine, &format!("{follow}\n{switch} --yes\n{disable}"))
     });
-    assert_output("Move from Redis", &output);
+    assert_output("Migrate to HA mode", &output);
     application.switch_to(&SERVICE);
     application.check_keys();
 
@@ -291,9 +291,9 @@ fn application_moves_from_sentinel_as_written_and_survives_a_crash() {
 
     let mut application = Application::new(machines, &[REDIS]);
     application.write_during(|| {
-        let [set_priorities, import, disable] = steps("Move the data");
+        let [set_priorities, disable] = steps("Move the data");
         machines.run(1, set_priorities);
-        machines.run(1, &format!("{import} --yes"));
+        machines.run(1, &cutover("redis-1:6379", "db-1:6379"));
         for machine in 11..=13 {
             machines.run(machine, disable);
         }

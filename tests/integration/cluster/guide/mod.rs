@@ -1,6 +1,6 @@
-//! Runs every `bash` block of the guides to clusters, replication and TLS on simulated machines. Before a
-//! repair, a test causes the failure that it repairs. Commands that no test runs are in `sh` blocks. Also
-//! runs the script behind `make cluster`.
+//! Runs every `bash` block of the guides to clusters, migration, replication and TLS on simulated machines.
+//! Before a repair, a test causes the failure that it repairs. Commands that need no such test, or have one
+//! elsewhere, are in `sh` blocks. Also runs the script behind `make cluster`.
 
 mod ha;
 mod machines;

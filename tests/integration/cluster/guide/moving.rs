@@ -2,7 +2,7 @@
 
 use super::machines::{Machines, Node, node};
 use super::operator::{Application, WAIT};
-use super::pages::{assert_output, config, steps};
+use super::pages::{assert_output, config, cutover, steps};
 use super::sharded::{NODES, start_from_seeds};
 use crate::cluster::ha::ok;
 use regex::Regex;
@@ -54,8 +54,9 @@ fn application_moves_from_ha_mode_to_shards_and_back_as_written() {
     let mut application = Application::new(machines, &SERVICE);
     assert!(application.write_key());
     application.write_during(|| {
-        let [permit, copy_users, import, disable] = steps("Move from HA mode");
-        let output = machines.run(1, &format!("{permit}\n{copy_users}\n{import} --yes"));
+        let [permit, copy_users, disable] = steps("Move from HA mode");
+        let import = cutover("ha-1:6379", "db-1:7000");
+        let output = machines.run(1, &format!("{permit}\n{copy_users}\n{import}"));
         assert_output("Move from HA mode", &output);
         let nodes = stop_order(machines, &output, 1);
         assert_eq!(nodes.len(), SERVICE.len());
@@ -69,8 +70,8 @@ fn application_moves_from_ha_mode_to_shards_and_back_as_written() {
 
     start_empty_ha_cluster(machines);
     application.write_during(|| {
-        let [import, disable] = steps("Go back to HA mode");
-        let output = machines.run(1, &format!("{import} --yes"));
+        let [copy_users, disable] = steps("Go back to HA mode");
+        let output = machines.run(1, &format!("{copy_users}\n{}", cutover("db-1:7000", "ha-1:6379")));
         assert!(!output.contains("CONFIG REWRITE"), "a service port replicates the users");
         let nodes = stop_order(machines, &output, 3);
         assert_eq!(nodes.len(), NODES.len());

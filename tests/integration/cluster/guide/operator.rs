@@ -112,23 +112,23 @@ pub fn wait_for_groups(machines: &Machines, count: usize, part: &str) {
 }
 
 pub fn rotate(machines: &Machines, mode: Mode, nodes: &[Node]) {
-    let [secret, add_password, remove_password, certificates] = steps("Rotate secrets and certificates");
-    let [create_secret, _, _] = steps("Start from seeds");
+    let [create_secret, _, _] = steps("Set up three machines");
     machines.run(1, create_secret);
     for node in nodes {
-        mode.run(machines, *node, secret);
+        mode.run(machines, *node, step("Rotate the cluster secret"));
     }
     // Only nodes that have the new secret admit the replacement.
     mode.run(machines, nodes[2], LOSE_DISK);
     mode.run(machines, nodes[2], step("Replace a node"));
 
+    let [add_password, remove_password] = steps("Rotate the password");
     let add_user = "redis-cli -h db-1 -p 6379 ACL SETUSER app on '>old-password'";
     mode.run(machines, nodes[0], &[add_user, add_password, remove_password].join("\n"));
     let accepts = |node, password| machines.command(node, &format!("AUTH app {password}")) == ok();
     wait_until("the new password", || {
         nodes.iter().all(|node| accepts(*node, "new-password") && !accepts(*node, "old-password"))
     });
-    rotate_certificates(machines, mode, nodes, certificates);
+    rotate_certificates(machines, mode, nodes, step("Rotate the certificates"));
 }
 
 fn rotate_certificates(machines: &Machines, mode: Mode, nodes: &[Node], procedure: &str) {

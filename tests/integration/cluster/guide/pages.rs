@@ -1,5 +1,6 @@
 //! Finds the code blocks of the guides by their heading.
 
+use super::machines::PASSWORD;
 use crate::shown_output::assert_shown;
 use std::sync::LazyLock;
 
@@ -10,7 +11,9 @@ static PAGES: LazyLock<String> = LazyLock::new(|| {
         "high-availability",
         "standby",
         "replace-sentinel",
+        "migrating-from-redis",
         "cluster",
+        "users-and-secrets",
         "cluster-recovery",
         "tls",
         "replication",
@@ -51,6 +54,13 @@ pub fn steps<const N: usize>(heading: &str) -> [&'static str; N] {
 
 pub fn step(heading: &str) -> &'static str {
     steps::<1>(heading)[0]
+}
+
+/// Returns the cutover of the migration guide for other addresses, without its question.
+pub fn cutover(source: &str, target: &str) -> String {
+    let [_, import] = blocks("sh", "Migrate a cluster");
+    let import = import.replace("old-1:6379 --to db-1:6379", &format!("{source} --to {target}"));
+    format!("{} --yes", import.replace("SECRET", PASSWORD))
 }
 
 pub fn config(language: &str, heading: &str) -> &'static str {

@@ -42,7 +42,7 @@ fn cluster_grows_shrinks_and_rotates_as_written() {
     let (machines, seeds) = (&Machines::new(), config("toml", "Start from seeds"));
     assert_output("Start from seeds", &start_from_seeds(machines));
 
-    machines.run(1, step("Change users and options"));
+    Sharded.run(machines, NODES[0], step("Change users and options"));
     assert!(machines.reports(NODES[5], "CONFIG GET cluster-consistent-reads", "yes"));
 
     let mut application = Application::new(machines, &NODES);
