@@ -106,7 +106,7 @@ pub(super) fn block<'a>(page: &'a str, fragment: &str) -> &'a str {
 }
 
 /// Removes questions, the random end of a backup's name, and which node has won an election.
-pub(super) fn stable_parts(output: &str) -> String {
+fn stable_parts(output: &str) -> String {
     let varying = Regex::new(r".*\[yes/no\] yes|-[\da-f]{8}-[\da-f]{4}\b| (leader|follower) ").unwrap();
     varying.replace_all(output, "").into_owned()
 }
