@@ -48,6 +48,12 @@ impl EditWatch {
         }
     }
 
+    /// Removes an entry that is no longer overridden.
+    pub fn remove(&mut self, name: &[u8]) {
+        self.baselines.remove(name);
+        self.edited.remove(name);
+    }
+
     /// Returns the names of the entries that were edited as of the last update.
     pub fn edited(&self) -> &BTreeSet<Vec<u8>> {
         &self.edited

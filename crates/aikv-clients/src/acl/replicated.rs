@@ -133,14 +133,15 @@ impl ReplicatedUsers {
     }
 
     /// Forgets the records without rules that are no longer recent, except for the deletions of the users
-    /// that `is_declared`.
-    pub(super) fn forget_old_records(&mut self, is_declared: impl Fn(&[u8]) -> bool) {
+    /// that `is_declared`. Returns the forgotten names.
+    pub(super) fn forget_old_records(&mut self, is_declared: impl Fn(&[u8]) -> bool) -> Vec<Vec<u8>> {
         let old_count = self.recent.len().saturating_sub(RECENT_DELETIONS);
-        for name in self.recent.drain(..old_count) {
-            if self.records[&name] != UserRecord::Deleted || !is_declared(&name) {
-                self.records.remove(&name);
-            }
+        let mut names = Vec::from_iter(self.recent.drain(..old_count));
+        names.retain(|name| self.records[name] != UserRecord::Deleted || !is_declared(name));
+        for name in &names {
+            self.records.remove(name);
         }
+        names
     }
 
     /// Forgets the old deletions that [`ReplicatedUsers::forget_old_records`] would no longer keep.

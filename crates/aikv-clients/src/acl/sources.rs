@@ -182,7 +182,9 @@ impl Acl {
             self.mark_stored_users_outdated();
         }
         self.replicated.insert(name, record);
-        self.replicated.forget_old_records(|name| self.node.files.contains_key(name));
+        for forgotten in self.replicated.forget_old_records(|name| self.node.files.contains_key(name)) {
+            self.node.edits.remove(&forgotten);
+        }
         self.mark_missing_in_copy(name);
     }
 
