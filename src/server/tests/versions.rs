@@ -71,6 +71,8 @@ fn json_writes_beyond_the_old_path_limits_wait_for_cluster_version_6() {
     ];
     for version in [ClusterVersion(5), ClusterVersion::V6] {
         let mut server = node_at(version);
+        server.lifecycle.set_replica(false);
+        server.refresh_derived_state();
         let client = server.connect();
         let mut is_gated = |request: &str, path: &str| {
             assert_eq!(server.request(client, "JSON.SET k $ []"), "+OK\r\n");

@@ -136,7 +136,7 @@ fn refused_command_changes_nothing() {
         assert!(ask(0, "CONFIG SET slowlog-max-len 7 maxclients none").contains("maxclients"));
         assert!(ask(0, "CONFIG SET slowlog-max-len 7 locale-collate nowhere").contains("Invalid locale"));
         assert!(ask(0, "ACL SETUSER app on +nonsense").contains("Unknown command"));
-        let large = format!("~{}", "x".repeat(1 << 20));
+        let large = format!("~{}", "x".repeat(8 << 20));
         expect_error(call(0, &["ACL", "SETUSER", "app", &large]), "limited to").unwrap();
         let conn = connect(0);
         assert_eq!([conn.ask("MULTI"), conn.ask("ACL SETUSER app on")], ["OK", "QUEUED"]);
@@ -253,6 +253,8 @@ fn node_that_has_saved_a_user_keeps_its_deletion_after_the_cluster_forgets_it() 
             call(0, &["ACL", "SETUSER", &name]).unwrap();
             call(0, &["ACL", "DELUSER", &name]).unwrap();
         }
+        // A change of an option makes each node take over all users of the topology.
+        assert_eq!(ask(0, "CONFIG SET slowlog-max-len 7"), "OK");
         let has_record = |idx| world(|world| world.server(idx).unwrap().acl.is_overridden(b"app"));
         assert_eq!([0, 1].map(has_record), [false, true]);
         std::fs::write(&file, "").unwrap();

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 const TIER: &str = "--maxmemory 6mb --tier-max-size 64mb --value-compression yes --repl-backlog-size 64kb \
                     --history-max-size 1gb";
-/// The values are larger than `maxmemory` together.
+/// The values are several times larger than `maxmemory`, so that every old one moves to the tier.
 const KEYS: i64 = 1000;
 
 /// A random text, and the search for it.
@@ -29,7 +29,7 @@ impl Secret {
     fn store_with_tier(&self, client: &mut Client) {
         let mut rng = Rng::from_seed(1);
         for key in 0..=KEYS {
-            let mut value = Vec::from_iter((0..2000).flat_map(|_| (rng.below(1 << 32) as u32).to_le_bytes()));
+            let mut value = Vec::from_iter((0..4000).flat_map(|_| (rng.below(1 << 32) as u32).to_le_bytes()));
             let name = if key == 10 { "secret".to_owned() } else { key.to_string() };
             value.extend(self.0.bytes().filter(|_| key == 10));
             assert_eq!(client.call(&[b"SET", name.as_bytes(), &value]), Reply::Text("OK".into()));

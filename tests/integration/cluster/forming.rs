@@ -75,7 +75,7 @@ fn invalid_invites_are_logged_and_limited_in_size() {
     let warnings = || cluster.nodes[0].log().matches("Rejected CLUSTER MEET from 127.0.0.1:").count();
     wait_until("the warning", || warnings() > 0);
     assert!(warnings() < 20);
-    let huge = vec![b'0'; 9 << 20];
+    let huge = vec![b'0'; 65 << 20];
     client.call(&[b"CLUSTER", b"INVITE", b"REQUEST", b"nonce", &huge]).assert_error("too long");
     client.call(&[b"CLUSTER", b"INVITE", b"PROVE", &huge[..1 << 20], b"guess"]).assert_error("too long");
 }
