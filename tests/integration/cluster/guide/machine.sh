@@ -7,9 +7,12 @@ redis-cli() {
     command redis-cli $format -h "$IP" -p "$DEFAULT_PORT" "$@"
 }
 
-# The ports are free only once each thread is gone or a zombie.
+# The ports are free only once the process is gone, or a zombie without other threads. A listing of the threads
+# would not do, because it can skip some while others exit.
 is_running() {
-    [ -e "$ROOT/$1.pid" ] && grep -qsE '^State:\s+[^ZX[:space:]]' /proc/"$(<"$ROOT/$1.pid")"/task/*/status
+    [ -e "$ROOT/$1.pid" ] || return
+    awk '$1 == "State:" && $2 !~ /[ZX]/ || $1 == "Threads:" && $2 > 1 { runs = 1 } END { exit !runs }' \
+        "/proc/$(<"$ROOT/$1.pid")/status" 2>/dev/null
 }
 
 exec_unit() {
