@@ -142,7 +142,7 @@ pub const DATASETS: &[Dataset] = &[
         restore: "redis.pcall('ft.dropindex', 'new')
             call('ft._createifnx', 'i', 'schema', 't', 'text', 'n', 'numeric', 'g', 'tag',
                  'v', 'vector', 'flat', 6, 'type', 'float32', 'dim', 2, 'distance_metric', 'l2')
-            call('ft.aliasupdate', 1, 'i') call('ft.search', 'i', 'absent')",
+            call('ft.aliasupdate', 1, 'i')",
     },
     dataset(
         "suggestions",

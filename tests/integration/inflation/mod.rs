@@ -93,6 +93,10 @@ impl Target {
         self.control.line("CONFIG SET request-memory-limit 0 request-work-limit 0");
         let code = format!("local BYTES = {data_bytes} {PRELUDE} {code}");
         assert_eq!(self.control.call(&[b"EVAL", code.as_bytes(), b"0"]), Reply::Nil, "{}", self.dataset.name);
+        if self.dataset.name == "index" {
+            // Unlike a query in a script, this one waits until the index is built.
+            self.control.line("FT.SEARCH i absent");
+        }
         self.control
             .line(&format!("CONFIG SET request-memory-limit {memory_limit} request-work-limit {work_limit}"));
     }
