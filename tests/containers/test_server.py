@@ -39,8 +39,9 @@ def check_random_values(numbers):
 
 
 class Server(ComposeTest):
-    def test_image_is_under_120_mb(self):
-        self.assertLess(int(docker("image", "inspect", "--format={{.Size}}", IMAGE)), 120_000_000)
+    def test_image_is_about_as_small_as_the_one_it_replaces(self):
+        # redis:7.0 has 117 MB. JSON, search and the tools may add a tenth.
+        self.assertLess(int(docker("image", "inspect", "--format={{.Size}}", IMAGE)), 1.1 * 117_000_000)
 
     def test_health_check_of_the_alpine_images_passes(self):
         script = "redis-server & timeout 20 sh -c 'until nc -z localhost 6379; do sleep 0.1; done'"
