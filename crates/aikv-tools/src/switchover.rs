@@ -46,8 +46,7 @@ pub(crate) fn run(matches: &ArgMatches) -> CommandResult {
     let mut switchover = Switchover::open(source, target)?;
     let (source, target) = (switchover.source.info()?, switchover.target.info()?);
     // An earlier run may have lacked only the last check.
-    let is_swapped = target.is_primary()
-        && source.field("standby_source") == switchover.target.endpoint.address.to_string();
+    let is_swapped = target.is_primary() && switchover.is_standby_of_target(&source);
     if !is_swapped {
         switchover.check(&source, &target)?;
         if !matches.get_flag(ALLOW_DIFFERENT_USERS) {
@@ -149,6 +148,13 @@ impl Switchover {
         Ok(Switchover { source, target, kind })
     }
 
+    fn is_standby_of_target(&self, source: &Info) -> bool {
+        let to = &self.target.endpoint.address;
+        source.is_standby()
+            && source.field("master_host").eq_ignore_ascii_case(&to.host)
+            && source.number("master_port") == u64::from(to.port)
+    }
+
     fn check(&self, source: &Info, target: &Info) -> ToolResult<()> {
         let (from, to) = (&self.source.endpoint.address, &self.target.endpoint.address);
         if !target.is_standby() {
@@ -159,7 +165,17 @@ impl Switchover {
         }
         if source.is_standby() {
             // Only a demoted source, whose token the target can get, is worth the wait.
-            return demotion_token(source).map(drop).map_err(Fault::into_reason);
+            demotion_token(source).map_err(Fault::into_reason)?;
+            if self.is_standby_of_target(source) {
+                return Ok(());
+            }
+            // Every standby gets the token, so the token does not show which one was chosen.
+            let chosen = source.field("standby_source");
+            let command = self.source.redis_cli(&format!("REPLICAOF {} {}", to.host, to.port));
+            return Err(format!(
+                "{from} is already a standby of {chosen}, which may take the writes. Nothing was changed. To \
+                 promote {to} instead, first make sure that {chosen} takes no writes, and run:\n{command}"
+            ));
         }
         if !source.is_primary() {
             return Err(format!("The source {from} is a replica. Name its primary"));

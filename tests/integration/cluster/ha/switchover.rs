@@ -72,6 +72,18 @@ fn switchover_checks_its_sides_and_continues_an_interrupted_run() {
 }
 
 #[test]
+fn interrupted_switchover_promotes_no_other_standby() {
+    let [east, west, north] = [(); 3].map(|()| ServiceCluster::start(ARGS));
+    let (from, chosen, other) = (address(&east), address(&west), address(&north));
+    let mut standbys = [follow(&west, &from), follow(&north, &from)];
+    assert_eq!(east.connect(0).line(&replicaof(&chosen)), ok());
+    expect(&format!("switchover {from} --to {other} --yes"), false, "is already a standby of");
+    expect(&format!("switchover {from} --to {chosen} --yes"), true, "takes the writes now");
+    assert_eq!(standbys[0].line("SET key 1"), ok());
+    standbys[1].line("SET key 1").assert_error("READONLY");
+}
+
+#[test]
 fn all_members_of_a_source_extend_their_backlog_unless_its_size_is_set() {
     let (mut east, west) = (ServiceCluster::start(ARGS), ServiceCluster::start(ARGS));
     wait_for_backlog(&east, false);
