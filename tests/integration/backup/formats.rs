@@ -140,6 +140,15 @@ fn hnsw_index_of_redis_8_12_is_loaded() {
 }
 
 #[test]
+fn intact_dump_in_a_pipe_is_not_called_corrupt() {
+    let shell = Shell::new();
+    write_rdb(&shell, &[b"\xfe\x00\x00\x01k\x01v"]);
+    for tool in ["inspect /dev/stdin", "restore /dev/stdin --dir data"] {
+        shell.fails(&format!("cat new.rdb | aikv {tool}"), "is a pipe");
+    }
+}
+
+#[test]
 fn every_tool_reads_a_dump_with_the_mark_of_a_pipe_and_no_other_tail() {
     let (shell, target) = (Shell::new(), start(""));
     write_rdb(&shell, &[b"\xfe\x00\x00\x01k\x01v"]);

@@ -86,6 +86,10 @@ pub(crate) fn find_in_place(backup: &Path, config: &Config) -> io::Result<Found>
 }
 
 fn classify_file(backup: &Path, config: &Config) -> io::Result<Dataset> {
+    // The file is opened more than once, so a pipe would lose its start, and seem corrupt.
+    if file::metadata(backup)?.is_some_and(|found| !found.is_file()) {
+        return Err(io::Error::other("the source is a pipe or a device. Save the data to a file first"));
+    }
     if has_suffix(backup, ".manifest") {
         return Ok(Dataset::Manifest(backup.to_owned()));
     }
