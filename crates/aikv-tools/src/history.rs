@@ -1,8 +1,8 @@
 //! `aikv history`, which lists the times and the flushes in the logs of a server.
 
 use crate::command_line::{path, path_arg};
+use crate::loss::Loss;
 use crate::replay::datasets;
-use crate::replay::generation::Loss;
 use crate::replay::timeline::Timeline;
 use crate::{CommandResult, report};
 use aikv_config::Config;

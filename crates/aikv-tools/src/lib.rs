@@ -24,6 +24,7 @@ mod dump;
 mod full_resync;
 mod interrupt;
 mod layout;
+mod loss;
 mod replay;
 mod scratch;
 mod server_options;

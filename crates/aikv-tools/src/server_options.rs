@@ -19,6 +19,10 @@ pub(crate) fn args() -> [Arg; 3] {
     ]
 }
 
+pub(crate) fn has_option(line: &CommandLine, name: &str) -> bool {
+    line.options.lines().any(|option| option.split(' ').next() == Some(name))
+}
+
 /// Moves the server's options behind `--`, if `args` name a command of `tree` that takes them. Before `--`, a
 /// name that the command has too, such as `--user`, belongs to the command.
 pub(crate) fn move_to_end(tree: &Command, args: Vec<OsString>) -> Vec<OsString> {

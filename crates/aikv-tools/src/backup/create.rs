@@ -10,7 +10,7 @@ use crate::command_line::Endpoint;
 use crate::connection::{Access, Address, Connection};
 use crate::full_resync::Stream;
 use crate::layout::{Info, Layout, Primary};
-use crate::replay::generation::Loss;
+use crate::loss::Loss;
 use crate::{ToolResult, full_resync, warn};
 use aikv_persistence::rdb::skim::{RdbSummary, skim};
 use aikv_sys::util::hash_slot::{SLOTS, key_slot};

@@ -22,8 +22,8 @@ pub(super) mod settings;
 mod store;
 
 use super::command_line::{self, Endpoint, SERVER_HELP, flag, option, server_arg, text};
-use super::replay::generation::Loss;
 use super::{CommandResult, Failure, ToolResult, report};
+use crate::loss::Loss;
 use aikv::write_ignoring_errors;
 use aikv_sys::clock::Clock;
 use clap::{ArgMatches, Command, value_parser};

@@ -4,7 +4,7 @@ use super::catalog::StoredFile;
 use crate::command_line::Endpoint;
 use crate::connection::{Access, Address, Connection, Value};
 use crate::layout::{Info, Layout, is_ha_mode};
-use crate::replay::generation::Loss;
+use crate::loss::Loss;
 use crate::status::groups;
 use crate::{ToolResult, report};
 use aikv_config::lookup;

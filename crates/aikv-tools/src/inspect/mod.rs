@@ -13,7 +13,7 @@ mod source;
 
 use crate::command_line::{flag, option, path, path_arg, path_option};
 use crate::interrupt::Interrupts;
-use crate::restore::has_option;
+use crate::server_options::has_option;
 use crate::transfer::selection::Selection;
 use crate::{CommandResult, server_options};
 use census::Census;

@@ -2,7 +2,7 @@
 
 use super::report::{Comparison, KeyRow, Report, Summary, show_time};
 use crate::count;
-use crate::replay::generation::Loss;
+use crate::loss::Loss;
 use aikv_metrics::dashboard::KeyUsage;
 use aikv_sys::clock::UnixMs;
 use aikv_sys::util::memsize::human_bytes;

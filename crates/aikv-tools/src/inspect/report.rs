@@ -2,7 +2,7 @@
 //! already escaped, so no output can forget that.
 
 use super::source::Inspected;
-use crate::replay::generation::Loss;
+use crate::loss::Loss;
 use aikv::PrefixGrowth;
 use aikv_db::value::{self, Entry};
 use aikv_metrics::dashboard::{KeyUsage, UsageRow};

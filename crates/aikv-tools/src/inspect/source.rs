@@ -4,8 +4,9 @@
 use super::census::Census;
 use super::json_sample::JsonSample;
 use crate::backup::catalog::{Backup, StoredFile};
+use crate::loss::Loss;
 use crate::replay::datasets::{self, Dataset, Found};
-use crate::replay::generation::{Generation, Loss, Record};
+use crate::replay::generation::{Generation, Record};
 use crate::replay::{describe_module_data, load_copy};
 use crate::scratch::Scratch;
 use crate::transfer::selection::Selection;

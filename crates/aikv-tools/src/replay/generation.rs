@@ -1,7 +1,7 @@
 //! Reads a generation, which is an AOF base or a Raft snapshot with the log that follows it, and copies it up
 //! to a position. A position is the number of commands of the log that precede it.
 
-use crate::warn;
+use crate::loss::Loss;
 use aikv::{read_aux_fields, read_time_mark};
 use aikv_cluster::ids::LogIndex;
 use aikv_cluster::wal::{self, OpenedMember};
@@ -21,41 +21,6 @@ use std::path::{Path, PathBuf};
 /// Tries three times, because a running server may be replacing the files.
 pub(crate) fn open_with_retries<T>(open: impl Fn() -> io::Result<T>) -> io::Result<T> {
     open().or_else(|_| open()).or_else(|_| open())
-}
-
-/// The treatment of data that a tool cannot load.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Loss {
-    Refuse,
-    /// `--accept-loss`.
-    Accept,
-}
-
-impl Loss {
-    pub(crate) fn from_flag(accepts_loss: bool) -> Loss {
-        if accepts_loss { Loss::Accept } else { Loss::Refuse }
-    }
-
-    /// Fails or warns about a part of the job that is not done.
-    pub(crate) fn omit(self, problem: &str) -> Result<(), String> {
-        if self == Loss::Refuse {
-            return Err(format!("{problem}. To do without that, add --accept-loss"));
-        }
-        warn(problem);
-        Ok(())
-    }
-
-    /// Fails or warns about writes of a log that are left out.
-    pub(crate) fn report(self, problem: &str) -> Result<(), String> {
-        if self == Loss::Refuse {
-            return Err(format!(
-                "{problem}. To continue without that data, add --accept-loss, with which deleted keys and \
-                 old values can return"
-            ));
-        }
-        warn(problem);
-        Ok(())
-    }
 }
 
 /// An item of a log.

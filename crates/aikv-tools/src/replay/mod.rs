@@ -7,6 +7,7 @@ pub(crate) mod datasets;
 pub(crate) mod generation;
 pub(crate) mod timeline;
 
+use crate::loss::Loss;
 use crate::{ToolResult, count, dump, progress, warn};
 use aikv::{NetOp, Server, check_tier_dir};
 use aikv_config::{Config, Engine, LogLevel};
@@ -24,7 +25,7 @@ use aikv_sys::signals::{self, SignalMode};
 use aikv_sys::util::text::io_error_text;
 use aikv_sys::{file, logging, process};
 use datasets::Dataset;
-use generation::{Generation, Loss, open_with_retries};
+use generation::{Generation, open_with_retries};
 use std::fs;
 use std::io::{self, BufWriter, IsTerminal, Write};
 use std::path::{Path, PathBuf};

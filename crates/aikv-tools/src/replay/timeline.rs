@@ -1,6 +1,7 @@
 //! Lists the times and flushes in the logs of a server, and finds the place at which `--until` cuts one.
 
-use super::generation::{Generation, Loss, Record};
+use super::generation::{Generation, Record};
+use crate::loss::Loss;
 use crate::{ToolResult, warn};
 use aikv_config::Config;
 use aikv_db::resp::Args;

@@ -5,10 +5,11 @@
 mod rollback;
 
 use crate::command_line::{flag, option, path, path_arg, repeat_options};
-use crate::replay::generation::Loss;
+use crate::loss::Loss;
 use crate::replay::timeline::Until;
 use crate::replay::{SCRATCH_PREFIX, Verified, datasets, read_timeline, replay, start_quiet_log, verify};
 use crate::scratch::Scratch;
+use crate::server_options::has_option;
 use crate::{CommandResult, Failure, ToolResult, count, report, server_options};
 use aikv::data_dir;
 use aikv_cluster::node_file;
@@ -128,10 +129,6 @@ fn restore(
             .map_err(|reason| format!("{reason}. The data directory is unchanged.")),
     });
     install(&config, &verified.map_err(failed)?).map_err(|error| failed(io_error_text(&error)))
-}
-
-pub(crate) fn has_option(line: &CommandLine, name: &str) -> bool {
-    line.options.lines().any(|option| option.split(' ').next() == Some(name))
 }
 
 /// Fails if the working directory belongs to a cluster node, which would ignore the restored file. A

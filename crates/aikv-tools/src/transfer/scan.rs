@@ -7,7 +7,7 @@ use super::target::show_key;
 use super::{ToolResult, count, report, warn};
 use crate::connection::{Connection, Value};
 use crate::layout::Info;
-use crate::replay::generation::Loss;
+use crate::loss::Loss;
 use aikv_config::Config;
 use aikv_db::resp::push_request;
 use aikv_db::value::{EncodingLimits, Entry};

@@ -3,8 +3,8 @@
 use super::ToolResult;
 use super::snapshot::{Consumer, Item};
 use crate::command_line::option;
+use crate::loss::Loss;
 use crate::replay::describe_module_data;
-use crate::replay::generation::Loss;
 use aikv_db::search::saved::SavedCatalog;
 use aikv_db::value::{self, timeseries};
 use aikv_sys::util::glob::{self, Case};
