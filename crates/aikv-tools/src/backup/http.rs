@@ -25,8 +25,15 @@ impl Failure {
     /// Interprets an error response. `advice` follows the text of a refusal.
     pub(super) fn of_response(status: StatusCode, body: &str, advice: &str) -> Failure {
         let code = element(body, "<Code>");
-        let text =
-            format!("HTTP {} {code}: {}", status.as_u16(), element(body, "<Message>").trim_end_matches('.'));
+        let text = match code {
+            // A proxy, or the credentials endpoint of a container, does not reply in the XML of S3.
+            "" => format!("HTTP {status}"),
+            _ => format!(
+                "HTTP {} {code}: {}",
+                status.as_u16(),
+                element(body, "<Message>").trim_end_matches('.')
+            ),
+        };
         match (status.as_u16(), code) {
             (200 | 408 | 429 | 500.., _)
             | (_, "RequestTimeout" | "BadDigest" | "Throttling" | "IDPCommunicationError") => {
@@ -94,4 +101,17 @@ pub(super) fn create_agent(proxy: Option<Proxy>) -> ToolResult<Agent> {
         .http_status_as_error(false)
         .max_redirects(0);
     Ok(config.timeout_connect(timeout).timeout_per_read(timeout).timeout_per_write(timeout).build().into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn refusal_has_a_reason_with_and_without_xml() {
+        let text =
+            |body| io::Error::from(Failure::of_response(StatusCode::FORBIDDEN, body, "Check")).to_string();
+        assert_eq!(text("<Code>Denied</Code><Message>No.</Message>"), "HTTP 403 Denied: No. Check");
+        assert_eq!(text("{}"), "HTTP 403 Forbidden. Check");
+    }
 }
