@@ -257,7 +257,7 @@ impl Import {
         signals: &Signals,
         cutover: &mut Option<Cutover>,
     ) -> ToolResult<u64> {
-        let indexes = IndexWatch::start(&self.sources)?;
+        let indexes = IndexWatch::start(&self.sources, self.options.selection.loss)?;
         target.enter_import_mode()?;
         let monitor = Monitor::start(&self.sources, target, &self.options, Some(signals))?;
         let reports = monitor.run(cutover.as_mut()).map_err(incomplete)?;

@@ -88,6 +88,20 @@ fn index_change_of_a_sharded_source_must_be_repeated_on_the_target() {
 }
 
 #[test]
+fn user_who_cannot_see_the_indexes_of_a_sharded_source_must_accept_their_loss() {
+    let (source, target) = (start_cluster(1), start(""));
+    let from = address(&source.nodes[0]);
+    for command in ["ft._list", "ft.info", "ft.aliaslist", "ft.syndump"] {
+        run(&source.nodes, &[&format!("ACL SETUSER default +@all -{command}")]);
+        Import::start(&from, &target, &["--follow"]).expect(false, &format!("the '{command}' command"));
+    }
+    let mut import = Import::start(&from, &target, &["--follow", "--accept-loss"]);
+    import.wait_for("Following: lag", 1);
+    import.process.signal(libc::SIGINT);
+    import.expect(true, "Cannot check whether the source changes a search index");
+}
+
+#[test]
 fn index_that_the_target_refuses_fails_the_import_before_it_follows() {
     let (source, target) = ([start("")], [start("")]);
     run(&source, &["FT.CREATE i SCHEMA t TEXT"]);
