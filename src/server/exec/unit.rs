@@ -108,13 +108,21 @@ impl Server {
     /// Updates the search indexes, and then removes and returns the changes of the unit.
     #[inline]
     fn take_changes(&mut self) -> Vec<KeyspaceChange> {
-        if !self.search.is_empty() {
-            let start_ns = self.time.now.mono_ns;
-            self.search.sync(&mut self.keyspace);
-            self.time.refresh();
-            self.unit.write_ns += self.time.now.mono_ns - start_ns;
+        if self.search.is_empty() {
+            return self.keyspace.changes.take();
         }
-        self.keyspace.changes.take()
+        let start_ns = self.time.now.mono_ns;
+        self.search.sync(&mut self.keyspace);
+        self.time.refresh();
+        self.unit.write_ns += self.time.now.mono_ns - start_ns;
+        let changes = self.keyspace.changes.take();
+        // A flush from the log can be older than the indexes, which come from the topology.
+        if self.cluster.node().is_some_and(|node| !node.is_primary())
+            && changes.iter().any(|change| matches!(change, KeyspaceChange::Flush(_)))
+        {
+            self.search.forget_flushes();
+        }
+        changes
     }
 
     fn process_changes(&mut self, changes: impl Iterator<Item = KeyspaceChange>) {

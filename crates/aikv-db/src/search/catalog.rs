@@ -277,6 +277,13 @@ impl Catalog {
         self.flush_policy = policy;
     }
 
+    /// Makes [`CatalogEntry::is_flushed`] false for all indexes.
+    pub fn forget_flushes(&mut self) {
+        for entry in self.entries.values_mut() {
+            entry.is_flushed = false;
+        }
+    }
+
     // ---- Definitions ----
 
     /// Creates an index and schedules the scan of the existing keys.

@@ -42,7 +42,7 @@ pub struct CatalogEntry {
     field_expiry: FieldExpiry,
     usage: IndexUsage,
     /// A flush has kept the definition, and no document has been added since.
-    is_flushed: bool,
+    pub(super) is_flushed: bool,
     /// The old versions of documents that the index keeps for queries and cursors.
     retired: TemporaryMemory,
 }

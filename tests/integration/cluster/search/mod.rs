@@ -241,6 +241,21 @@ fn create_replaces_only_an_index_that_all_shards_have_flushed() {
 }
 
 #[test]
+fn replayed_flush_does_not_let_create_replace_a_newer_index() {
+    let mut cluster = start_cluster(1, 1);
+    let create = "FT.CREATE late SCHEMA t TEXT";
+    for line in ["SET key value", "FLUSHALL", create, "FT.ALIASADD alias late"] {
+        cluster.run_ok(0, line);
+    }
+    cluster.nodes[0].kill();
+    cluster.restart(0);
+    let is_searchable = || matches!(cluster.run(0, "FT.SEARCH alias *"), Reply::Array(_));
+    wait_until("the restarted node", is_searchable);
+    cluster.run(0, create).assert_error("Index already exists");
+    assert!(is_searchable());
+}
+
+#[test]
 fn documents_count_once_while_slots_move() {
     let cluster = start_cluster(2, 2);
     cluster.run_ok(0, CREATE);
