@@ -142,8 +142,8 @@ impl Selector {
         if super::has_spaces(pattern) {
             return Err(RuleError::Syntax);
         }
-        if let Some(known) = self.keys.iter_mut().find(|known| known.pattern == pattern) {
-            known.permissions |= permissions;
+        if let Some(at) = find_pattern(&self.keys, &self.key_index, pattern, |it| it.pattern == pattern) {
+            self.keys[at].permissions |= permissions;
         } else {
             self.key_index.insert(pattern, self.keys.len());
             self.keys.push(KeyPattern { permissions, pattern: pattern.to_vec() });
@@ -158,7 +158,7 @@ impl Selector {
         if super::has_spaces(pattern) {
             return Err(RuleError::Syntax);
         }
-        if !self.channels.iter().any(|known| known == pattern) {
+        if find_pattern(&self.channels, &self.channel_index, pattern, |known| known == pattern).is_none() {
             self.channel_index.insert(pattern, self.channels.len());
             self.channels.push(pattern.to_vec());
         }
@@ -311,7 +311,7 @@ impl Selector {
         let allows = |p: &KeyPattern| {
             p.permissions & needed == needed && glob::matches(&p.pattern, key, Case::Sensitive)
         };
-        self.all_keys || any_candidate(&self.keys, &self.key_index, key, allows)
+        self.all_keys || find_pattern(&self.keys, &self.key_index, key, allows).is_some()
     }
 
     /// Returns true if the channel or channel pattern is allowed.
@@ -320,8 +320,7 @@ impl Selector {
             ChannelMatch::Pattern => allowed == name,
             ChannelMatch::Literal => glob::matches(allowed, name, Case::Sensitive),
         };
-        // A pattern starts with its own literal prefix, so the index also finds an equal pattern.
-        self.all_channels || any_candidate(&self.channels, &self.channel_index, name, matches)
+        self.all_channels || find_pattern(&self.channels, &self.channel_index, name, matches).is_some()
     }
 
     /// Returns true if the value of this key may be read.
@@ -434,17 +433,18 @@ pub(crate) enum ChannelMatch {
     Pattern,
 }
 
-/// Returns true if `is_match` accepts one of the patterns that can match `text`.
+/// Returns the position of a pattern that `is_match` accepts, among those that can match `text`. These
+/// include a pattern that equals `text`, because a pattern starts with its own literal prefix.
 #[inline]
-fn any_candidate<T>(
+fn find_pattern<T>(
     patterns: &[T],
     index: &PatternIndex<usize>,
     text: &[u8],
     is_match: impl Fn(&T) -> bool,
-) -> bool {
+) -> Option<usize> {
     match index.candidates(text) {
-        Some(mut positions) => positions.any(|at| is_match(&patterns[*at])),
-        None => patterns.iter().any(is_match),
+        Some(positions) => positions.copied().find(|at| is_match(&patterns[*at])),
+        None => patterns.iter().position(is_match),
     }
 }
 

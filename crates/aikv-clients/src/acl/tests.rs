@@ -63,6 +63,8 @@ fn indexed_patterns_deny_near_misses_and_are_reset() {
     for denied in ["get k7", "get k100:a", "set k7:a x", "publish c7:ab m", "psubscribe c7:a"] {
         assert!(denial(&u, denied).is_some(), "{denied}");
     }
+    assert_eq!(user(&format!("+@all{rules} ~*:shared{rules} ~*:shared")), u);
+    assert_eq!(denial(&user(&format!("+@all{rules} %W~k7:*")), "set k7:a x"), None);
     let reset = user(&format!("+@all{rules} resetkeys resetchannels ~a &b"));
     assert_eq!(reset, user("+@all ~a &b"));
 }
