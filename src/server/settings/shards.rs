@@ -180,7 +180,10 @@ impl Server {
     }
 
     fn apply_local_effect(&mut self, draft: Draft) {
-        self.with_users(|admin| admin.apply_own_change(draft.users));
+        self.with_users(|admin| {
+            admin.apply_own_change(draft.users);
+            admin.update_stored_users();
+        });
         let (replicated, names) = (self.cluster.options().replicated().clone(), draft.options.into_keys());
         let options = self.cluster.options_mut().update(replicated, &Vec::from_iter(names));
         put_into_effect(self, &options);

@@ -43,7 +43,8 @@ pub(crate) struct UserFiles {
 
 /// Commands on this node.
 impl UserAdmin<'_> {
-    /// Applies and replicates the change that `client` makes on the service port.
+    /// Applies and replicates the change that `client` makes on the service port. The stored copy follows
+    /// once for all changes of a batch, before `run_apply_tasks` handles their commit.
     pub(crate) fn replicate_change(&mut self, change: UserChange, client: &mut Client) {
         let mut propagate = |record: PrivateRecord<'_>| {
             self.repl_stream.also_propagate(client.db, record.encode(OwnedArgs::from_slices));
@@ -77,7 +78,6 @@ impl UserAdmin<'_> {
             }
             self.apply_record(name);
         }
-        self.update_stored_users();
     }
 
     /// Implements ACL LOAD for this node. The overridden users stay as they are.

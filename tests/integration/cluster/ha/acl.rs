@@ -213,6 +213,22 @@ fn change_of_a_user_is_appended_before_its_reply() {
 }
 
 #[test]
+fn users_of_a_transaction_are_stored_once() {
+    let dir = tempfile::tempdir().expect("create a temporary directory");
+    let service = start_with_acl_files(dir.path());
+    let leader = service.leader(&[0, 1, 2]);
+    let mut client = service.connect(leader);
+    assert_eq!(client.line("MULTI"), ok());
+    for number in 0..20 {
+        client.line(&format!("ACL SETUSER zoe ~key{number}"));
+    }
+    client.line("EXEC");
+    let path = service.cluster.dirs[leader].path().join("cluster/users");
+    let copy = std::fs::read_to_string(path).expect("read the copy");
+    assert_eq!(copy.lines().filter(|line| line.starts_with("zoe ")).count(), 1, "{copy}");
+}
+
+#[test]
 fn password_from_the_environment_wins_and_cannot_be_changed_cluster_wide() {
     let mut service = ServiceCluster::start(&[]);
     let leader = service.leader(&[0, 1, 2]);
