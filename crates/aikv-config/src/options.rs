@@ -208,6 +208,7 @@ options_with_ignored! {
         "appendonly" appendonly: bool = false, YesNo, MODIFIABLE | DENY_LOADING, apply: ApplyHook::Appendonly;
         /// If `appendonly` is not set, continue an AOF that AiKv has written.
         /// If the RDB file is from another server or a backup, load that instead, and move the AOF aside.
+        /// A server whose AOF is on by default refuses to start instead, if both have keys.
         "aof-autodetect" aof_autodetect: bool = true, YesNo, IMMUTABLE | ALLOW_SAME_VALUE;
         /// Base name of the AOF files.
         "appendfilename" appendfilename: String = "appendonly.aof".to_owned(),
