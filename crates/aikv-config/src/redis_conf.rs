@@ -30,6 +30,10 @@ fn read_at_depth(
     location: &Location,
     depth: usize,
 ) -> Result<(), ConfigError> {
+    // A NUL would end its line, and hide the rest, such as a password.
+    if text.contains(&0) {
+        return Err(ConfigError::at(location, "the file has a NUL byte. Save it as UTF-8 text"));
+    }
     check_line_ends(text).map_err(|reason| ConfigError::at(location, reason))?;
     for (index, line) in text.split(|byte| *byte == b'\n').enumerate() {
         let line = line.trim_ascii();

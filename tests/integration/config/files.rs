@@ -56,6 +56,17 @@ fn comment_cannot_hide_a_file_whose_lines_end_in_carriage_returns() {
 }
 
 #[test]
+fn configuration_in_utf16_without_a_mark_is_an_error() {
+    let dir = dir_with(&[]);
+    let [_, one, other] = marked("# Shop\nrequirepass a\n");
+    for text in [one, other] {
+        write(&dir, "a.conf", &text[2..]);
+        let errors = failure(dir.path(), aikv(&["a.conf"], &[]));
+        assert!(errors.contains("has a NUL byte"), "{errors}");
+    }
+}
+
+#[test]
 fn invisible_bytes_stay_in_a_secret_and_are_reported() {
     let [utf8, utf16, _] = marked("walnut");
     let cases: [(&[u8], &str); 5] = [
