@@ -210,3 +210,16 @@ fn cluster_slots_lists_only_replicas_that_can_serve() {
         assert!(!reader(REPLICA).ask("GET b").contains("ASK"));
     });
 }
+
+#[test]
+fn new_replica_has_time_to_answer_its_leader_before_it_counts_as_failed() {
+    run(&[], || {
+        assert!((0..4).all(|idx| ask(idx, "CONFIG SET cluster-node-timeout 15000") == "OK"));
+        world(|world| world.network.slow_link = Some((REPLICA, 0)));
+        call(REPLICA, &["CLUSTER", "REPLICATE", &node_id_of(0)]).unwrap();
+        world(|world| world.network.cut_links.insert((REPLICA, 0)));
+        let has_failed = || ask(PRIMARY, "CLUSTER NODES").contains("slave,fail");
+        expect_within(1_500, "failure", has_failed).unwrap_err();
+        expect_within(3_000, "failure", has_failed).unwrap();
+    });
+}

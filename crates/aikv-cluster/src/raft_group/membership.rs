@@ -81,6 +81,8 @@ pub struct Membership {
     statuses: BTreeMap<MemberId, SenderStatus>,
     /// For each member, the tick at which its latest status arrived.
     last_seen: BTreeMap<MemberId, u64>,
+    /// The tick of the last configuration change.
+    changed_tick: u64,
     /// For each member, the tick at which it reported the applied index that is stored in `statuses`.
     applied_ticks: BTreeMap<MemberId, u64>,
     desired: DesiredMembership,
@@ -94,6 +96,7 @@ impl Membership {
             pending_durable: VecDeque::new(),
             statuses: BTreeMap::new(),
             last_seen: BTreeMap::new(),
+            changed_tick: 0,
             applied_ticks: BTreeMap::new(),
             desired: DesiredMembership::default(),
         }
@@ -135,10 +138,11 @@ impl Membership {
         }
     }
 
-    pub(crate) fn push_change(&mut self, index: LogIndex, conf_state: ConfState) {
+    pub(crate) fn push_change(&mut self, index: LogIndex, conf_state: ConfState, tick: u64) {
         assert!(index > self.last_change_index(), "membership changes are applied in order");
         super::invariants::assert_safe_change(self.current(), &conf_state);
         self.history.push_back((index, conf_state));
+        self.changed_tick = tick;
     }
 
     /// Discards the configurations that were superseded at or before `index`.
@@ -208,6 +212,12 @@ impl Membership {
     /// was none.
     pub(crate) fn last_seen_tick(&self, id: MemberId) -> u64 {
         self.last_seen.get(&id).copied().unwrap_or(0)
+    }
+
+    /// Like [`Membership::last_seen_tick`], but a new learner is silent only from when it could answer.
+    pub(crate) fn silent_since_tick(&self, id: MemberId) -> u64 {
+        let is_new = self.is_learner(id) && !self.last_seen.contains_key(&id);
+        if is_new { self.changed_tick } else { self.last_seen_tick(id) }
     }
 
     /// Returns the lowest snapshot index among the data members. `leader_index` is the leader's own snapshot

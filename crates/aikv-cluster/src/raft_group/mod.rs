@@ -919,7 +919,7 @@ impl RaftGroup {
         };
         self.applied_index = LogIndex(entry.index);
         let Some(Ok(members)) = changed else { return false };
-        self.membership.push_change(LogIndex(entry.index), members);
+        self.membership.push_change(LogIndex(entry.index), members, self.ticks);
         true
     }
 }

@@ -14,7 +14,7 @@ impl RaftGroup {
         let current = self.membership.current();
         let since = self.ticks.saturating_sub(self.timing.scale(CONTACT_TIMEOUT_US) / self.config.tick_us);
         let is_silent = |id: &MemberId| {
-            self.is_leader() && *id != self.id && self.membership.last_seen_tick(*id) <= since
+            self.is_leader() && *id != self.id && self.membership.silent_since_tick(*id) <= since
         };
         // The leader reports the lag of all members, because only the leader can compare their logs at one
         // instant. The members' own reports are sent at different times.
