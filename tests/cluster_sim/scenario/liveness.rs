@@ -81,6 +81,15 @@ fn break_minority(layout: &Layout) -> Vec<(usize, Outage)> {
     })
 }
 
+/// A refilled witness and a data member that has missed its snapshot are no healthy majority, because only
+/// the other data member has the entries in between.
+fn close_gaps_before_witnesses() -> Result<(), String> {
+    if world(|world| world.has_gap_before_witness()) {
+        world(World::heal);
+    }
+    expect_within(PROGRESS_BOUND_MS, "catch-up", || !world(|world| world.has_gap_before_witness()))
+}
+
 /// Runs the clients until each key has been written and read.
 fn expect_progress() -> Result<(), String> {
     let first_op = world(|world| {
@@ -144,6 +153,7 @@ pub fn run(seed: u64) -> Result<SimStats, String> {
         start_cluster(seed, config, size)?;
         let mut operator = Operator { moving: None };
         fault_phase(chosen, &mut operator);
+        close_gaps_before_witnesses()?;
         let outages = break_minority(chosen);
         liveness_phase(&mut operator).map_err(|error| format!("with the outages {outages:?}: {error}"))?;
         world(World::heal);
@@ -167,6 +177,12 @@ fn healthy_majority_serves_while_the_rest_stays_broken() {
 #[test]
 fn witness_keeps_its_vote_until_it_has_a_successor() {
     run_seeds(1, |_| run(106));
+}
+
+/// With this seed, a witness is refilled from a snapshot while a data member is down.
+#[test]
+fn data_member_catches_up_after_a_refill_of_its_witness() {
+    run_seeds(1, |_| run(1164));
 }
 
 /// Runs a scenario with three nodes in one shard. Node 0 is the primary, and has the key `old`.

@@ -3,13 +3,22 @@
 use super::{DiskJob, MemberDisk, SimEvent, World};
 use aikv_cluster::ids::MemberId;
 use aikv_cluster::multi_raft::{LocalInput, MemberBatch, WalCompletion};
-use aikv_cluster::raft_group::{MemberLog, WalBatch};
+use aikv_cluster::raft_group::{MemberKind, MemberLog, WalBatch};
 use std::collections::BTreeMap;
 
 /// A copy of a node's directory. It refers to the original snapshot files, which are never deleted.
 pub struct DiskCopy(BTreeMap<MemberId, MemberDisk>);
 
 impl World {
+    /// Returns true if a data member lacks entries that its witness has lost in a refill.
+    pub fn has_gap_before_witness(&self) -> bool {
+        self.nodes.iter().flat_map(|node| node.disk.members.values()).any(|stored| {
+            let refill = self.witness_refills.get(&stored.group_id);
+            stored.kind == MemberKind::Data
+                && refill.is_some_and(|at| stored.written.hard_state.commit < at.0)
+        })
+    }
+
     /// Copies a node's directory at one instant, as a volume snapshot does.
     pub fn copy_disk(&self, idx: usize) -> DiskCopy {
         DiskCopy(self.nodes[idx].disk.members.clone())
@@ -90,6 +99,12 @@ impl World {
                     synced: MemberLog::default(),
                 };
                 let stored = node.disk.members.entry(member_id).or_insert_with(new);
+                if let Some(snapshot) = &batch.install_snapshot
+                    && kind == MemberKind::Witness
+                    && stored.written.lost_tail
+                {
+                    self.witness_refills.insert(group_id, snapshot.last_included.index);
+                }
                 stored.written.apply_batch(batch);
                 let must_sync =
                     batch.must_sync || batch.snapshot.is_some() || batch.install_snapshot.is_some();

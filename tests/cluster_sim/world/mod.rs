@@ -302,6 +302,8 @@ pub struct World {
     events: BTreeMap<u64, SimEvent>,
     pub rng: Rng,
     pub everysec: bool,
+    /// For each shard, the last snapshot that has replaced the log of a witness after a power loss.
+    witness_refills: BTreeMap<GroupId, LogIndex>,
     /// The nodes start with `cluster-mode ha`, and the keys are in several databases.
     pub is_ha_mode: bool,
     /// The first node of a second region, which forms its own cluster. A single node is a standalone server.
@@ -429,6 +431,7 @@ impl World {
             events: BTreeMap::new(),
             rng: Rng::from_seed(seed),
             everysec,
+            witness_refills: BTreeMap::new(),
             is_ha_mode: false,
             second_region: None,
             are_regions_split: false,
