@@ -97,6 +97,18 @@ def change_definitions(cluster, node):
     change(cluster, node, ["FT.DROPINDEX", name], has_index, False)
 
 
+def change_dictionary(cluster, node):
+    """One dictionary lasts through the whole upgrade, which changes its form in the topology."""
+
+    def dump(other):
+        return sorted(other("FT.DICTDUMP", "words"))
+
+    old, new = dump(node), [word.encode() for word in itertools.islice(names, 3)]
+    change(cluster, node, ["FT.DICTADD", "words", *new], dump, sorted(old + new))
+    kept = sorted(old + new)
+    change(cluster, node, ["FT.DICTDEL", "words", kept.pop(0)], dump, kept)
+
+
 def compare_indexes(cluster, node):
     """Checks that old and new nodes find the same documents, and that the new rules begin with version 6."""
     if b"shapes" not in node("FT._LIST"):
@@ -262,6 +274,7 @@ def use(cluster, node):
     change_users(cluster, node)
     change_options(cluster, node)
     change_definitions(cluster, node)
+    change_dictionary(cluster, node)
     compare_indexes(cluster, node)
     list_vocabulary(cluster, node)
     publish(cluster, node)

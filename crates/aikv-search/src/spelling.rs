@@ -49,15 +49,6 @@ impl Dictionaries {
         words.filter(|word| dictionary.insert(word.to_vec())).count()
     }
 
-    /// Replaces all words of a dictionary, and returns the old ones. An empty set stands for no dictionary.
-    pub fn replace(&mut self, name: &[u8], words: BTreeSet<Vec<u8>>) -> BTreeSet<Vec<u8>> {
-        let old = self.by_name.remove(name);
-        if !words.is_empty() {
-            self.by_name.insert(name.to_vec(), words);
-        }
-        old.unwrap_or_default()
-    }
-
     /// Removes words and returns how many existed.
     pub fn remove<'a>(&mut self, name: &[u8], words: impl IntoIterator<Item = &'a [u8]>) -> usize {
         let Some(dictionary) = self.by_name.get_mut(name) else { return 0 };

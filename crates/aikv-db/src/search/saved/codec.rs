@@ -15,7 +15,7 @@ const INDEX_FIELD: &str = "aikv-index";
 const GRAPH_FIELD: &str = "aikv-index-graph";
 const GRAPH_CHUNK_BYTES: usize = 1 << 20;
 
-pub(super) fn decode_strings<C: FromIterator<Vec<u8>>>(bytes: &[u8]) -> Option<C> {
+fn decode_strings<C: FromIterator<Vec<u8>>>(bytes: &[u8]) -> Option<C> {
     Some(decode_list(bytes)?.into_iter().map(<[u8]>::to_vec).collect())
 }
 
