@@ -143,6 +143,13 @@ impl ClusterOptions {
         self.edits.encode(DIGESTS)
     }
 
+    /// Like [`ClusterOptions::update_stored_copy`], but returns only the new lines. The line of an override
+    /// that has ended stays, as it does on a node that was down at that time.
+    pub(crate) fn update_changed_lines(&mut self) -> Vec<String> {
+        let old = self.edits.encode(DIGESTS);
+        self.update_stored_copy().into_iter().filter(|line| !old.contains(line)).collect()
+    }
+
     /// Replaces the replicated options, and returns the values that the server must put into effect. An
     /// option that is no longer replicated returns to its configured value.
     pub(crate) fn replace(&mut self, values: OptionValues) -> OptionValues {

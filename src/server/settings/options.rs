@@ -64,7 +64,7 @@ pub(crate) fn adopt_options(server: &mut Server, values: OptionValues) {
         // An override is no setting of this node, and so leaves none behind.
         server.config.sources.is_backlog_size_explicit =
             server.cluster.options().is_backlog_size_configured();
-        server.acl.mark_stored_users_outdated();
+        server.acl.mark_stored_copy_incomplete();
     }
 }
 

@@ -92,7 +92,7 @@ fn replicated_users(settings: &SharedSettings) -> ReplicatedUsers {
 }
 
 impl UserAdmin<'_> {
-    /// Applies only the changed users if nothing else differs, as between most revisions.
+    /// Applies only the changed users, except after a start or a merge.
     fn follow_shared_users(&mut self, old: &SharedSettings, new: &SharedSettings) {
         let is_recovering = matches!(self.acl.stored, StoredUsers::Recovering(_));
         let Some(changes) = new.user_changes_since(old).filter(|_| !is_recovering) else {
@@ -106,6 +106,9 @@ impl UserAdmin<'_> {
         }
         if counts_of(new) != counts_of(old) {
             self.adopt_counts(counts_of(new));
+        }
+        if new.options().ne(old.options()) {
+            self.acl.mark_stored_copy_incomplete();
         }
     }
 }

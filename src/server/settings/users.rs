@@ -282,7 +282,9 @@ impl UserAdmin<'_> {
                 self.effects.refresh_derived_state();
             }
             self.follow_loads();
-            if !self.acl.update_changed_lines().is_some_and(|lines| self.files.copy.append(&lines)) {
+            let options = self.cluster.options_mut().update_changed_lines();
+            let changed = self.acl.update_changed_lines().map(|users| [users, options].concat());
+            if !changed.is_some_and(|lines| self.files.copy.append(&lines)) {
                 let lines = [self.acl.update_stored_copy(), self.cluster.options_mut().update_stored_copy()];
                 self.files.copy.replace(&path, &lines.concat());
             }

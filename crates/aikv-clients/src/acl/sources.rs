@@ -177,9 +177,8 @@ impl Acl {
 impl Acl {
     /// Records the result of a cluster-wide command for one user.
     pub fn record_replicated(&mut self, name: &[u8], record: UserRecord) {
-        // No line removes the digests of an override that has ended.
         if record == UserRecord::Unset {
-            self.mark_stored_users_outdated();
+            self.node.edits.remove(name);
         }
         self.replicated.insert(name, record);
         for forgotten in self.replicated.forget_old_records(|name| self.node.files.contains_key(name)) {
@@ -191,7 +190,7 @@ impl Acl {
     /// Records the counts of the cluster-wide commands.
     pub fn record_counts(&mut self, counts: CommandCounts) {
         self.replicated.counts = counts;
-        self.mark_missing_in_copy(DEFAULT_USER);
+        self.mark_stored_copy_incomplete();
     }
 
     /// Replaces all records, as from a snapshot.
@@ -373,6 +372,11 @@ impl Acl {
         }
     }
 
+    /// Records that lines about something other than users must be appended to the stored copy.
+    pub fn mark_stored_copy_incomplete(&mut self) {
+        self.mark_missing_in_copy(DEFAULT_USER);
+    }
+
     fn mark_missing_in_copy(&mut self, name: &[u8]) {
         match &mut self.stored {
             StoredUsers::Current => self.stored = StoredUsers::Lacks([name.to_vec()].into()),
@@ -389,6 +393,10 @@ impl Acl {
         let users = ReplicatedUsers::decode(lines);
         self.node.applied_loads = users.counts.loads;
         self.node.edits = EditWatch::decode(DIGESTS, lines);
+        // No line removes the digests of an override that has ended.
+        for (name, _) in users.records.iter().filter(|(_, record)| **record == UserRecord::Unset) {
+            self.node.edits.remove(name);
+        }
         let kept = lines.iter().find_map(|line| match &split_args(line.as_bytes())?[..] {
             [first, name, rules] if first == KEPT => Some(Arc::new(self.parse_rules(name, rules))),
             _ => None,
@@ -421,10 +429,10 @@ impl Acl {
             if self.record(&name).is_none() && name != DEFAULT_USER {
                 return None;
             }
+            lines.extend(self.replicated.encode_record(&name));
             if let Some(record) = self.record(&name).filter(|record| **record != UserRecord::Unset) {
                 let digests = self.digests(&self.node.files, &name, record);
                 self.node.edits.update_entry(name.clone(), digests);
-                lines.extend(self.replicated.encode_record(&name));
                 lines.extend(self.node.edits.encode_entry(DIGESTS, &name));
             }
             lines.extend(self.replicated.encode_counts().filter(|_| name == DEFAULT_USER));
@@ -563,7 +571,11 @@ mod tests {
         node.run("start");
         let (acl, mut copy, mut rewrites) = (&mut node.acl, Vec::new(), 0);
         for step in 0..3000_u64 {
-            let rules = if step % 7 == 0 { String::new() } else { format!("on ~{step}") };
+            let rules = match step % 7 {
+                0 => String::new(),
+                3 => "unset".to_owned(),
+                _ => format!("on ~{step}"),
+            };
             acl.record_replicated(
                 format!("u {}", step % 50).as_bytes(),
                 UserRecord::from_bytes(rules.as_ref()),
@@ -578,9 +590,11 @@ mod tests {
         }
         assert_eq!(rewrites, 2);
         let recover = |lines: &[String]| {
-            let mut records = ReplicatedUsers::decode(lines).encode();
+            let mut acl = Acl::new(CommandCatalog::new(Vec::new()));
+            acl.recover_stored_copy(lines);
+            let mut records = acl.recovered().unwrap().encode();
             records.sort();
-            (records, EditWatch::decode(DIGESTS, lines).encode(DIGESTS))
+            (records, acl.node.edits.encode(DIGESTS))
         };
         let whole = acl.update_stored_copy();
         assert_eq!(recover(&copy), recover(&whole));

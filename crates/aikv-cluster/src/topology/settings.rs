@@ -143,8 +143,8 @@ impl SharedSettings {
         self.users.get(name)?.rules()
     }
 
-    /// Returns the entries of [`SharedSettings::users`] that are new since `old`. Returns `None` if the
-    /// options differ too, or if more than old deletions have disappeared, as in a merge.
+    /// Returns the entries of [`SharedSettings::users`] that are new since `old`. Returns `None` if more
+    /// than old deletions have disappeared, as in a merge.
     pub fn user_changes_since<'a>(&'a self, old: &'a SharedSettings) -> Option<Vec<UserRules<'a>>> {
         let mut changes = Vec::new();
         for (name, user) in self.users.changes_since(&old.users) {
@@ -154,7 +154,7 @@ impl SharedSettings {
                 None => return None,
             }
         }
-        (self.options == old.options && !old.is_initial()).then_some(changes)
+        (!old.is_initial()).then_some(changes)
     }
 
     /// Returns the number of commands that have set the passwords of the default user.

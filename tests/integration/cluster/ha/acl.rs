@@ -193,7 +193,7 @@ fn restart_does_not_bring_back_a_revoked_password() {
 }
 
 #[test]
-fn change_of_a_user_is_appended_before_its_reply() {
+fn change_of_a_user_or_an_option_is_appended_before_its_reply() {
     let dir = tempfile::tempdir().expect("create a temporary directory");
     let mut service = start_with_acl_files(dir.path());
     let leader = service.leader(&[0, 1, 2]);
@@ -203,11 +203,16 @@ fn change_of_a_user_is_appended_before_its_reply() {
     let before = std::fs::read_to_string(&path).expect("read the copy");
     assert_eq!(client.line("ACL SETUSER revoked on"), ok());
     assert_eq!(client.line("ACL DELUSER revoked"), Reply::Int(1));
+    assert_eq!(client.line("ACL SETUSER unset on nopass"), ok());
+    assert_eq!(client.line("CONFIG SET timeout 900"), ok());
+    assert_eq!(client.line("ACL UNSET unset"), ok());
     for index in [leader, (leader + 1) % 3, (leader + 2) % 3] {
         service.cluster.nodes[index].kill();
     }
-    assert!(std::fs::read_to_string(&path).expect("read the copy").starts_with(&before));
+    let after = std::fs::read_to_string(&path).expect("read the copy");
+    assert!(after.starts_with(&before) && after.contains("option-digests timeout "), "{after}");
     service.restart(leader, &[]);
+    service.cluster.run(leader, "AUTH unset any").assert_error("WRONGPASS");
     service.cluster.run(leader, "AUTH revoked any").assert_error("WRONGPASS");
     assert_eq!(service.cluster.run(leader, "AUTH zoe any"), ok());
 }
