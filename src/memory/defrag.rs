@@ -146,6 +146,12 @@ impl DefragState {
         (self.cpu_percent > 0).then(|| (due_ns().saturating_sub(now_ns) / 1_000_000).max(1))
     }
 
+    /// Returns true if [`DefragState::run`] may start a pass, or must drop the last pass and its pause
+    /// because defragmentation was turned off.
+    pub(crate) fn needs_polling(&self, config: &Config) -> bool {
+        config.activedefrag || (self.pass.is_some() && !is_enabled(config))
+    }
+
     fn set_cpu_percent(&mut self, cpu_percent: u32, now_ns: u64) {
         if self.cpu_percent == 0 {
             self.running_since_ns = now_ns;

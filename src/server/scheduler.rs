@@ -260,7 +260,7 @@ fn defrag_due(s: &Server) -> Due {
     match s.memory.defrag.next_slice_in_ms(s.time.now.mono_ns, s.config.hz) {
         _ if s.config.debug.pause_cron || s.lifecycle.is_exiting() => Due::Never,
         Some(ms) => Due::WithinMs(ms),
-        None if s.config.activedefrag => Due::POLLED,
+        None if s.memory.defrag.needs_polling(&s.config) => Due::POLLED,
         None => Due::Never,
     }
 }

@@ -370,6 +370,23 @@ fn short_container_is_defragmented_without_activedefrag() {
 }
 
 #[test]
+fn pause_after_a_useless_defrag_pass_ends_with_activedefrag() {
+    let options = [("active-defrag-threshold-lower", "0"), ("active-defrag-ignore-bytes", "1")];
+    let mut test = Fixture::with_options(&options);
+    test.run("SET key value");
+    for _ in 0..2 {
+        test.run("CONFIG SET activedefrag yes");
+        test.run("CONFIG RESETSTAT");
+        for _ in 0..3 {
+            test.advance(1000);
+        }
+        assert_ne!([test.info("active_defrag_key_hits"), test.info("active_defrag_key_misses")], ["0", "0"]);
+        test.run("CONFIG SET activedefrag no");
+        test.advance(10);
+    }
+}
+
+#[test]
 fn fragmentation_is_no_growth_and_even_a_little_is_reclaimed_before_a_refusal() {
     let mut test = Fixture::in_container(LARGE, &[]);
     // Holes that are too small for a pass make memory critical, and larger ones then exhaust it.
