@@ -57,8 +57,8 @@ fn listed_rdb_files(config: &Config) -> OwnRdbFiles {
 
 fn log_switch(config: &Config, own: &str, configured: &str) {
     log::warn!(
-        "Using {own} instead of {configured}, because this server shares or has shared {} with another \
-         server. Consider a separate --data-dir.",
+        "Using {own} instead of {configured}, because {} also has the files of another server, or \
+         of another dbfilename. This server does not load those. Consider a separate --data-dir.",
         config.dir.display()
     );
 }
