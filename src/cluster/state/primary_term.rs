@@ -46,6 +46,7 @@ pub(crate) struct EndedTerm {
     pub held_messages: HeldMessages,
     pub migrations: RunningMigrations,
     pub session_pause: Option<SessionPause>,
+    pub standby: StandbyLink,
     /// The term has ended in a transfer whose pause was complete.
     pub is_planned: bool,
     /// Replies wait for writes that may never commit.
@@ -78,16 +79,24 @@ impl PrimaryTerm {
             held_messages,
             migrations,
             session_pause,
+            standby,
             term: _,
             start_offset: _,
             transfer: _,
             commit_times: _,
             wal_fsyncs: _,
-            standby: _,
             has_new_replica_wait: _,
             has_had_halted_followers: _,
         } = self;
-        EndedTerm { sink, held_messages, migrations, session_pause, is_planned, has_unresolved_writes }
+        EndedTerm {
+            sink,
+            held_messages,
+            migrations,
+            session_pause,
+            standby,
+            is_planned,
+            has_unresolved_writes,
+        }
     }
 
     #[inline]

@@ -256,10 +256,17 @@ impl Server {
 
     /// Removes the traces of a term from the other subsystems.
     fn clean_up_term(&mut self, ended: EndedTerm) {
-        let EndedTerm { sink, held_messages, migrations, session_pause, is_planned, has_unresolved_writes } =
-            ended;
+        let EndedTerm {
+            sink,
+            held_messages,
+            migrations,
+            session_pause,
+            standby,
+            is_planned,
+            has_unresolved_writes,
+        } = ended;
         migrations.end(&mut self.keyspace);
-        self.close_standby_link();
+        self.end_standby_link(standby);
         self.cluster.expect_node().drop_held_messages(held_messages);
         self.close_clients_of_term(has_unresolved_writes);
         self.end_temporary_modes();

@@ -152,6 +152,14 @@ impl Server {
         }
     }
 
+    /// Closes the connection of a term that has ended.
+    pub(in crate::server) fn end_standby_link(&mut self, ended: StandbyLink) {
+        if ended.copy.is_some() {
+            log::warn!("Abandoning the full copy of the source, because this node no longer leads");
+        }
+        self.close_standby_link();
+    }
+
     pub(in crate::server) fn stop_standby(&mut self, stop: Stop) {
         log::error!("{}", report::describe_stop(&stop, self.cluster.role()));
         self.close_standby_link();
