@@ -271,23 +271,23 @@ impl Router<'_> {
     /// Routes a request whose keys are in `slot`, or which has no keys.
     fn route_request(&mut self, request: RoutedRequest<'_>, slot: Option<u16>) -> Result<(), Rejection> {
         self.node.routing.set_script_slot(slot);
-        // A request with keys is redirected instead.
-        if self.node.shard.is_halted()
-            && slot.is_none()
-            && request.calls().any(|(command, _)| needs_dataset(command))
-        {
+        let Some(slot) = slot else { return self.route_keyless_request(request) };
+        self.route_keyless_write(request)?;
+        self.route_slot(request, slot, request.access())
+    }
+
+    /// Rejects a request that the state of the data cannot serve. A request with keys is redirected instead.
+    fn route_keyless_request(&mut self, request: RoutedRequest<'_>) -> Result<(), Rejection> {
+        if self.node.shard.is_halted() && request.calls().any(|(command, _)| needs_dataset(command)) {
             return Err(reject(
                 self.node.shard.halted_index().map_or(RouteError::ClusterDown, RouteError::Halted),
             ));
         }
         self.route_keyless_write(request)?;
-        if !self.node.shard.data().allows(DataUse::LocalRead)
-            && slot.is_none()
-            && reveals_data(request.command)
-        {
+        if !self.node.shard.data().allows(DataUse::LocalRead) && reveals_data(request.command) {
             return Err(reject(RouteError::ClusterDown));
         }
-        slot.map_or(Ok(()), |slot| self.route_slot(request, slot, request.access()))
+        Ok(())
     }
 
     /// Routes a request with `cluster-mode ha`, where the primary serves any combination of keys.

@@ -6,6 +6,7 @@ use super::cron::history;
 use super::{Server, ServerCtx};
 use aikv_clients::client::info::quoted_name;
 use aikv_clients::client::{Client, ClientRole};
+use aikv_db::command::Outcome;
 use aikv_db::command::spec::{DbAccess, Flags};
 use aikv_db::command::table::Command;
 use aikv_db::resp::Args;
@@ -31,6 +32,20 @@ pub(super) fn log_full_copy(client: &Client) {
 }
 
 impl Server {
+    /// Records a command with `Flags::LOGS_CALLER` that has changed nothing yet, if it continues as a task.
+    #[cold]
+    pub(super) fn record_started_destruction(
+        &mut self,
+        client: &Client,
+        command: &Command,
+        args: Args<'_>,
+        outcome: &Outcome,
+    ) {
+        if matches!(outcome, Outcome::Continue(_)) {
+            self.record_destruction(client, command, args);
+        }
+    }
+
     /// Records a command with `Flags::LOGS_CALLER` that has taken effect, or has started to.
     #[cold]
     pub(super) fn record_destruction(&mut self, client: &Client, command: &Command, args: Args<'_>) {

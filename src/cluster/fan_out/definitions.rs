@@ -29,7 +29,7 @@ use aikv_db::command::task::Progress;
 use aikv_db::command::{CmdError, Ctx};
 use aikv_db::keyspace::Keyspace;
 use aikv_db::resp::Reply;
-use aikv_db::search::saved::{AliasUse, SavedCatalog, is_whole_dictionary};
+use aikv_db::search::saved::{AliasUse, SavedCatalog};
 use aikv_db::search::{Catalog, CatalogEntry};
 use aikv_sys::log;
 
@@ -198,9 +198,9 @@ impl ClusterState {
         if !matches!(&self.definitions, DefinitionState::Exact(applied) if applied == current) {
             return current.entries().iter().map(|(name, _)| name.to_vec()).collect();
         }
-        SavedCatalog::entry_names_for(&call.args.as_args(), ctx.search, |name| {
-            current.entries().get(name).is_some()
-        })
+        let args = call.args.as_args();
+        let names = [1, 2].into_iter().filter_map(|position| args.try_get(position));
+        names.flat_map(|name| SavedCatalog::entry_names_for(name, ctx.search)).collect()
     }
 
     /// Runs the handler of a command on a copy of the `definitions` that it names, in an empty keyspace.
@@ -226,7 +226,7 @@ impl ClusterState {
         if catalog.iter().any(|entry| entry.schema().idle_timeout_s.is_some()) {
             return Err(TEMPORARY);
         }
-        let after = encode_catalog(&catalog, self.topology().cluster_version());
+        let after = encode_catalog(&catalog);
         // An import must go on. Its source, too, would cover the older keys after a restart.
         let skips_scan = created_index(call, &catalog).is_some_and(CatalogEntry::skips_initial_scan);
         if skips_scan && after != before && !ctx.config.import_mode {
@@ -292,18 +292,13 @@ fn impose_changes(applied: &Definitions, wanted: &Definitions, ctx: &mut Cluster
     if names.is_empty() {
         return true;
     }
-    if names.iter().any(|name| is_whole_dictionary(name)) {
-        return false;
-    }
-    let changed = |definitions: &Definitions| {
-        decode_catalog(names.iter().filter_map(|name| Some((*name, definitions.entries().get(name)?))))
-    };
-    let (Some(old), Some(new)) = (changed(applied), changed(wanted)) else { return false };
-    matches!(new.impose_entries_on(&old, ctx.search, ctx.keyspace, ctx.config), Ok(AliasUse::Unique))
+    let entries = names.iter().filter_map(|name| Some((*name, wanted.entries().get(name)?)));
+    let Some(changed) = decode_catalog(entries) else { return false };
+    matches!(changed.impose_entries_on(&names, ctx.search, ctx.keyspace, ctx.config), Ok(AliasUse::Unique))
 }
 
-fn encode_catalog(catalog: &Catalog, version: ClusterVersion) -> DefinitionMap {
-    let entries = SavedCatalog::entries_of(catalog, version);
+fn encode_catalog(catalog: &Catalog) -> DefinitionMap {
+    let entries = SavedCatalog::entries_of(catalog);
     entries.map(|(name, contents)| (ByteString(name), ByteString(contents))).collect()
 }
 

@@ -77,9 +77,11 @@ impl Server {
             }
             client.mark_write_reply();
             self.propagate_change(client.db, command, args, propagate);
-        }
-        if command.has_flag(Flags::LOGS_CALLER) && (changed || matches!(outcome, Outcome::Continue(_))) {
-            self.record_destruction(client, command, args);
+            if command.has_flag(Flags::LOGS_CALLER) {
+                self.record_destruction(client, command, args);
+            }
+        } else if command.has_flag(Flags::LOGS_CALLER) {
+            self.record_started_destruction(client, command, args, &outcome);
         }
         outcome
     }

@@ -315,9 +315,7 @@ impl Server {
         } else {
             None
         };
-        if let (Some(interruption), Some(args), 1) = (self.unit.interruption(), args, self.unit.depth)
-            && self.try_undo_unit(client, command, *args, &call_start, interruption)
-        {
+        if self.unit.interruption().is_some() && self.try_undo_unit(client, command, args, &call_start) {
             return false;
         }
         match args {

@@ -108,9 +108,10 @@ impl Server {
     /// Updates the search indexes, and then removes and returns the changes of the unit.
     #[inline]
     fn take_changes(&mut self) -> Vec<KeyspaceChange> {
-        if self.search.is_empty() {
-            return self.keyspace.changes.take();
-        }
+        if self.search.is_empty() { self.keyspace.changes.take() } else { self.take_indexed_changes() }
+    }
+
+    fn take_indexed_changes(&mut self) -> Vec<KeyspaceChange> {
         let start_ns = self.time.now.mono_ns;
         self.search.sync(&mut self.keyspace);
         self.time.refresh();

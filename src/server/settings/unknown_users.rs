@@ -20,6 +20,7 @@ const UNKNOWN_USERS: CmdError = CmdError::new(
 
 impl Server {
     /// Returns false on a node that may lack a change of users from before its start.
+    #[inline]
     pub(in crate::server) fn knows_users(&self) -> bool {
         let Some(node) = self.cluster.node() else { return true };
         // A new sharded cluster of one has no changes to apply, and stays in recovery until it gets some.
@@ -35,9 +36,21 @@ impl Server {
     }
 }
 
+/// Runs for every request on shards that have never shared a user or an option.
+pub(in crate::server) fn check_users_are_known(
+    server: &mut Server,
+    client: &Client,
+    command: &Command,
+    args: &Args<'_>,
+) -> Result<(), Rejection> {
+    if server.knows_users() { Ok(()) } else { admit_without_users(server, client, command, args) }
+}
+
 /// Admits the health checks. Other requests wait for a moment, in which a node with a quorum normally catches
 /// up and closes the connections of revoked logins. After that, the node's own users may recover it.
-pub(in crate::server) fn check_users_are_known(
+#[cold]
+#[inline(never)]
+fn admit_without_users(
     server: &mut Server,
     client: &Client,
     command: &Command,
@@ -45,7 +58,7 @@ pub(in crate::server) fn check_users_are_known(
 ) -> Result<(), Rejection> {
     let is_listed = command.has_flag(Flags::WITHOUT_USERS);
     let is_harmless = command.has_flag(Flags::NO_AUTH) || (is_listed && !command.has_flag(Flags::ADMIN));
-    let Some(user) = client.user().filter(|_| !is_harmless && !server.knows_users()) else { return Ok(()) };
+    let Some(user) = client.user().filter(|_| !is_harmless) else { return Ok(()) };
     let request = client.acl_request(command, *args, server.keyspace.databases());
     let is_own = server.acl.is_allowed_without_cluster(user, &request);
     if is_own && server.config.cluster_ignore_replicated_acl {

@@ -9,7 +9,6 @@ pub(crate) mod messages;
 pub(crate) mod refusals;
 
 use super::Server;
-use super::exec::limits::Interruption;
 use super::exec::state::CallStart;
 use super::persistence::state::LoadRequester;
 use crate::cluster::private_record::PrivateRecord;
@@ -91,10 +90,12 @@ impl Server {
         &mut self,
         client: &mut Client,
         command: &Command,
-        args: Args<'_>,
+        args: Option<&Args<'_>>,
         call_start: &CallStart,
-        interruption: Interruption,
     ) -> bool {
+        let (Some(interruption), Some(&args), 1) = (self.unit.interruption(), args, self.unit.depth) else {
+            return false;
+        };
         let log = if interruption.is_configured { None } else { self.flush_log() };
         let Some(log) = log else {
             self.limits().report_partial_unit(client, interruption);

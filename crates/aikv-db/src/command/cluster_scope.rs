@@ -19,8 +19,8 @@ pub enum ClusterScope {
     /// The command runs on all shards.
     Shards(&'static Distributed),
     /// The command changes the definitions of search indexes, which are stored in the cluster topology. The
-    /// handler has no access to keys. It runs on a copy of only the indexes that its first two arguments
-    /// name, directly or by an alias, and of the words that follow the name of a dictionary.
+    /// handler has no access to keys. It runs on a copy of only the indexes and dictionaries that its first
+    /// two arguments name, directly or by an alias.
     Definitions {
         /// Returns a handler that every shard must run before the definitions change, or `None` if no
         /// preparation is needed. The handler produces no result to merge.

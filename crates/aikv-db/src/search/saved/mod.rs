@@ -6,11 +6,9 @@
 //! - `shared`: the entries in the topology of a sharded cluster.
 
 pub mod codec;
-mod dictionary_entries;
 pub mod redisearch;
 mod shared;
 
-pub use dictionary_entries::is_whole_dictionary;
 pub use shared::AliasUse;
 
 use super::backlog::ScanReason;

@@ -1,15 +1,16 @@
-//! Index definitions in the topology of a sharded cluster. Each index is one entry, as is each part of a
-//! dictionary, and every node makes its catalog match the entries.
+//! Index definitions in the topology of a sharded cluster. Each index and each dictionary is one entry, and
+//! every node makes its catalog match the entries.
 
-use super::{RestoreError, SavedCatalog, SavedIndex, dictionary_entries};
+use super::codec::decode_strings;
+use super::{RestoreError, SavedCatalog, SavedIndex};
 use crate::keyspace::Keyspace;
-use crate::resp::Args;
-use crate::resp::byte_list::decode_list;
+use crate::resp::byte_list::encode_list;
 use crate::search::{Catalog, CatalogEntry, IndexId, SearchError};
-use aikv_config::{ClusterVersion, Config};
-use std::collections::BTreeMap;
+use aikv_config::Config;
+use std::collections::{BTreeMap, BTreeSet};
 
 const INDEX_PREFIX: &[u8] = b"index:";
+const DICTIONARY_PREFIX: &[u8] = b"dictionary:";
 
 /// Whether the entries agree on the index of each alias.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,31 +28,23 @@ impl SavedCatalog {
         [INDEX_PREFIX, index].concat()
     }
 
-    /// Returns the names of the entries that a command can read or change: the indexes that its first two
-    /// arguments name, directly or by an alias, and the words of a dictionary.
-    pub fn entry_names_for(
-        args: &Args<'_>,
-        catalog: &Catalog,
-        has_entry: impl Fn(&[u8]) -> bool,
-    ) -> Vec<Vec<u8>> {
-        let Some(dictionary) = args.try_get(1) else { return Vec::new() };
-        let mut names = dictionary_entries::entry_names(dictionary, args.iter().skip(2), has_entry);
-        for argument in args.iter().skip(1).take(2) {
-            let target =
-                catalog.find_alias(0, argument).and_then(|id| catalog.get(id)).map(CatalogEntry::name);
-            names.extend([Some(argument), target].into_iter().flatten().map(SavedCatalog::index_entry_name));
-        }
-        names
+    /// Returns the names of the entries that an argument can refer to, as an index, an alias or a dictionary.
+    pub fn entry_names_for<'a>(argument: &'a [u8], catalog: &'a Catalog) -> impl Iterator<Item = Vec<u8>> {
+        let target = catalog.find_alias(0, argument).and_then(|id| catalog.get(id)).map(CatalogEntry::name);
+        let indexes = [Some(argument), target].into_iter().flatten().map(SavedCatalog::index_entry_name);
+        indexes.chain([[DICTIONARY_PREFIX, argument].concat()])
     }
 
-    /// Returns the names and the contents of the entries for all indexes and dictionaries.
-    pub fn entries_of(
-        catalog: &Catalog,
-        version: ClusterVersion,
-    ) -> impl Iterator<Item = (Vec<u8>, Vec<u8>)> {
+    /// Returns the name and the contents of an entry for each index and each dictionary.
+    pub fn entries_of(catalog: &Catalog) -> impl Iterator<Item = (Vec<u8>, Vec<u8>)> {
+        let entry = |prefix: &[u8], name: &[u8], contents| ([prefix, name].concat(), contents);
         let indexes = catalog.iter().map(SavedIndex::definition_of);
-        let indexes = indexes.map(|index| (SavedCatalog::index_entry_name(&index.name), index.encode()));
-        indexes.chain(dictionary_entries::entries(&catalog.dictionaries, version))
+        let indexes = indexes.map(move |index| entry(INDEX_PREFIX, &index.name, index.encode()));
+        let dictionaries = catalog
+            .dictionaries
+            .iter()
+            .map(move |(name, words)| entry(DICTIONARY_PREFIX, name, encode_list(words)));
+        indexes.chain(dictionaries)
     }
 
     /// Returns `None` if an entry is invalid.
@@ -61,7 +54,9 @@ impl SavedCatalog {
             if name.starts_with(INDEX_PREFIX) {
                 catalog.indexes.push(SavedIndex::decode(contents).filter(|index| index.db == 0)?);
             } else {
-                catalog.dictionaries.add(dictionary_entries::dictionary_of(name)?, decode_list(contents)?);
+                catalog
+                    .dictionaries
+                    .replace(name.strip_prefix(DICTIONARY_PREFIX)?, decode_strings(contents)?);
             }
         }
         Some(catalog)
@@ -86,25 +81,22 @@ impl SavedCatalog {
         replace_indexes(old, &self.indexes, catalog, keyspace, config)
     }
 
-    /// Like [`SavedCatalog::impose_on`], but replaces only the definitions `old`, and keeps all others.
+    /// Like [`SavedCatalog::impose_on`], but changes only the entries `names`, which include all of `self`.
     ///
     /// # Errors
     /// Returns an error that names the first index that cannot be created.
     pub fn impose_entries_on(
-        self,
-        old: &SavedCatalog,
+        mut self,
+        names: &[&[u8]],
         catalog: &mut Catalog,
         keyspace: &mut Keyspace,
         config: &Config,
     ) -> Result<AliasUse, RestoreError> {
         catalog.sync(keyspace);
-        for (name, words) in old.dictionaries.iter() {
-            catalog.dictionaries.remove(name, words.iter().map(Vec::as_slice));
+        for name in names.iter().filter_map(|name| name.strip_prefix(DICTIONARY_PREFIX)) {
+            catalog.dictionaries.replace(name, self.dictionaries.replace(name, BTreeSet::new()));
         }
-        for (name, words) in self.dictionaries.iter() {
-            catalog.dictionaries.add(name, words.iter().map(Vec::as_slice));
-        }
-        let old = old.indexes.iter().filter_map(|index| catalog.find_name(0, &index.name));
+        let old = names.iter().filter_map(|name| catalog.find_name(0, name.strip_prefix(INDEX_PREFIX)?));
         replace_indexes(old.collect(), &self.indexes, catalog, keyspace, config)
     }
 }
