@@ -98,7 +98,7 @@ def change_definitions(cluster, node):
 
 
 def change_dictionary(cluster, node):
-    """One dictionary lasts through the whole upgrade, which changes its form in the topology."""
+    """One dictionary lasts through the whole upgrade, after which the log has only its changed words."""
 
     def dump(other):
         return sorted(other("FT.DICTDUMP", "words"))

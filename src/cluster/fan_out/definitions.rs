@@ -11,6 +11,7 @@
 //! If all shards have flushed the index that a command creates, steps 3 and 4 first drop that index.
 
 use super::coordinator::{ClusterCall, Completion, Continuation, FinishedCall};
+use super::dictionaries::{self, OtherWords};
 use super::shard::step_job;
 use crate::cluster::route_error::{DISABLED, topology_error};
 use crate::cluster::state::ClusterState;
@@ -214,10 +215,11 @@ impl ClusterState {
         let (mut keyspace, mut catalog) =
             (ctx.keyspace.new_temp(ctx.config, ctx.time.now.wall_ms), Catalog::default());
         let before = definitions.select(self.entry_names(ctx, call));
-        let entries = before.iter().map(|(name, contents)| (&name.0[..], contents));
-        impose_all(entries, &mut catalog, &mut keyspace, ctx.config)
-            .map_err(|error| CmdError::text(format!("ERR {error}")))?;
         let (args, mut reply, mut run) = (call.args.as_args(), Reply::new(call.proto), None);
+        let mut named = before.clone();
+        let other_words = OtherWords::take_from(&mut named, args.iter());
+        impose_all(entries_of(&named), &mut catalog, &mut keyspace, ctx.config)
+            .map_err(|error| CmdError::text(format!("ERR {error}")))?;
         let name = call.command.spec.name;
         let budget = Budget::new(request_limits(ctx.config));
         let mut command_ctx =
@@ -226,14 +228,19 @@ impl ClusterState {
         if catalog.iter().any(|entry| entry.schema().idle_timeout_s.is_some()) {
             return Err(TEMPORARY);
         }
-        let after = encode_catalog(&catalog);
+        let mut after = encode_catalog(&catalog);
+        other_words.return_to(&mut after);
         // An import must go on. Its source, too, would cover the older keys after a restart.
         let skips_scan = created_index(call, &catalog).is_some_and(CatalogEntry::skips_initial_scan);
         if skips_scan && after != before && !ctx.config.import_mode {
             return Err(SKIP_INITIAL_SCAN);
         }
         let change = (after != before).then(|| definitions.replacement(&before, after));
-        Ok(Draft { reply: reply.take(), change: change.transpose().map_err(topology_error)? })
+        let mut change = change.transpose().map_err(topology_error)?;
+        if let Some(change) = &mut change {
+            change.shorten(&before, self.topology().cluster_version(), dictionaries::splices);
+        }
+        Ok(Draft { reply: reply.take(), change })
     }
 
     fn propose_definitions(&mut self, proposed: ProposedChange, change: DefinitionChange) {
@@ -288,13 +295,21 @@ fn impose_all<'a>(
 /// Updates only the entries that differ from `applied`. Returns true if the catalog then has exactly the
 /// `wanted` definitions.
 fn impose_changes(applied: &Definitions, wanted: &Definitions, ctx: &mut ClusterCtx<'_>) -> bool {
-    let names = Vec::from_iter(wanted.entries().changes_since(applied.entries()).map(|(name, _)| name));
+    let names =
+        Vec::from_iter(wanted.entries().changes_since(applied.entries()).map(|(name, _)| name.to_vec()));
     if names.is_empty() {
         return true;
     }
-    let entries = names.iter().filter_map(|name| Some((*name, wanted.entries().get(name)?)));
-    let Some(changed) = decode_catalog(entries) else { return false };
-    matches!(changed.impose_entries_on(&names, ctx.search, ctx.keyspace, ctx.config), Ok(AliasUse::Unique))
+    let (mut old, mut new) = (applied.select(names.clone()), wanted.select(names));
+    dictionaries::remove_common_words(&mut old, &mut new);
+    let [Some(old), Some(new)] = [old, new].map(|entries| decode_catalog(entries_of(&entries))) else {
+        return false;
+    };
+    matches!(new.impose_entries_on(&old, ctx.search, ctx.keyspace, ctx.config), Ok(AliasUse::Unique))
+}
+
+fn entries_of(map: &DefinitionMap) -> impl Iterator<Item = (&[u8], &ByteString)> {
+    map.iter().map(|(name, contents)| (&name.0[..], contents))
 }
 
 fn encode_catalog(catalog: &Catalog) -> DefinitionMap {

@@ -4,12 +4,14 @@
 //! - `shard`: computes this primary's part.
 //! - `definitions`: changes the index definitions in the topology, and updates this node's search catalog to
 //!   match.
+//! - `dictionaries`: limits those changes to the words that differ.
 //!
 //! All messages, including those to this node, pass through a queue that is processed before the event loop
 //! sleeps. As a result, no message is handled in the middle of another client's command.
 
 pub(crate) mod coordinator;
 pub(crate) mod definitions;
+mod dictionaries;
 pub(crate) mod shard;
 
 use super::{Cluster, ClusterCtx};

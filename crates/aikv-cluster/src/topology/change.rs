@@ -229,6 +229,7 @@ impl TopologyChange {
             TopologyChange::Batch(changes) => {
                 changes.iter().map(Self::required_version).fold(ClusterVersion::ANY, Ord::max)
             }
+            TopologyChange::Define(change) => change.required_version(),
             _ => ClusterVersion::ANY,
         }
     }

@@ -5,7 +5,7 @@
 use super::TopologyError;
 use super::shared_map::SharedMap;
 use crate::byte_string::ByteString;
-use crate::ids::Revision;
+use crate::ids::{ClusterVersion, Revision};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -30,6 +30,60 @@ pub struct DefinitionChange {
     base: Revision,
     set: DefinitionMap,
     remove: Vec<ByteString>,
+    /// The entries of which only a part changes. Empty below cluster version 6.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    edit: BTreeMap<ByteString, Vec<Splice>>,
+}
+
+/// One step through the old contents of an entry. The contents after the last step stay.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Splice {
+    /// The number of bytes that stay.
+    pub keep: usize,
+    /// The number of bytes after those that `insert` replaces.
+    pub skip: usize,
+    /// The new bytes.
+    pub insert: ByteString,
+}
+
+impl Splice {
+    /// Returns false if the step only keeps bytes.
+    pub fn is_change(&self) -> bool {
+        self.skip > 0 || !self.insert.0.is_empty()
+    }
+
+    /// Returns the new contents, or `None` if the steps lead beyond the end of `old`.
+    pub fn apply(steps: &[Splice], mut old: &[u8]) -> Option<Vec<u8>> {
+        let mut parts = Vec::new();
+        for step in steps {
+            parts.extend([old.split_off(..step.keep)?, &step.insert.0]);
+            old.split_off(..step.skip)?;
+        }
+        parts.push(old);
+        Some(parts.concat())
+    }
+}
+
+impl DefinitionChange {
+    /// Replaces the new contents of entries with the steps from their contents in `old`, wherever `compare`
+    /// returns such steps for the name, the old and the new contents.
+    pub fn shorten(
+        &mut self,
+        old: &DefinitionMap,
+        version: ClusterVersion,
+        compare: impl Fn(&ByteString, &[u8], &[u8]) -> Option<Vec<Splice>>,
+    ) {
+        for (name, old) in old.iter().filter(|_| version >= ClusterVersion::V6) {
+            if let Some(steps) = self.set.get(name).and_then(|new| compare(name, &old.0, &new.0)) {
+                self.set.remove(name);
+                self.edit.insert(name.clone(), steps);
+            }
+        }
+    }
+
+    pub(super) fn required_version(&self) -> ClusterVersion {
+        if self.edit.is_empty() { ClusterVersion::ANY } else { ClusterVersion::V6 }
+    }
 }
 
 impl Definitions {
@@ -81,18 +135,23 @@ impl Definitions {
         if bytes > MAX_DEFINITION_BYTES && !wanted.is_empty() {
             return Err(TopologyError::DefinitionsTooLarge);
         }
-        Ok(DefinitionChange { base: self.revision, set: wanted, remove })
+        Ok(DefinitionChange { base: self.revision, set: wanted, remove, edit: BTreeMap::new() })
     }
 
     pub(super) fn apply(&mut self, change: &DefinitionChange) -> Result<(), TopologyError> {
         if change.base != self.revision {
             return Err(TopologyError::DefinitionsChanged);
         }
+        let mut edited = DefinitionMap::new();
+        for (name, steps) in &change.edit {
+            let new = self.entries.get(&name.0).and_then(|old| Splice::apply(steps, &old.0));
+            edited.insert(name.clone(), ByteString(new.ok_or(TopologyError::DefinitionsChanged)?));
+        }
         for name in &change.remove {
             self.entries.remove(&name.0);
         }
-        for (name, contents) in &change.set {
-            self.entries.insert(&name.0, contents.clone());
+        for (name, contents) in change.set.clone().into_iter().chain(edited) {
+            self.entries.insert(&name.0, contents);
         }
         self.revision.0 += 1;
         Ok(())
@@ -158,6 +217,32 @@ mod tests {
         assert_eq!(topology.apply(2, &change), Ok(()));
         assert!(topology.encode().contains(r#""definitions":{"revision":1,"entries":{"i":"\u0000ÿ"}}"#));
         assert_eq!(Topology::decode(&topology.encode()), Some(topology));
+    }
+
+    #[test]
+    fn edit_of_an_entry_needs_version_6_and_must_fit_the_entry() {
+        let mut topology = cluster("a", 1, &[("d", "one two")]);
+        let edit = |version, skip| {
+            let old = map(&[("d", "one two")]);
+            let mut change = topology.definitions.replacement(&old, map(&[("d", "one 2")])).unwrap();
+            let insert = ByteString(b"2".to_vec());
+            change.shorten(&old, version, |_, _, _| {
+                Some(vec![Splice { keep: 4, skip, insert: insert.clone() }])
+            });
+            TopologyChange::Define(change)
+        };
+        let [whole, short, too_long] =
+            [edit(ClusterVersion(5), 3), edit(ClusterVersion::V6, 3), edit(ClusterVersion::V6, 4)];
+        assert_eq!(
+            [&whole, &short].map(TopologyChange::required_version),
+            [ClusterVersion::ANY, ClusterVersion::V6]
+        );
+        let text =
+            r#"{"define":{"base":1,"set":{},"remove":[],"edit":{"d":[{"keep":4,"skip":3,"insert":"2"}]}}}"#;
+        assert_eq!(TopologyChange::decode(text).as_ref(), Some(&short));
+        assert_eq!(topology.apply(3, &too_long), Err(TopologyError::DefinitionsChanged));
+        assert_eq!(topology.apply(4, &short), Ok(()));
+        assert_eq!(topology.definitions.select([b"d".to_vec()]), map(&[("d", "one 2")]));
     }
 
     #[test]

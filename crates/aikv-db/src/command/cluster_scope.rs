@@ -20,7 +20,8 @@ pub enum ClusterScope {
     Shards(&'static Distributed),
     /// The command changes the definitions of search indexes, which are stored in the cluster topology. The
     /// handler has no access to keys. It runs on a copy of only the indexes and dictionaries that its first
-    /// two arguments name, directly or by an alias.
+    /// two arguments name, directly or by an alias. Of a dictionary, that copy has only the words among the
+    /// arguments.
     Definitions {
         /// Returns a handler that every shard must run before the definitions change, or `None` if no
         /// preparation is needed. The handler produces no result to merge.

@@ -1,13 +1,12 @@
 //! Index definitions in the topology of a sharded cluster. Each index and each dictionary is one entry, and
 //! every node makes its catalog match the entries.
 
-use super::codec::decode_strings;
 use super::{RestoreError, SavedCatalog, SavedIndex};
 use crate::keyspace::Keyspace;
-use crate::resp::byte_list::encode_list;
+use crate::resp::byte_list::{decode_list, encode_list};
 use crate::search::{Catalog, CatalogEntry, IndexId, SearchError};
 use aikv_config::Config;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 const INDEX_PREFIX: &[u8] = b"index:";
 const DICTIONARY_PREFIX: &[u8] = b"dictionary:";
@@ -26,6 +25,11 @@ impl SavedCatalog {
     /// Returns the name of the entry that holds an index with its aliases and synonyms.
     pub fn index_entry_name(index: &[u8]) -> Vec<u8> {
         [INDEX_PREFIX, index].concat()
+    }
+
+    /// Returns true if the entry `name` holds a dictionary, as a sorted list of its words.
+    pub fn is_dictionary_entry(name: &[u8]) -> bool {
+        name.starts_with(DICTIONARY_PREFIX)
     }
 
     /// Returns the names of the entries that an argument can refer to, as an index, an alias or a dictionary.
@@ -54,9 +58,7 @@ impl SavedCatalog {
             if name.starts_with(INDEX_PREFIX) {
                 catalog.indexes.push(SavedIndex::decode(contents).filter(|index| index.db == 0)?);
             } else {
-                catalog
-                    .dictionaries
-                    .replace(name.strip_prefix(DICTIONARY_PREFIX)?, decode_strings(contents)?);
+                catalog.dictionaries.add(name.strip_prefix(DICTIONARY_PREFIX)?, decode_list(contents)?);
             }
         }
         Some(catalog)
@@ -81,22 +83,25 @@ impl SavedCatalog {
         replace_indexes(old, &self.indexes, catalog, keyspace, config)
     }
 
-    /// Like [`SavedCatalog::impose_on`], but changes only the entries `names`, which include all of `self`.
+    /// Like [`SavedCatalog::impose_on`], but replaces only the indexes and words `old`, and keeps all others.
     ///
     /// # Errors
     /// Returns an error that names the first index that cannot be created.
     pub fn impose_entries_on(
-        mut self,
-        names: &[&[u8]],
+        self,
+        old: &SavedCatalog,
         catalog: &mut Catalog,
         keyspace: &mut Keyspace,
         config: &Config,
     ) -> Result<AliasUse, RestoreError> {
         catalog.sync(keyspace);
-        for name in names.iter().filter_map(|name| name.strip_prefix(DICTIONARY_PREFIX)) {
-            catalog.dictionaries.replace(name, self.dictionaries.replace(name, BTreeSet::new()));
+        for (name, words) in old.dictionaries.iter() {
+            catalog.dictionaries.remove(name, words.iter().map(Vec::as_slice));
         }
-        let old = names.iter().filter_map(|name| catalog.find_name(0, name.strip_prefix(INDEX_PREFIX)?));
+        for (name, words) in self.dictionaries.iter() {
+            catalog.dictionaries.add(name, words.iter().map(Vec::as_slice));
+        }
+        let old = old.indexes.iter().filter_map(|index| catalog.find_name(0, &index.name));
         replace_indexes(old.collect(), &self.indexes, catalog, keyspace, config)
     }
 }
