@@ -54,6 +54,11 @@ impl EditWatch {
         self.edited.remove(name);
     }
 
+    /// Returns the names of all entries.
+    pub fn names(&self) -> impl Iterator<Item = &[u8]> {
+        self.baselines.keys().map(Vec::as_slice)
+    }
+
     /// Returns the names of the entries that were edited as of the last update.
     pub fn edited(&self) -> &BTreeSet<Vec<u8>> {
         &self.edited

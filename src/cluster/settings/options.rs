@@ -143,11 +143,14 @@ impl ClusterOptions {
         self.edits.encode(DIGESTS)
     }
 
-    /// Like [`ClusterOptions::update_stored_copy`], but returns only the new lines. The line of an override
-    /// that has ended stays, as it does on a node that was down at that time.
-    pub(crate) fn update_changed_lines(&mut self) -> Vec<String> {
+    /// Like [`ClusterOptions::update_stored_copy`], but returns only the new lines. Returns `None` if an
+    /// override has ended, because no line can remove its digests.
+    pub(crate) fn update_changed_lines(&mut self) -> Option<Vec<String>> {
+        if self.edits.names().any(|name| !self.replicated.0.contains_key(name)) {
+            return None;
+        }
         let old = self.edits.encode(DIGESTS);
-        self.update_stored_copy().into_iter().filter(|line| !old.contains(line)).collect()
+        Some(self.update_stored_copy().into_iter().filter(|line| !old.contains(line)).collect())
     }
 
     /// Replaces the replicated options, and returns the values that the server must put into effect. An

@@ -283,7 +283,8 @@ impl UserAdmin<'_> {
             }
             self.follow_loads();
             let options = self.cluster.options_mut().update_changed_lines();
-            let changed = self.acl.update_changed_lines().map(|users| [users, options].concat());
+            let changed =
+                options.and_then(|options| Some([self.acl.update_changed_lines()?, options].concat()));
             if !changed.is_some_and(|lines| self.files.copy.append(&lines)) {
                 let lines = [self.acl.update_stored_copy(), self.cluster.options_mut().update_stored_copy()];
                 self.files.copy.replace(&path, &lines.concat());

@@ -218,6 +218,19 @@ fn change_of_a_user_or_an_option_is_appended_before_its_reply() {
 }
 
 #[test]
+fn config_unset_removes_the_option_from_the_stored_copy() {
+    let service = ServiceCluster::start(&[]);
+    let leader = service.leader(&[0, 1, 2]);
+    let path = service.cluster.dirs[leader].path().join("cluster/users");
+    for (line, is_stored) in [("CONFIG SET timeout 900", true), ("CONFIG UNSET timeout", false)] {
+        assert_eq!(service.connect(leader).line(line), ok());
+        wait_until(line, || {
+            std::fs::read_to_string(&path).is_ok_and(|it| it.contains("timeout") == is_stored)
+        });
+    }
+}
+
+#[test]
 fn users_of_a_transaction_are_stored_once() {
     let dir = tempfile::tempdir().expect("create a temporary directory");
     let service = start_with_acl_files(dir.path());
