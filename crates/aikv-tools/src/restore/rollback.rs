@@ -272,6 +272,10 @@ fn delete_data(target: &mut Target, definitions: &Definitions) -> ToolResult<()>
             target.call(b"", &[b"FT.DROPINDEX", &index])?;
         }
     }
+    if target.is_cluster() {
+        // On shards, a flush keeps them.
+        definitions.clear_dictionaries(target)?;
+    }
     // The reply to a synchronous flush can take longer than the connection's timeout.
     target.broadcast(&[b"FLUSHALL", b"ASYNC"])?;
     for _ in 0..MAX_FREE_POLLS {

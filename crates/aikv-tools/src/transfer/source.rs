@@ -13,7 +13,7 @@ use super::target::{Target, show};
 use super::{ToolResult, lock, scan, warn};
 use crate::backup::catalog::{Backup, StoredFile};
 use crate::command_line::{Endpoint, without_secrets};
-use crate::connection::{Access, Address, Connection};
+use crate::connection::{Access, Address, Connection, Value};
 use crate::dump;
 use crate::full_resync::{self, FullResync, Position, ResyncError, Stream};
 use crate::layout::{Info, Layout, Primary};
@@ -145,6 +145,8 @@ pub(crate) struct Definitions {
     libraries: BTreeSet<Vec<u8>>,
     /// The names of the search indexes, by database.
     indexes: BTreeMap<u64, BTreeSet<Vec<u8>>>,
+    /// The names of the spelling dictionaries.
+    dictionaries: BTreeSet<Vec<u8>>,
 }
 
 impl Definitions {
@@ -164,6 +166,21 @@ impl Definitions {
             .call(b"", &[b"FT._LIST"])
             .map(|names| BTreeSet::from_iter(names.into_strings()))
             .unwrap_or_default())
+    }
+
+    /// Empties these dictionaries on the target. No command lists its other dictionaries.
+    pub(crate) fn clear_dictionaries(&self, target: &mut Target) -> ToolResult<()> {
+        const WORDS_PER_COMMAND: usize = 10_000;
+        for name in &self.dictionaries {
+            // A server without search has none.
+            let words =
+                target.call(b"", &[b"FT.DICTDUMP", name]).map(Value::into_strings).unwrap_or_default();
+            for words in words.chunks(WORDS_PER_COMMAND) {
+                let args = [&b"FT.DICTDEL"[..], name].into_iter().chain(words.iter().map(Vec::as_slice));
+                target.call(b"", &Vec::from_iter(args))?;
+            }
+        }
+        Ok(())
     }
 
     /// Makes sure that each index gets its saved schema, by replacing the target's version or by failing.
@@ -302,10 +319,13 @@ impl RdbFile {
                 Ok(())
             }
             Item::Library(code) if is_strict => definitions.add_library(code, target),
-            Item::Search(catalog) => catalog.indexes.iter().try_for_each(|index| {
-                definitions.indexes.entry(index.db as u64).or_default().insert(index.name.clone());
-                target.select(index.db as u64)
-            }),
+            Item::Search(catalog) => {
+                definitions.dictionaries.extend(catalog.dictionaries.iter().map(|(name, _)| name.to_vec()));
+                catalog.indexes.iter().try_for_each(|index| {
+                    definitions.indexes.entry(index.db as u64).or_default().insert(index.name.clone());
+                    target.select(index.db as u64)
+                })
+            }
             _ => Ok(()),
         })?;
         target.sync()?;

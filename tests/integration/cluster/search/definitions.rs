@@ -1,8 +1,10 @@
 //! Commands that change definitions, on shards and on one server. Set `AIKV_SEED` to repeat a run.
 
 use super::{Cluster, start_cluster};
+use crate::AIKV;
 use aikv_sys::util::rng::{Rng, test_seed};
 use aikv_testkit::{Client, Reply, wait_until};
+use std::process::Command;
 
 /// Indexes, aliases, dictionaries and words share these names, so that they collide.
 const NAMES: [&str; 5] = ["a", "b", "c", "d", "e"];
@@ -74,4 +76,20 @@ fn alias_of_both_merged_clusters_belongs_to_one_index() {
     for cluster in &clusters {
         assert_eq!(cluster.run(0, "FT.ALIASLIST a"), no_aliases);
     }
+}
+
+#[test]
+fn rollback_removes_the_newer_words_of_a_dictionary() {
+    let (cluster, dir) = (start_cluster(2, 2), tempfile::tempdir().unwrap());
+    let run = |line: &str| {
+        let line = line.replace("NODE", &format!("127.0.0.1:{}", cluster.nodes[0].port));
+        let output = Command::new(AIKV).args(line.split(' ')).current_dir(dir.path()).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+    };
+    cluster.run_ok(0, "FT.CREATE index SCHEMA t TEXT");
+    assert_eq!(cluster.run(0, "FT.DICTADD words old"), Reply::Int(1));
+    run("backup NODE --to backup");
+    assert_eq!(cluster.run(0, "FT.DICTADD words new"), Reply::Int(1));
+    run("restore backup --to NODE --no-save --yes");
+    assert_eq!(cluster.run(1, "FT.DICTDUMP words"), Reply::Array(vec![Reply::Text("old".into())]));
 }
