@@ -253,11 +253,13 @@ fn node_that_has_saved_a_user_keeps_its_deletion_after_the_cluster_forgets_it() 
             call(0, &["ACL", "SETUSER", &name]).unwrap();
             call(0, &["ACL", "DELUSER", &name]).unwrap();
         }
-        // A change of an option makes each node take over all users of the topology.
-        assert_eq!(ask(0, "CONFIG SET slowlog-max-len 7"), "OK");
+        // At a restart, a node takes over all users of the topology. Only node 1 finds the user in its file.
+        restart(1);
+        std::fs::write(&file, "").unwrap();
+        restart(0);
+        sleep_ms(2_000);
         let has_record = |idx| world(|world| world.server(idx).unwrap().acl.is_overridden(b"app"));
         assert_eq!([0, 1].map(has_record), [false, true]);
-        std::fs::write(&file, "").unwrap();
     });
 }
 
