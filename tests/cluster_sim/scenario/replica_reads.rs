@@ -212,7 +212,7 @@ fn cluster_slots_lists_only_replicas_that_can_serve() {
 }
 
 #[test]
-fn new_replica_has_time_to_answer_its_leader_before_it_counts_as_failed() {
+fn new_replica_is_not_marked_as_failed_before_the_contact_timeout() {
     run(&[], || {
         assert!((0..4).all(|idx| ask(idx, "CONFIG SET cluster-node-timeout 15000") == "OK"));
         world(|world| world.network.slow_link = Some((REPLICA, 0)));

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 pub struct DiskCopy(BTreeMap<MemberId, MemberDisk>);
 
 impl World {
-    /// Returns true if a data member lacks entries that its witness has lost in a refill.
+    /// Returns true if a data member is behind the snapshot that has replaced the log of its witness.
     pub fn has_gap_before_witness(&self) -> bool {
         self.nodes.iter().flat_map(|node| node.disk.members.values()).any(|stored| {
             let refill = self.witness_refills.get(&stored.group_id);

@@ -214,7 +214,7 @@ impl Membership {
         self.last_seen.get(&id).copied().unwrap_or(0)
     }
 
-    /// Like [`Membership::last_seen_tick`], but a new learner is silent only from when it could answer.
+    /// Like [`Membership::last_seen_tick`], but for a new learner, returns the tick of the last change.
     pub(crate) fn silent_since_tick(&self, id: MemberId) -> u64 {
         let is_new = self.is_learner(id) && !self.last_seen.contains_key(&id);
         if is_new { self.changed_tick } else { self.last_seen_tick(id) }
