@@ -7,7 +7,7 @@ use super::exec::request::BatchResult;
 use aikv_clients::client::waiting::WaitCause;
 use aikv_clients::client::{BlockReason, Client, ClientRole, CloseMode};
 use aikv_db::client_id::ClientIndex;
-use aikv_persistence::replication::Replication;
+use aikv_persistence::replication::PrimaryLink;
 
 /// The state of the client's end of a connection. The state changes only to a later variant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -104,11 +104,11 @@ fn decide_ending(remaining: Remaining, peer: PeerState) -> Ending {
 }
 
 impl Remaining {
-    fn of(client: &Client, replication: &Replication) -> Remaining {
+    fn of(client: &Client, link: Option<&PrimaryLink>) -> Remaining {
         if client.close.is_some() {
             Remaining::Canceled
         } else if matches!(client.role, ClientRole::Replica | ClientRole::Primary) {
-            Remaining::of_link(client, replication)
+            Remaining::of_link(client, link)
         } else if let Some(reason) = client.blocked.as_deref() {
             Remaining::of_blocked(client, reason)
         } else if client.query_buf.needs_processing() {
@@ -118,14 +118,15 @@ impl Remaining {
         }
     }
 
-    fn of_link(client: &Client, replication: &Replication) -> Remaining {
+    fn of_link(client: &Client, link: Option<&PrimaryLink>) -> Remaining {
         if client.blocked.is_some() {
             return Remaining::BlockedLink;
         }
-        if replication.has_buffered_stream(client.id) {
+        // Buffered writes are applied even if the connection has ended, so that a partial resync can follow.
+        if link.is_some_and(|link| link.client == Some(client.id) && link.buffered_bytes() > 0) {
             return Remaining::Requests;
         }
-        let is_stalled = replication.link.as_ref().is_some_and(|link| link.stalled_on_disk);
+        let is_stalled = link.is_some_and(|link| link.stalled_on_disk);
         let applies_writes = client.role == ClientRole::Primary && !is_stalled;
         match (applies_writes, client.query_buf.needs_processing()) {
             (true, true) => Remaining::Requests,
@@ -174,7 +175,7 @@ impl Server {
         // The rest of a pipeline that has received `LOADING` would otherwise run once the load ends.
         let has_given_up = !peer.can_write() && self.lifecycle.is_in_startup_wait();
         let remaining =
-            if has_given_up { Remaining::Canceled } else { Remaining::of(client, &self.replication) };
+            if has_given_up { Remaining::Canceled } else { Remaining::of(client, self.primary_link()) };
         match decide_ending(remaining, peer) {
             Ending::Run => self.clients.end_backpressure(index),
             Ending::Wait => self.clients.probe_after_eof(index),

@@ -1,9 +1,9 @@
-//! The state of a standby's leader that is not in the log. The connection itself is the `PrimaryLink` of
-//! `Replication`, as on a replica.
+//! The state of a standby's leader that is not in the log.
 
 use super::standby::Position;
 use super::standby_copy::FullCopy;
 use aikv_db::propagation::ReplOffset;
+use aikv_persistence::replication::PrimaryLink;
 use aikv_sys::clock::MonoMs;
 
 /// The reason why the link stays closed until the next `REPLICAOF` or term.
@@ -25,6 +25,8 @@ pub(crate) struct UsersCheck {
 
 #[derive(Default)]
 pub(crate) struct StandbyLink {
+    /// `None` after a stop, and in a cluster that is not a standby.
+    pub connection: Option<PrimaryLink>,
     /// The position of the dataset. It is ahead of the logged one only by commands that changed nothing.
     pub position: Option<Position>,
     /// The bytes after `position` that belong to an open transaction.

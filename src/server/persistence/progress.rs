@@ -41,7 +41,7 @@ impl Server {
                 log::info!("Loading data: {status} (of {size})");
             }
         }
-        if let Some(LinkState::Receiving(receiver)) = self.replication.link.as_ref().map(PrimaryLink::state) {
+        if let Some(LinkState::Receiving(receiver)) = self.primary_link().map(PrimaryLink::state) {
             let received = human_bytes(receiver.received);
             log::info!("Receiving RDB from the primary: {received} received");
         }

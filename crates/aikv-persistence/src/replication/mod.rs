@@ -18,10 +18,8 @@ pub mod rdb_receiver;
 pub mod replicas;
 pub mod stream_buffer;
 
-use aikv_db::client_id::ClientId;
 use aikv_db::propagation::{ReplOffset, ReplStream};
 use aikv_sys::clock::MonoMs;
-use aikv_sys::log;
 pub use failover::Failover;
 use local_expires::LocalExpires;
 pub use primary_link::PrimaryLink;
@@ -102,7 +100,7 @@ pub struct Replication {
     pub replicas: Replicas,
     /// The diskless RDB transfer in progress.
     pub rdb_pipe: Option<RdbPipe>,
-    /// The link to the primary; `None` if this server is a primary, unless it leads a standby cluster.
+    /// The link to the primary, if this server is a standalone replica.
     pub link: Option<PrimaryLink>,
     /// The `FAILOVER` in progress.
     pub failover: Option<Failover>,
@@ -127,33 +125,14 @@ pub struct Replication {
 }
 
 impl Replication {
-    /// Returns true on a primary, in a standby cluster, and on a replica whose link is up.
+    /// Returns false only on a standalone replica whose link is down.
     pub fn is_primary_or_connected(&self) -> bool {
-        self.link.as_ref().is_none_or(|link| link.is_up() || link.is_standby())
+        self.link.as_ref().is_none_or(PrimaryLink::is_up)
     }
 
     /// Makes the replicas receive a `REPLCONF GETACK` at the end of the iteration.
     pub fn request_acks(&mut self, request: AckRequest) {
         self.pending_getack = self.pending_getack.max(Some(request));
-    }
-
-    /// Returns true if `client` is the link to the primary, and has buffered writes to apply. Those are
-    /// applied even if the connection has ended, so that a partial resync can follow.
-    pub fn has_buffered_stream(&self, client: ClientId) -> bool {
-        self.link.as_ref().is_some_and(|link| link.client == Some(client) && link.buffered_bytes() > 0)
-    }
-
-    /// Delays the next reconnect, because the primary will send the same failing command again.
-    pub fn delay_reconnect(&mut self) {
-        if let Some(link) = &mut self.link {
-            link.back_off();
-        }
-    }
-
-    /// Logs that the primary selected a database that does not exist here, and delays the reconnect.
-    pub fn on_missing_db(&mut self) {
-        log::error!("The primary selected a database that does not exist here; raise `databases`");
-        self.delay_reconnect();
     }
 
     /// Appends complete execution units to this server's stream unchanged. An incomplete transaction is

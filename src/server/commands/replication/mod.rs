@@ -306,7 +306,7 @@ fn role(ctx: &mut ServerCtx<'_>) -> CmdResult {
     if let Some((standby, report)) = server.cluster.role().standby.as_ref().zip(server.standby_report())
         && ctx.client.conn.is_service()
     {
-        let state = server.replication.link.as_ref().map_or("connect", PrimaryLink::state_name);
+        let state = server.primary_link().map_or("connect", PrimaryLink::state_name);
         let offset = report.position.filter(|_| state == "connected").map_or(-1, |at| at.offset as i64);
         return replica_role(reply, &standby.source(), state, offset);
     }

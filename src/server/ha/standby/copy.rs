@@ -17,7 +17,7 @@ impl Server {
     pub(in crate::server) fn on_full_copy_offered(&mut self, client: &mut Client) {
         let role = self.cluster.role();
         let must_replace = role.standby.as_ref().is_some_and(|standby| standby.must_replace);
-        let replid = self.replication.link.as_ref().and_then(|link| link.full_resync_id());
+        let replid = self.primary_link().and_then(|link| link.full_resync_id());
         let stop = if replid == Some(&self.repl_stream.repl_ids().replid) {
             // Each write, starting with the copy's FLUSHALL, would circulate forever.
             Stop::Halted("its source is a replica of this cluster; promote that source".to_owned())
@@ -92,7 +92,8 @@ impl Server {
 
     fn finish_full_copy(&mut self, stream_db: usize) {
         let now = self.time.now;
-        let link = self.replication.link.as_mut().expect("a copy ends with its link");
+        let standby = &mut self.cluster.expect_primary_term().standby;
+        let link = standby.connection.as_mut().expect("a copy ends with its link");
         let point = link.finish_full_resync(now.wall_ms / 1000);
         link.set_resume_from(point.clone());
         if let Some(mut client) = link.client.and_then(|id| self.clients.check_out_by_id(id)) {
@@ -104,7 +105,6 @@ impl Server {
             link.reconnect_at(now.mono());
             link.record_outage(Some(point.clone()), now.wall_ms / 1000);
         }
-        let standby = self.standby_link();
         standby.position = Some(Position::new(point, stream_db, standby.copy_as_of_ms));
         standby.partial_bytes = 0;
         self.enter_unit();

@@ -61,7 +61,7 @@ impl Server {
         };
         let (PrimaryAddress { host, port }, must_replace) = (source, loss == DataLoss::Accepted);
         let standby = Some(Standby { host, port, demoted_at, must_replace, data });
-        if standby == self.cluster.role().standby && self.replication.link.is_some() {
+        if standby == self.cluster.role().standby && self.primary_link().is_some() {
             // A new link would abandon a running copy. The reply waits for the earlier command's commit.
             self.submit_with_fsync();
             return Ok(());
@@ -135,20 +135,18 @@ impl Server {
         let resume_from = position.as_ref().filter(|_| !standby.must_replace).map(|at| at.psync_point());
         let mut link = PrimaryLink::new(resume_from, now.mono(), now.wall_ms / 1000);
         link.standby_source = Some(standby.source());
-        self.replication.link = Some(link);
         let drained_at = self.repl_stream.end_offset();
         self.cluster.expect_primary_term().standby =
-            StandbyLink { position, drained_at, ..Default::default() };
+            StandbyLink { connection: Some(link), position, drained_at, ..Default::default() };
         self.with_primary_conn(|conn| conn.connect_to_primary());
     }
 
     /// Closes the connection to the source, unless its client is checked out, and abandons a full copy.
     pub(in crate::server) fn close_standby_link(&mut self) {
-        if let Some(link) = self.replication.link.take() {
+        let standby = self.standby_link();
+        standby.copy = None;
+        if let Some(link) = standby.connection.take() {
             self.close_primary_link(link);
-        }
-        if let Some(primary) = self.cluster.primary_term_mut() {
-            primary.standby.copy = None;
         }
     }
 
@@ -157,7 +155,9 @@ impl Server {
         if ended.copy.is_some() {
             log::warn!("Abandoning the full copy of the source, because this node no longer leads");
         }
-        self.close_standby_link();
+        if let Some(link) = ended.connection {
+            self.close_primary_link(link);
+        }
     }
 
     pub(in crate::server) fn stop_standby(&mut self, stop: Stop) {

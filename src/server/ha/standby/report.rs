@@ -21,7 +21,7 @@ impl Server {
     /// Returns `None` unless this node leads a standby.
     pub(in crate::server) fn standby_report(&self) -> Option<StandbyReport<'_>> {
         let standby = &self.cluster.primary_term().filter(|_| self.lifecycle.is_standby())?.standby;
-        let (link, position) = (self.replication.link.as_ref(), standby.position.as_ref());
+        let (link, position) = (standby.connection.as_ref(), standby.position.as_ref());
         let is_committed = self.repl_stream.durable_offset() >= standby.drained_at;
         let source_token = position.and_then(|position| position.source_token).filter(|_| is_committed);
         let state = match standby.stop {

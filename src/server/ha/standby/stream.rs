@@ -51,13 +51,13 @@ impl Server {
     /// Continues the stream after `+CONTINUE`, under the source's current replication ID.
     pub(in crate::server) fn resume_source_stream(&mut self, client: &mut Client, replid: Option<ReplId>) {
         let now_ms = self.time.now.wall_ms;
-        let Some(link) = &mut self.replication.link else { return };
+        let standby = self.standby_link();
+        let Some(link) = &mut standby.connection else { return };
         let Some((requested_id, offset)) = link.resume_from().cloned() else { return };
         let point = (replid.unwrap_or(requested_id), offset);
         link.mark_up(now_ms / 1000);
         link.set_resume_from(point.clone());
         // After a translated token, the stream starts with a SELECT.
-        let standby = self.standby_link();
         let (db, as_of_ms) = standby.position.as_ref().map_or((0, now_ms), |at| (at.db, at.as_of_ms));
         (standby.position, standby.partial_bytes) = (Some(Position::new(point, db, as_of_ms)), 0);
         client.db = db;
@@ -142,7 +142,7 @@ impl Server {
 
     /// Handles a `REPLCONF`. The source's users, options and other records have no effect here.
     fn read_source_record(&mut self, client: &mut Client, args: Args<'_>, found: &mut Findings) {
-        match (PrivateRecord::parse(args), &mut self.replication.link) {
+        match (PrivateRecord::parse(args), self.primary_link_mut()) {
             (Ok(None), Some(link)) => link.ack_requested = true,
             _ if client.multi.is_some() => {}
             (Ok(Some(PrivateRecord::Time(time))), _) => found.marked_ms = Some(time.as_ms()),
@@ -162,7 +162,7 @@ impl Server {
     fn advance_position(&mut self, db: usize, complete_bytes: usize, found: &Findings) {
         let standby = &mut self.cluster.expect_primary_term().standby;
         let (Some(position), Some(link), 1..) =
-            (&mut standby.position, &mut self.replication.link, complete_bytes)
+            (&mut standby.position, &mut standby.connection, complete_bytes)
         else {
             return;
         };

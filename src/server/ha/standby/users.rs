@@ -20,7 +20,7 @@ impl Server {
 
     /// Sends this standby's digest to the source, if that is due. Redis and Valkey ignore it.
     pub(in crate::server) fn ask_source_about_users(&mut self) {
-        let link = self.replication.link.as_ref().filter(|link| link.is_up() && self.lifecycle.is_standby());
+        let link = self.primary_link().filter(|link| link.is_up() && self.lifecycle.is_standby());
         let Some(index) = link.and_then(|link| self.clients.index_of(link.client?)) else { return };
         let (now, period_ms) = (self.time.now.mono(), u64::from(self.config.repl_ping_replica_period) * 1000);
         let check = &mut self.standby_link().users;

@@ -50,7 +50,7 @@ impl Server {
             log::warn!("Protocol error from the primary: {error}");
             client.close_now();
         }
-        if self.replication.link.as_ref().is_some_and(|link| link.ack_requested) {
+        if self.primary_link().is_some_and(|link| link.ack_requested) {
             self.with_primary_conn(|conn| conn.write_ack(client));
         }
     }
@@ -136,9 +136,9 @@ impl Server {
             let cause = format!("the command '{name}' is unknown, or has other arguments");
             return self.with_cluster(|cluster, ctx| cluster.try_skip_write(ctx, cause));
         };
-        if self.replication.link.is_some() && !is_replicable(command, &args) {
+        if self.primary_link().is_some() && !is_replicable(command, &args) {
             log::error!("The primary sent '{}', which is never replicated; disconnecting", command.spec.name);
-            self.replication.delay_reconnect();
+            self.delay_reconnect();
             return false;
         }
         if let Some(multi) = &mut client.multi
@@ -149,7 +149,7 @@ impl Server {
                 multi.queue.push(command, &args, resolved.hash_hint);
                 client.complete_request();
             } else {
-                self.replication.on_missing_db();
+                self.on_missing_db();
             }
             return db_exists;
         }
@@ -180,7 +180,7 @@ impl Server {
         self.finish_command(client, command, Some(&args), call_start);
         let fits = refused_allocations == self.budget.refused_allocations();
         if !db_exists {
-            self.replication.on_missing_db();
+            self.on_missing_db();
         } else if !fits {
             self.on_oversized_value(command);
         }
@@ -195,6 +195,19 @@ impl Server {
         can_continue
     }
 
+    /// Delays the next reconnect, because the primary will send the same failing command again.
+    fn delay_reconnect(&mut self) {
+        if let Some(link) = self.primary_link_mut() {
+            link.back_off();
+        }
+    }
+
+    #[cold]
+    fn on_missing_db(&mut self) {
+        log::error!("The primary selected a database that does not exist here; raise `databases`");
+        self.delay_reconnect();
+    }
+
     #[cold]
     fn on_oversized_value(&mut self, command: &Command) {
         let failure = format!("The primary sent '{}', which {OVERSIZED_VALUE}", command.spec.name);
@@ -203,7 +216,7 @@ impl Server {
             return self.exit_with_error(failure);
         }
         log::error!("{failure}; disconnecting");
-        self.replication.delay_reconnect();
+        self.delay_reconnect();
     }
 
     /// Reports an unknown command from the primary or the AOF as a divergence.
@@ -235,7 +248,7 @@ impl Server {
             }
         };
         // A standby halts its link instead. Each of its leaders would otherwise exit at the same command.
-        if should_exit && !self.replication.link.as_ref().is_some_and(|link| link.is_standby()) {
+        if should_exit && !self.primary_link().is_some_and(|link| link.is_standby()) {
             self.exit_with_error(format!(
                 "This {this_role} panicked sending an error to its {other} after {after}"
             ));

@@ -14,7 +14,7 @@ impl Server {
     /// Moves the link's input to its buffer, and stops reading while that is full.
     pub(super) fn buffer_repl_stream(&mut self, client: &mut Client) {
         let limit_bytes = self.stream_buffer_limit();
-        let Some(link) = &mut self.replication.link else { return };
+        let Some(link) = self.primary_link_mut() else { return };
         let Some(buffer) = &mut link.buffer else { return };
         let input = client.query_buf.unparsed();
         buffer.push(input);
@@ -28,7 +28,7 @@ impl Server {
     /// link's query buffer.
     pub(super) fn apply_buffered_stream(&mut self, client: &mut Client) -> LinkStep {
         self.buffer_repl_stream(client);
-        let Some(link) = &mut self.replication.link else { return LinkStep::Stop };
+        let Some(link) = self.primary_link_mut() else { return LinkStep::Stop };
         let Some(buffer) = &mut link.buffer else { return LinkStep::Stop };
         let mut parser = buffer.take_parser();
         if buffer.queued_bytes() == 0 {
@@ -36,7 +36,7 @@ impl Server {
             return self.apply_repl_stream(client);
         }
         self.apply_repl_batch(client, &mut parser);
-        if let Some(buffer) = self.replication.link.as_mut().and_then(|link| link.buffer.as_mut()) {
+        if let Some(buffer) = self.primary_link_mut().and_then(|link| link.buffer.as_mut()) {
             buffer.restore_parser(parser);
         }
         LinkStep::Stop
@@ -45,7 +45,7 @@ impl Server {
     /// Returns the size at which the buffer is full. It may take half of the headroom that the rest of the
     /// load is expected to leave.
     fn stream_buffer_limit(&self) -> usize {
-        let buffered_bytes = self.replication.link.as_ref().map_or(0, |link| link.buffered_bytes());
+        let buffered_bytes = self.primary_link().map_or(0, |link| link.buffered_bytes());
         let load_bytes = self.load.as_ref().map_or(0, |load| load.progress().expected_growth_bytes());
         let half_bytes = (headroom::for_buffers() + buffered_bytes).saturating_sub(load_bytes) / 2;
         let limits =

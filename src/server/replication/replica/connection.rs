@@ -1,6 +1,7 @@
 //! A replica's connection to its primary: connecting, timeouts and acknowledgments. The input of that
 //! connection runs commands, and is therefore handled by the whole server.
 
+use super::link_of;
 use crate::environment::{Environment, NetOp, RemoteAddress};
 use crate::lifecycle::Lifecycle;
 use crate::server::Server;
@@ -13,9 +14,8 @@ use aikv_config::{Config, PrimaryAddress};
 use aikv_db::client_id::ClientIndex;
 use aikv_db::propagation::{ReplOffset, ReplStream};
 use aikv_persistence::manager::Persistence;
-use aikv_persistence::replication::Replication;
 use aikv_persistence::replication::handshake::HandshakeParams;
-use aikv_persistence::replication::primary_link::LinkState;
+use aikv_persistence::replication::primary_link::{LinkState, PrimaryLink};
 use aikv_sys::clock::MonoMs;
 use aikv_sys::log;
 
@@ -24,7 +24,7 @@ const ACK_INTERVAL_MS: u64 = 1000;
 
 /// The parts of the server that the connection to the primary can access.
 pub(crate) struct PrimaryConn<'a> {
-    replication: &'a mut Replication,
+    link: Option<&'a mut PrimaryLink>,
     clients: &'a mut Clients,
     env: &'a mut Environment,
     repl_stream: &'a ReplStream,
@@ -33,6 +33,8 @@ pub(crate) struct PrimaryConn<'a> {
     config: &'a Config,
     /// The result of [`Server::is_replica_stalled_on_disk`].
     is_stalled_on_disk: bool,
+    /// A `FAILOVER` has made this server a replica of its target, which the handshake promotes.
+    is_promoting: bool,
     now: MonoMs,
     effects: &'a mut Effects,
 }
@@ -43,7 +45,8 @@ impl Server {
         let mut effects = Effects::default();
         let result = work(&mut PrimaryConn {
             is_stalled_on_disk: self.is_replica_stalled_on_disk(),
-            replication: &mut self.replication,
+            is_promoting: self.replication.failover.as_ref().is_some_and(|failover| failover.promoting),
+            link: link_of(&mut self.replication, &mut self.cluster),
             clients: &mut self.clients,
             env: &mut self.env,
             repl_stream: &self.repl_stream,
@@ -77,14 +80,14 @@ impl PrimaryConn<'_> {
                 port => port,
             },
             address: config.replica_announce_ip.clone(),
-            failover: self.replication.failover.as_ref().is_some_and(|failover| failover.promoting),
+            failover: self.is_promoting,
             standby_token: None,
         }
     }
 
     /// Creates the client that represents the primary and requests a non-blocking connect.
     pub(in crate::server) fn connect_to_primary(&mut self) {
-        let Some(link) = &mut self.replication.link else { return };
+        let Some(link) = &mut self.link else { return };
         let address = link.standby_source.as_ref().or(self.config.replicaof.as_ref());
         let Some(PrimaryAddress { host, port }) = address.cloned() else { return };
         log::info!("Connecting to MASTER {host}:{port}");
@@ -108,7 +111,7 @@ impl PrimaryConn<'_> {
     pub(crate) fn on_primary_connected(&mut self, index: ClientIndex, peer: ConnInfo) {
         let Some(mut client) = self.clients.check_out(index) else { return };
         client.conn = peer;
-        if let Some(link) = &mut self.replication.link
+        if let Some(link) = &mut self.link
             && link.client == Some(client.id)
         {
             log::info!("Non blocking connect for SYNC fired the event.");
@@ -130,7 +133,7 @@ impl PrimaryConn<'_> {
         let timeout_ms = u64::from(self.config.repl_timeout) * 1000;
         let can_write = !self.is_stalled_on_disk;
         let is_paused = self.lifecycle.current_pause().is_some();
-        let Some(link) = &mut self.replication.link else { return };
+        let Some(link) = &mut self.link else { return };
         if link.stalled_on_disk && (can_write || !link.is_up()) {
             link.stalled_on_disk = false;
             link.last_io_at = now;
@@ -166,7 +169,7 @@ impl PrimaryConn<'_> {
     }
 
     pub(crate) fn send_ack_to_primary(&mut self) {
-        let id = self.replication.link.as_ref().and_then(|link| link.client);
+        let id = self.link.as_ref().and_then(|link| link.client);
         let Some(mut client) = id.and_then(|id| self.clients.check_out_by_id(id)) else {
             return drop(self.take_ack());
         };
@@ -194,7 +197,7 @@ impl PrimaryConn<'_> {
     fn take_ack(&mut self) -> Vec<u8> {
         let fsynced = aof_fsynced_offset(self.persistence, self.repl_stream);
         let mut bytes = Vec::new();
-        let Some(link) = &mut self.replication.link else { return bytes };
+        let Some(link) = &mut self.link else { return bytes };
         let (written, fsynced) = match link.resume_from() {
             _ if !link.is_up() => (ReplOffset(0), None),
             Some((_, offset)) if link.is_standby() => (*offset, fsynced),

@@ -4,6 +4,7 @@
 //! whether clients can read the old dataset in the meantime.
 
 use super::input::{LinkStep, take_line};
+use super::link_of;
 use crate::lifecycle::LoadSource;
 use crate::server::Server;
 use crate::server::persistence::state::{DisklessLoadState, LoadInput, LoadJob, LoadRequester};
@@ -31,7 +32,7 @@ const MAX_UNPARSED_BYTES: usize = 4 << 20;
 
 impl Server {
     pub(super) fn receive_rdb(&mut self, client: &mut Client) -> LinkStep {
-        let Some(receiver) = self.replication.link.as_mut().and_then(PrimaryLink::receiver_mut) else {
+        let Some(receiver) = self.primary_link_mut().and_then(PrimaryLink::receiver_mut) else {
             return LinkStep::Stop;
         };
         if receiver.framing.is_some() {
@@ -44,7 +45,7 @@ impl Server {
         let is_saving = !self.lifecycle.is_standby()
             && !self.is_dataset_empty()
             && self.with_persistence(Persistence::save_former_primary);
-        let Some(link) = &mut self.replication.link else { return LinkStep::Stop };
+        let Some(link) = self.primary_link_mut() else { return LinkStep::Stop };
         link.stalled_on_disk = is_saving;
         client.query_buf.set_read_paused(is_saving);
         let Some(receiver) = link.receiver_mut().filter(|_| !is_saving) else { return LinkStep::Stop };
@@ -66,7 +67,7 @@ impl Server {
         let diskless = !self.lifecycle.is_standby() && should_load_diskless(&self.config, &self.keyspace);
         let path =
             self.cluster.node().map_or(Path::new(""), |node| node.dir()).join(temp_sync_path(process::pid()));
-        let Some(link) = &mut self.replication.link else { return LinkStep::Stop };
+        let Some(link) = link_of(&mut self.replication, &mut self.cluster) else { return LinkStep::Stop };
         let Some(receiver) = link.receiver_mut() else { return LinkStep::Stop };
         let (to, total) = (if diskless { "to parser" } else { "to disk" }, receiver.total);
         match &receiver.framing {
@@ -112,13 +113,12 @@ impl Server {
     }
 
     fn receive_rdb_to_file(&mut self, client: &mut Client) -> LinkStep {
-        let Some(link) = &mut self.replication.link else { return LinkStep::Stop };
-        let Some(receiver) = link.receiver_mut() else { return LinkStep::Stop };
         let bytes = client.query_buf.unparsed();
         let length = bytes.len();
-        let taken = receiver.write_chunk(bytes);
         self.replication.stats.input_bytes += length as u64;
-        match taken {
+        let Some(link) = self.primary_link_mut() else { return LinkStep::Stop };
+        let Some(receiver) = link.receiver_mut() else { return LinkStep::Stop };
+        match receiver.write_chunk(bytes) {
             Ok(ReceiveProgress::NeedMore) => {
                 client.query_buf.consume(length);
                 client.query_buf.reserve(TRANSFER_BUFFER_BYTES);
@@ -144,7 +144,7 @@ impl Server {
 
     /// Installs the completely received file as this server's RDB file and starts loading it.
     fn load_received_rdb(&mut self, client: &mut Client) -> LinkStep {
-        let Some(link) = &mut self.replication.link else { return LinkStep::Stop };
+        let Some(link) = self.primary_link_mut() else { return LinkStep::Stop };
         let Some(receiver) = link.start_loading() else {
             return LinkStep::Stop;
         };

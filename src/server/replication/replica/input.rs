@@ -38,9 +38,9 @@ impl Server {
             && client.blocked.is_none()
             && self.step_primary_link(&mut client) == LinkStep::Continue
         {}
-        let is_stalled = self.replication.link.as_ref().is_some_and(|link| link.stalled_on_disk);
+        let is_stalled = self.primary_link().is_some_and(|link| link.stalled_on_disk);
         let can_continue = client.close.is_none() && client.blocked.is_none() && !is_stalled;
-        let is_catching_up = self.replication.link.as_ref().is_some_and(PrimaryLink::is_catching_up);
+        let is_catching_up = self.primary_link().is_some_and(PrimaryLink::is_catching_up);
         let more = can_continue && (client.query_buf.has_more() || is_catching_up);
         self.clients.check_in(client);
         if more { BatchResult::More } else { BatchResult::Done }
@@ -49,7 +49,8 @@ impl Server {
     fn step_primary_link(&mut self, client: &mut Client) -> LinkStep {
         let now = self.time.now.mono();
         let has_disk_error = self.is_replica_stalled_on_disk();
-        let Some(link) = &mut self.replication.link else { return LinkStep::Stop };
+        let is_paused = self.lifecycle.current_pause().is_some();
+        let Some(link) = self.primary_link_mut() else { return LinkStep::Stop };
         if link.client != Some(client.id) {
             return LinkStep::Stop;
         }
@@ -61,7 +62,7 @@ impl Server {
         match link.state() {
             LinkState::Handshake(_) => self.handle_handshake_reply(client),
             LinkState::Receiving(_) => self.receive_rdb(client),
-            LinkState::Up if self.lifecycle.current_pause().is_some() => {
+            LinkState::Up if is_paused => {
                 client.query_buf.set_read_paused(true);
                 self.postpone(client, WaitCause::Pause);
                 LinkStep::Stop
@@ -107,7 +108,7 @@ impl Server {
         let standby_token = self.handshake_token();
         let params =
             HandshakeParams { standby_token, ..self.with_primary_conn(|conn| conn.handshake_params()) };
-        let Some(link) = &mut self.replication.link else { return LinkStep::Stop };
+        let Some(link) = self.primary_link_mut() else { return LinkStep::Stop };
         match link.handle_reply(&line, &params) {
             HandshakeEvent::Pending => {}
             HandshakeEvent::Send(bytes) => client.reply.raw(&bytes),

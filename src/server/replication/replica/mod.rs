@@ -9,6 +9,7 @@ pub(crate) mod full_resync;
 mod input;
 
 use super::primary::new_repl_id;
+use crate::cluster::Cluster;
 use crate::lifecycle::{Pause, PauseReason};
 use crate::server::Server;
 use aikv_clients::client::{BlockReason, Client, CloseMode};
@@ -17,8 +18,8 @@ use aikv_db::client_id::{ClientId, ClientIndex};
 use aikv_db::command::error::CmdError;
 use aikv_db::propagation::{ReplId, ReplIds, ReplOffset};
 use aikv_persistence::manager::{AofState, Persistence};
-use aikv_persistence::replication::PrimaryLink;
 use aikv_persistence::replication::primary_link::{LinkState, RECONNECT_INTERVAL_MS};
+use aikv_persistence::replication::{PrimaryLink, Replication};
 use aikv_sys::clock::MonoMs;
 use aikv_sys::log;
 
@@ -27,7 +28,23 @@ const ROLE_CHANGED: CmdError = CmdError::new(
     "UNBLOCKED force unblock from blocking operation, instance state changed (master -> replica?)",
 );
 
+/// [`Server::primary_link_mut`], for a caller that also borrows other parts of the server.
+fn link_of<'a>(replication: &'a mut Replication, cluster: &'a mut Cluster) -> Option<&'a mut PrimaryLink> {
+    replication.link.as_mut().or_else(|| cluster.primary_term_mut()?.standby.connection.as_mut())
+}
+
 impl Server {
+    /// Returns the link of a standalone replica, or the one that a standby's leader keeps in its term. Code
+    /// that only a standalone replica runs uses `Replication::link` instead.
+    #[inline]
+    pub(crate) fn primary_link(&self) -> Option<&PrimaryLink> {
+        self.replication.link.as_ref().or_else(|| self.cluster.primary_term()?.standby.connection.as_ref())
+    }
+
+    pub(in crate::server) fn primary_link_mut(&mut self) -> Option<&mut PrimaryLink> {
+        link_of(&mut self.replication, &mut self.cluster)
+    }
+
     // ---- role changes ----
 
     /// Makes this server a replica of `primary` (`replicationSetMaster` in Redis). The dataset is kept until
@@ -166,7 +183,7 @@ impl Server {
     /// Updates the link after its connection has closed, and schedules a reconnect.
     pub(crate) fn on_primary_disconnected(&mut self, client: &Client) {
         let is_loading = self.load.is_some() || self.full_copy().is_some();
-        let Some(link) = &mut self.replication.link else { return };
+        let Some(link) = link_of(&mut self.replication, &mut self.cluster) else { return };
         if link.client != Some(client.id) {
             return;
         }
@@ -210,7 +227,7 @@ impl Server {
 
     /// Returns the client that represents the primary.
     pub(crate) fn primary_link_index(&self) -> Option<ClientIndex> {
-        self.clients.index_of(self.replication.link.as_ref()?.client?)
+        self.clients.index_of(self.primary_link()?.client?)
     }
 
     /// Restarts the AOF from the current dataset if a full resync stopped it.

@@ -55,10 +55,7 @@ pub(super) fn memory(s: &Server, f: &mut Fields) {
     let buffered = s.repl_stream.end_offset() - s.repl_stream.start_offset();
     f.add("mem_replication_backlog", backlog_bytes(s));
     f.add("mem_total_replication_buffers", if s.repl_stream.backlog_size() > 0 { buffered } else { 0 });
-    f.add(
-        "mem_replica_full_sync_buffer",
-        s.replication.link.as_ref().map_or(0, |link| link.buffered_bytes()),
-    );
+    f.add("mem_replica_full_sync_buffer", s.primary_link().map_or(0, |link| link.buffered_bytes()));
     f.add("mem_clients_slaves", replica_bytes(s));
     f.add("mem_clients_normal", s.clients.memory.bytes);
     f.add("mem_cluster_links", 0);

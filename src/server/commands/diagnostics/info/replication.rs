@@ -81,7 +81,7 @@ fn standby_link(s: &Server, f: &mut Fields) {
     if !f.conn.is_service() {
         return;
     }
-    let (link, now) = (s.replication.link.as_ref(), s.time.now);
+    let (link, now) = (s.primary_link(), s.time.now);
     let idle_s = link.filter(|link| link.is_up()).map(|link| now.mono().ms_since(link.last_io_at) / 1000);
     f.add("master_host", subfield(&standby.host));
     f.add("master_port", standby.port);
