@@ -69,10 +69,17 @@ fn drive(port: u16, groups: &[ClientGroup]) -> Vec<f64> {
     rates
 }
 
-/// Sends SETs on 50 connections from one thread, with `pipeline` requests in flight on each. Returns the
-/// requests per second.
-pub fn drive_sets(port: u16, pipeline: usize) -> f64 {
-    drive_requests(port, pipeline, SETS, b"+OK\r\n".len()).per_second()
+/// The connections of [`drive_requests`], and the requests that each has in flight.
+#[derive(Clone, Copy)]
+pub struct Concurrency {
+    connections: usize,
+    pipeline: usize,
+}
+
+impl Concurrency {
+    const ONE_CLIENT: Concurrency = Concurrency { connections: 1, pipeline: 1 };
+    pub const FIFTY_CLIENTS: Concurrency = Concurrency { connections: 50, pipeline: 1 };
+    pub const PIPELINED: Concurrency = Concurrency { connections: 50, pipeline: 16 };
 }
 
 /// The requests that [`drive_requests`] has completed.
@@ -87,10 +94,10 @@ impl Completed {
     }
 }
 
-/// Like [`drive_sets`], for the requests that `make` encodes from random numbers.
+/// Sends the requests that `make` encodes from random numbers, on all connections from one thread.
 pub fn drive_requests(
     port: u16,
-    pipeline: usize,
+    Concurrency { connections, pipeline }: Concurrency,
     make: fn(&mut Vec<u8>, u64),
     reply_len: usize,
 ) -> Completed {
@@ -102,7 +109,7 @@ pub fn drive_requests(
         // The second value is the number of reply bytes still expected.
         (stream, 0)
     };
-    let mut connections: Vec<(TcpStream, usize)> = (0..50).map(connect).collect();
+    let mut connections: Vec<(TcpStream, usize)> = (0..connections).map(connect).collect();
     std::thread::sleep(Duration::from_millis(50));
     let (mut n, mut count, mut request) = (1u64, 0, Vec::new());
     let mut send = |(stream, missing): &mut (TcpStream, usize)| {
@@ -155,22 +162,25 @@ pub fn requests_under_everysec(baselines: &[ServerKind]) -> Vec<BenchResult> {
     NAMES.map(load::named).map(measure).into()
 }
 
-/// Measures SET throughput of 50 connections under `always`. The run under `no` shows the limit that the
-/// network and the client impose.
+/// Measures SET throughput under `always`. The runs under `everysec` show what that default costs.
 pub fn sets_under_always(baselines: &[ServerKind]) -> Vec<BenchResult> {
-    let measure = |policy, pipeline| {
+    let measure = |policy, (clients, concurrency)| {
         let servers: Vec<_> = all_servers(baselines).map(|kind| start(kind, &options(policy))).collect();
         let mut rates = vec![Vec::new(); servers.len()];
         for _ in 0..ROUNDS {
             for (server, rates) in servers.iter().zip(&mut rates) {
-                rates.push(drive_sets(server.port, pipeline));
+                rates.push(drive_requests(server.port, concurrency, SETS, b"+OK\r\n".len()).per_second());
             }
         }
         let rates = rates.into_iter().map(median).collect();
-        let name = format!("SET, fsync {policy}, 50 clients, pipeline {pipeline}");
-        bench_result(&name, rates, REQUESTS_PER_SECOND)
+        bench_result(&format!("SET, fsync {policy}, {clients}"), rates, REQUESTS_PER_SECOND)
     };
-    vec![measure("always", 1), measure("no", 1), measure("always", 16)]
+    let loads = [
+        ("1 client", Concurrency::ONE_CLIENT),
+        ("50 clients", Concurrency::FIFTY_CLIENTS),
+        ("50 clients, pipeline 16", Concurrency::PIPELINED),
+    ];
+    loads.into_iter().flat_map(|load| ["always", "everysec"].map(|policy| measure(policy, load))).collect()
 }
 
 /// Measures how much GET throughput is lost under `always`, compared with `no`. 50 connections send GETs

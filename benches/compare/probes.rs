@@ -55,6 +55,7 @@ pub const PROBES: &[Probe] = &[
     probe("snapshots under load", &SNAPSHOTS, bgsave::under_load),
     probe("io-threads 2", &IO_THREADS, io_threads::cpu_per_request),
     probe("cluster writes", &CLUSTER, cluster::writes),
+    probe("cluster writes with fsync always", &CLUSTER, cluster::writes_under_always),
 ];
 
 /// Returns AiKv followed by the baselines.

@@ -42,8 +42,9 @@ scaling, so there is no throughput figure. Valkey is left out, because its threa
 pub const CLUSTER: Section = Section {
     title: "Cluster writes",
     configuration: "\
-A primary and two replicas share one core, and each writes a log with `appendfsync everysec`. CPU time is that
-of all three. AiKv replies once two nodes have the write. The others do not wait for replicas, except in the
+A primary and two replicas share one core and one disk. Each writes a log with `appendfsync everysec`, unless
+the row names `always`. CPU time is that of all three.
+AiKv replies once two nodes have the write. The others do not wait for replicas, except in the
 rows `replicated SET`, where `WAIT 1 0` follows each SET in the same packet. Their clients always connect
 to the primary. Latencies are medians.",
 };

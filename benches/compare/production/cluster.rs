@@ -1,7 +1,7 @@
 //! Writes to three nodes that share one core. AiKv runs in HA mode. The other servers run as a primary
 //! with two replicas, each with an AOF.
 
-use crate::aof::{Completed, drive_requests};
+use crate::aof::{Completed, Concurrency, drive_requests};
 use crate::client::{connect, encode, send_all};
 use crate::fixed_rate::FixedRate;
 use crate::probes::{all_servers, bench_result};
@@ -55,9 +55,13 @@ fn has_two_replicas(node: &BenchServer) -> bool {
 }
 
 impl Shard {
-    fn start(kind: ServerKind) -> Shard {
-        let shard =
-            if kind.name().starts_with("AiKv") { Shard::start_aikv(kind) } else { Shard::start_redis(kind) };
+    /// `policy` is the value of `appendfsync`.
+    fn start(kind: ServerKind, policy: &str) -> Shard {
+        let shard = if kind.name().starts_with("AiKv") {
+            Shard::start_aikv(kind, policy)
+        } else {
+            Shard::start_redis(kind, policy)
+        };
         wait_until("the first write", || {
             aikv_testkit::ServerProcess::try_connect(shard.relay_port)
                 .is_some_and(|mut client| client.try_call(&[b"SET", b"present", VALUE]).is_some())
@@ -65,7 +69,7 @@ impl Shard {
         shard
     }
 
-    fn start_aikv(kind: ServerKind) -> Shard {
+    fn start_aikv(kind: ServerKind, policy: &str) -> Shard {
         let mut secret = tempfile::NamedTempFile::new().expect("create a file");
         secret.write_all(b"a secret of sufficient length").expect("write the secret");
         let (ports, service_ports) = ([(); 3].map(|()| free_port()), [(); 3].map(|()| free_port()));
@@ -73,7 +77,8 @@ impl Shard {
         let start = |(port, service_port)| {
             let options = format!(
                 "--host 127.0.0.1 --cluster-mode ha --cluster-initial-nodes 3 --cluster-seeds {seeds} \
-                 --service-port {service_port} --cluster-port {} --cluster-secret-file {}",
+                 --service-port {service_port} --cluster-port {} --cluster-secret-file {} \
+                 --appendfsync {policy}",
                 free_port(),
                 secret.path().display()
             );
@@ -86,8 +91,8 @@ impl Shard {
         Shard { nodes, relay_port: service_ports[(leader + 1) % 3], replicated: Wait::No }
     }
 
-    fn start_redis(kind: ServerKind) -> Shard {
-        let options = ["--appendonly", "yes", "--repl-diskless-sync-delay", "0"];
+    fn start_redis(kind: ServerKind, policy: &str) -> Shard {
+        let options = ["--appendonly", "yes", "--appendfsync", policy, "--repl-diskless-sync-delay", "0"];
         let nodes = Vec::from([(); 3].map(|()| BenchServer::start(kind, &options)));
         let port = nodes[0].port;
         assert_eq!(
@@ -123,16 +128,19 @@ impl Shard {
         schedule.run(self.nodes[0].port, set, || started.elapsed() > TURN).len()
     }
 
-    fn many_clients(&self, pipeline: usize, wait: Wait) -> Completed {
+    fn many_clients(&self, concurrency: Concurrency, wait: Wait) -> Completed {
         match wait {
-            Wait::Yes => drive_requests(self.nodes[0].port, pipeline, set_and_wait, OK_LEN + b":1\r\n".len()),
-            Wait::No => drive_requests(self.nodes[0].port, pipeline, set, OK_LEN),
+            Wait::Yes => {
+                drive_requests(self.nodes[0].port, concurrency, set_and_wait, OK_LEN + b":1\r\n".len())
+            }
+            Wait::No => drive_requests(self.nodes[0].port, concurrency, set, OK_LEN),
         }
     }
 
     fn relayed_reads(&self) -> usize {
         let get = |out: &mut Vec<u8>, _| encode(out, &[b"GET", b"present"]);
-        drive_requests(self.relay_port, 1, get, b"$64\r\n\r\n".len() + VALUE.len()).count
+        drive_requests(self.relay_port, Concurrency::FIFTY_CLIENTS, get, b"$64\r\n\r\n".len() + VALUE.len())
+            .count
     }
 
     /// Returns the CPU time of all nodes in microseconds, divided by the number that `load` returns.
@@ -154,36 +162,65 @@ impl Shard {
     }
 }
 
-/// Measures all rows on one shard per server.
-pub fn writes(baselines: &[ServerKind]) -> Vec<BenchResult> {
-    let shards: Vec<Shard> = all_servers(baselines).map(Shard::start).collect();
-    let row = |name, unit, measure: &dyn Fn(&Shard) -> f64| {
-        let mut samples = vec![Vec::new(); shards.len()];
+/// One shard per server.
+struct Shards(Vec<Shard>);
+
+impl Shards {
+    fn start(baselines: &[ServerKind], policy: &str) -> Shards {
+        Shards(all_servers(baselines).map(|kind| Shard::start(kind, policy)).collect())
+    }
+
+    fn row(&self, name: &str, unit: &'static str, measure: impl Fn(&Shard) -> f64) -> BenchResult {
+        let mut samples = vec![Vec::new(); self.0.len()];
         for _ in 0..ROUNDS {
-            for (shard, samples) in shards.iter().zip(&mut samples) {
+            for (shard, samples) in self.0.iter().zip(&mut samples) {
                 samples.push(measure(shard));
                 shard.settle();
             }
         }
         bench_result(name, samples.into_iter().map(median).collect(), unit)
-    };
-    let cpu = |name, load| row(name, "µs CPU", &|shard| shard.cpu_us(load));
-    let rate = |name, wait: fn(&Shard) -> Wait| {
-        row(name, REQUESTS_PER_SECOND, &|shard| shard.many_clients(1, wait(shard)).per_second())
-    };
+    }
+
+    fn latency(&self, name: &str, wait: fn(&Shard) -> Wait) -> BenchResult {
+        self.row(name, "ms", |shard| median(shard.one_client(wait(shard))))
+    }
+
+    fn rate(&self, name: &str, wait: fn(&Shard) -> Wait) -> BenchResult {
+        let rate = |shard: &Shard| shard.many_clients(Concurrency::FIFTY_CLIENTS, wait(shard)).per_second();
+        self.row(name, REQUESTS_PER_SECOND, rate)
+    }
+}
+
+/// Measures the cost of the default `appendfsync always`.
+pub fn writes_under_always(baselines: &[ServerKind]) -> Vec<BenchResult> {
+    let shards = Shards::start(baselines, "always");
     vec![
-        row("replicated SET, 1 client", "ms", &|shard| median(shard.one_client(shard.replicated))),
-        row("SET + WAIT 1, 1 client", "ms", &|shard| median(shard.one_client(Wait::Yes))),
-        rate("replicated SET, 50 clients", |shard| shard.replicated),
-        rate("SET, 50 clients", |_| Wait::No),
+        shards.latency("replicated SET, fsync always, 1 client", |shard| shard.replicated),
+        shards.rate("replicated SET, fsync always, 50 clients", |shard| shard.replicated),
+    ]
+}
+
+/// Measures the rows under `appendfsync everysec`, where the disk decides less.
+pub fn writes(baselines: &[ServerKind]) -> Vec<BenchResult> {
+    let shards = Shards::start(baselines, "everysec");
+    let cpu = |name, load| shards.row(name, "µs CPU", |shard| shard.cpu_us(load));
+    vec![
+        shards.latency("replicated SET, 1 client", |shard| shard.replicated),
+        shards.latency("SET + WAIT 1, 1 client", |_| Wait::Yes),
+        shards.rate("replicated SET, 50 clients", |shard| shard.replicated),
+        shards.rate("SET, 50 clients", |_| Wait::No),
         cpu("SET, 1 client, all three nodes", |shard| shard.one_client(Wait::No).len()),
         cpu("SET, 500 per second, all three nodes", Shard::paced),
-        cpu("SET, 50 clients, all three nodes", |shard| shard.many_clients(1, Wait::No).count),
-        cpu("SET pipeline 16, all three nodes", |shard| shard.many_clients(16, Wait::No).count),
+        cpu("SET, 50 clients, all three nodes", |shard| {
+            shard.many_clients(Concurrency::FIFTY_CLIENTS, Wait::No).count
+        }),
+        cpu("SET pipeline 16, all three nodes", |shard| {
+            shard.many_clients(Concurrency::PIPELINED, Wait::No).count
+        }),
         cpu("GET through a follower, all three nodes", Shard::relayed_reads),
         // This row is last, so that its snapshots disturb no other.
         cpu("SET of 4 KiB, 50 clients, all three nodes", |shard| {
-            drive_requests(shard.nodes[0].port, 1, set_large, OK_LEN).count
+            drive_requests(shard.nodes[0].port, Concurrency::FIFTY_CLIENTS, set_large, OK_LEN).count
         }),
     ]
 }
