@@ -115,7 +115,7 @@ impl Cluster {
     /// Starts a call. Returns the reply if it is known at once, or `None` if the client must wait.
     pub(crate) fn start_call(&mut self, ctx: &ClusterCtx<'_>, call: ClusterCall) -> Option<Completion> {
         let ClusterScope::Shards(distributed) = call.command.spec.cluster_scope else {
-            return self.start_definition_change(ctx, call);
+            return self.start_definition_change(ctx, call, 0).map(|finished| finished.completion);
         };
         if let Err(error) = check_cluster_version(self.version(), distributed.since, call.command.spec.name) {
             return Some(Completion::Error(error));
@@ -186,9 +186,10 @@ impl Cluster {
             (Continuation::DropFlushed { conflicts }, Ok(_)) => {
                 return self.expect_node().drop_flushed_index(ctx, call, conflicts);
             }
-            (Continuation::Define, Ok(_)) | (Continuation::DropFlushed { .. } | Continuation::Create, _)
-                if self.node.is_some() =>
-            {
+            (Continuation::DropFlushed { conflicts }, Err(_)) if self.node.is_some() => {
+                return self.expect_node().resume_definition_change(ctx, call, conflicts);
+            }
+            (Continuation::Define, Ok(_)) | (Continuation::Create, _) if self.node.is_some() => {
                 return self.expect_node().resume_definition_change(ctx, call, 0);
             }
             (_, Err(error)) => Completion::Error(error),

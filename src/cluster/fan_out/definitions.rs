@@ -8,7 +8,8 @@
 //! 4. The node waits until the other nodes have the change, so that the client can send its next command to
 //!    any node.
 //!
-//! If all shards have flushed the index that a command creates, steps 3 and 4 first drop that index.
+//! If all shards have flushed the index that a command creates, steps 3 and 4 first drop that index. If the
+//! command seems to change nothing, the node brings its topology up to date, and starts again.
 
 use super::coordinator::{ClusterCall, Completion, Continuation, FinishedCall};
 use super::dictionaries::{self, OtherWords};
@@ -54,6 +55,7 @@ struct Draft {
 pub(crate) struct ProposedChange {
     call: ClusterCall,
     step: Step,
+    /// Includes a barrier. Above 0, the topology has all changes from before the command.
     conflicts: u32,
 }
 
@@ -68,6 +70,8 @@ enum Step {
     /// The change of the command itself, with its reply.
     Command(Vec<u8>),
     DropFlushed,
+    /// A no-op. A node that lags may still have a word or an index that another node has deleted.
+    Barrier,
 }
 
 /// The definitions that this node's catalog currently has.
@@ -83,33 +87,22 @@ pub(crate) enum DefinitionState {
 }
 
 impl Cluster {
-    /// Starts a command that changes definitions. Returns the reply if it is known at once, or `None` if the
-    /// client must wait.
+    /// Starts a command that changes definitions. Returns that command if it has finished.
     pub(super) fn start_definition_change(
         &mut self,
         ctx: &ClusterCtx<'_>,
         call: ClusterCall,
-    ) -> Option<Completion> {
+        conflicts: u32,
+    ) -> Option<FinishedCall> {
         let node = self.expect_node();
-        if node.may_be_flushed(ctx, &call) {
-            self.start_gather(ctx, call, Continuation::DropFlushed { conflicts: 0 });
-            return None;
-        }
-        let needs_preparation = match call.command.spec.cluster_scope {
-            ClusterScope::Definitions { prepare } => prepare(&call.args.as_args()).is_some(),
-            _ => false,
+        let continuation = if node.may_be_flushed(ctx, &call) {
+            Continuation::DropFlushed { conflicts }
+        } else if node.needs_preparation(ctx, &call) {
+            Continuation::Define
+        } else {
+            return node.resume_definition_change(ctx, call, conflicts);
         };
-        match node.draft_change(ctx, &call, &node.topology().definitions) {
-            Err(error) => return Some(Completion::Error(error)),
-            Ok(Draft { reply, change: None }) => return Some(Completion::Reply(reply)),
-            Ok(_) if needs_preparation => {
-                self.start_gather(ctx, call, Continuation::Define);
-            }
-            Ok(Draft { reply, change: Some(change) }) => node.propose_definitions(
-                ProposedChange { call, step: Step::Command(reply), conflicts: 0 },
-                change,
-            ),
-        }
+        self.start_gather(ctx, call, continuation);
         None
     }
 
@@ -125,6 +118,7 @@ impl Cluster {
         let continuation = match (result, step) {
             (Ok(()), Step::Command(reply)) => Continuation::Reply(Audience::Nodes, reply),
             (Ok(()), Step::DropFlushed) => Continuation::Create,
+            (Ok(()), Step::Barrier) => return self.start_definition_change(ctx, call, conflicts + 1),
             (Err(_), Step::Command(_)) if may_retry => {
                 return node.resume_definition_change(ctx, call, conflicts + 1);
             }
@@ -151,6 +145,13 @@ impl ClusterState {
             && self.topology().cluster_version() >= ClusterVersion::V6
     }
 
+    /// Returns true if the command would make a change that some work of the shards must precede.
+    fn needs_preparation(&self, ctx: &ClusterCtx<'_>, call: &ClusterCall) -> bool {
+        let ClusterScope::Definitions { prepare } = call.command.spec.cluster_scope else { return false };
+        prepare(&call.args.as_args()).is_some()
+            && self.draft_change(ctx, call, &self.topology().definitions).is_ok_and(|it| it.change.is_some())
+    }
+
     /// Proposes to drop the index that the command creates. Returns the call if the command would then fail.
     pub(super) fn drop_flushed_index(
         &mut self,
@@ -171,8 +172,8 @@ impl ClusterState {
         }
     }
 
-    /// Runs the command of a blocked client again on the newest definitions, and proposes the resulting
-    /// change. Returns the call if there is nothing to propose.
+    /// Runs the command on this node's definitions, and proposes the resulting change. Returns the call if
+    /// there is nothing to propose.
     pub(super) fn resume_definition_change(
         &mut self,
         ctx: &ClusterCtx<'_>,
@@ -181,6 +182,11 @@ impl ClusterState {
     ) -> Option<FinishedCall> {
         let completion = match self.draft_change(ctx, &call, &self.topology().definitions) {
             Err(error) => Completion::Error(error),
+            Ok(Draft { change: None, .. }) if conflicts == 0 => {
+                let barrier = ProposedChange { call, step: Step::Barrier, conflicts };
+                self.propose_for(Purpose::Definition(Box::new(barrier)), TopologyChange::Noop);
+                return None;
+            }
             Ok(Draft { reply, change: None }) => Completion::Reply(reply),
             Ok(Draft { reply, change: Some(change) }) => {
                 self.propose_definitions(

@@ -105,6 +105,21 @@ fn deleted_user_cannot_log_in_on_a_lagging_node_after_the_reply() {
 }
 
 #[test]
+fn lagging_node_does_not_acknowledge_a_word_that_another_node_has_deleted() {
+    run(|| {
+        assert_eq!(ask(1, "FT.DICTADD words deleted"), "Int(1)");
+        world(|world| world.isolate(3, Direction::Both));
+        assert_eq!(ask(1, "FT.DICTDEL words deleted"), "Int(1)");
+        let cut_off = ask(3, "FT.DICTADD words deleted");
+        assert!(cut_off.starts_with("CLUSTERDOWN"), "{cut_off}");
+        world(World::heal);
+        sleep_ms(2_000);
+        assert_eq!(ask(3, "FT.DICTADD words deleted"), "Int(1)");
+        assert_eq!(ask(3, "FT.DICTADD words deleted"), "Int(0)");
+    });
+}
+
+#[test]
 fn command_can_be_sent_to_every_node() {
     run(|| {
         assert_eq!(ask(0, "ACL SETUSER app on >old >older >new"), "OK");
