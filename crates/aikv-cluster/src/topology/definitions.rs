@@ -119,7 +119,7 @@ impl Definitions {
     /// stay, and `wanted` must not name them.
     ///
     /// # Errors
-    /// Fails if the result exceeds [`MAX_DEFINITION_BYTES`].
+    /// Fails if the definitions would grow past [`MAX_DEFINITION_BYTES`].
     pub fn replacement(
         &self,
         old: &DefinitionMap,
@@ -130,9 +130,8 @@ impl Definitions {
         let bytes = total + wanted.iter().map(size).sum::<usize>() - old.iter().map(size).sum::<usize>();
         let remove: Vec<_> = old.keys().filter(|name| !wanted.contains_key(name)).cloned().collect();
         wanted.retain(|name, contents| old.get(name) != Some(contents));
-        // Always allow a change that only removes definitions, because a merge of two clusters can leave the
-        // total above the limit.
-        if bytes > MAX_DEFINITION_BYTES && !wanted.is_empty() {
+        // A merge of two clusters can leave the total above the limit.
+        if bytes > MAX_DEFINITION_BYTES.max(total) {
             return Err(TopologyError::DefinitionsTooLarge);
         }
         Ok(DefinitionChange { base: self.revision, set: wanted, remove, edit: BTreeMap::new() })
@@ -263,5 +262,13 @@ mod tests {
         let replace = |old| definitions.replacement(&old, map(&[("b", &half)])).err();
         assert_eq!(replace(map(&[])), Some(TopologyError::DefinitionsTooLarge));
         assert_eq!(replace(map(&[("a", &half)])), None);
+    }
+
+    #[test]
+    fn entry_can_shrink_while_the_total_is_above_the_limit() {
+        let full = "x".repeat(MAX_DEFINITION_BYTES);
+        let definitions = cluster("a", 1, &[("a", "12"), ("b", &full)]).definitions;
+        let replace = |new| definitions.replacement(&map(&[("a", "12")]), map(&[("a", new)])).err();
+        assert_eq!([replace("1"), replace("123")], [None, Some(TopologyError::DefinitionsTooLarge)]);
     }
 }
