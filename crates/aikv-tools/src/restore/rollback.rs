@@ -53,13 +53,13 @@ enum Save<'a> {
 /// A summary of the target's data, for the plan.
 struct Contents {
     keys: u64,
-    /// Whether there are functions or search indexes.
+    /// Whether there are functions, search indexes, or words in a dictionary that the backup has too.
     has_definitions: bool,
 }
 
 impl Contents {
-    fn fetch(target: &mut Target) -> ToolResult<Contents> {
-        let mut has_definitions = false;
+    fn fetch(target: &mut Target, definitions: &Definitions) -> ToolResult<Contents> {
+        let mut has_definitions = definitions.words_of(target)?.iter().any(|words| !words.is_empty());
         for connection in target.connections()? {
             has_definitions |= !connection.call(&[b"FUNCTION", b"LIST"])?.into_strings().is_empty();
             has_definitions |= Info::fetch_search(connection)?.number("search_number_of_indexes") > 0;
@@ -110,7 +110,7 @@ pub(crate) fn run(matches: &ArgMatches) -> CommandResult {
     room::check(&import.sources, &mut Target::discover(&endpoint)?, &import.options.selection)?;
     let mut target = Target::discover(&endpoint)?;
     check_permissions(&mut target, &import.definitions)?;
-    let contents = Contents::fetch(&mut target)?;
+    let contents = Contents::fetch(&mut target, &import.definitions)?;
     print_plan(path, &import, &contents, &save)?;
     consent.require(save.check(&contents))?;
     if consent == Consent::DryRun {
@@ -161,7 +161,12 @@ fn check_permissions(target: &mut Target, definitions: &Definitions) -> ToolResu
             break;
         }
     }
+    let name = format!("aikv-restore-{first:x}");
+    let delete_word: [&[u8]; 3] = [b"FT.DICTDEL", name.as_bytes(), b"?"];
     let mut invalid: Vec<&[&[u8]]> = vec![&[b"FLUSHALL", b"?", b"?"]];
+    if definitions.has_dictionaries() && target.is_cluster() {
+        invalid.push(&delete_word);
+    }
     if definitions.libraries().next().is_some() {
         invalid.push(&[b"FUNCTION", b"LOAD", b"?"]);
     }
@@ -216,7 +221,7 @@ fn replace_data(import: &Import, save: &Save<'_>, interrupts: &Interrupts) -> To
     let endpoint = &import.options.target;
     let unchanged = |error| format!("{error}. Nothing was changed");
     // An empty target may have received data while the question was open.
-    let contents = Contents::fetch(&mut Target::discover(endpoint)?)?;
+    let contents = Contents::fetch(&mut Target::discover(endpoint)?, &import.definitions)?;
     save.check(&contents).map_err(unchanged)?;
     let next_step = match save {
         Save::To(location) if !contents.is_empty() => save_data(endpoint, location).map_err(unchanged)?,

@@ -168,13 +168,24 @@ impl Definitions {
             .unwrap_or_default())
     }
 
-    /// Empties these dictionaries on the target. No command lists its other dictionaries.
+    pub(crate) fn has_dictionaries(&self) -> bool {
+        !self.dictionaries.is_empty()
+    }
+
+    /// Returns the words that the target has in each of these dictionaries. No command lists its others.
+    pub(crate) fn words_of(&self, target: &mut Target) -> ToolResult<Vec<Vec<Vec<u8>>>> {
+        let replies = target.call_for_each(&[b"FT.DICTDUMP"], self.dictionaries.iter().map(Vec::as_slice))?;
+        // A server without search has none.
+        match replies.iter().filter_map(Value::error).find(|error| !error.contains("unknown command")) {
+            Some(error) => Err(format!("The target rejected FT.DICTDUMP: {error}")),
+            None => Ok(replies.into_iter().map(Value::into_strings).collect()),
+        }
+    }
+
+    /// Empties these dictionaries on the target.
     pub(crate) fn clear_dictionaries(&self, target: &mut Target) -> ToolResult<()> {
         const WORDS_PER_COMMAND: usize = 10_000;
-        for name in &self.dictionaries {
-            // A server without search has none.
-            let words =
-                target.call(b"", &[b"FT.DICTDUMP", name]).map(Value::into_strings).unwrap_or_default();
+        for (name, words) in self.dictionaries.iter().zip(self.words_of(target)?) {
             for words in words.chunks(WORDS_PER_COMMAND) {
                 let args = [&b"FT.DICTDEL"[..], name].into_iter().chain(words.iter().map(Vec::as_slice));
                 target.call(b"", &Vec::from_iter(args))?;

@@ -83,13 +83,24 @@ fn rollback_removes_the_newer_words_of_a_dictionary() {
     let (cluster, dir) = (start_cluster(2, 2), tempfile::tempdir().unwrap());
     let run = |line: &str| {
         let line = line.replace("NODE", &format!("127.0.0.1:{}", cluster.nodes[0].port));
-        let output = Command::new(AIKV).args(line.split(' ')).current_dir(dir.path()).output().unwrap();
-        assert!(output.status.success(), "{output:?}");
+        Command::new(AIKV).args(line.split(' ')).current_dir(dir.path()).output().unwrap().status.success()
     };
-    cluster.run_ok(0, "FT.CREATE index SCHEMA t TEXT");
+    let restore = || run("restore backup --to NODE --no-save --yes");
+    let only_old = Reply::Array(vec![Reply::Text("old".into())]);
     assert_eq!(cluster.run(0, "FT.DICTADD words old"), Reply::Int(1));
-    run("backup NODE --to backup");
+    assert!(run("backup NODE --to backup"));
     assert_eq!(cluster.run(0, "FT.DICTADD words new"), Reply::Int(1));
-    run("restore backup --to NODE --no-save --yes");
-    assert_eq!(cluster.run(1, "FT.DICTDUMP words"), Reply::Array(vec![Reply::Text("old".into())]));
+    assert!(restore());
+    assert_eq!(cluster.run(1, "FT.DICTDUMP words"), only_old);
+
+    cluster.run_ok(0, "FT.CREATE index SCHEMA t TEXT");
+    assert_eq!(cluster.run(0, "FT.DICTADD words new"), Reply::Int(1));
+    for command in ["ft.dictdump", "ft.dictdel"] {
+        cluster.run_ok(0, &format!("ACL SETUSER default -{command}"));
+        assert!(!restore(), "without {command}");
+        assert_eq!(cluster.run(0, "FT._LIST"), Reply::Array(vec![Reply::Text("index".into())]));
+        cluster.run_ok(0, "ACL SETUSER default +@all");
+    }
+    assert!(restore());
+    assert_eq!(cluster.run(1, "FT.DICTDUMP words"), only_old);
 }
