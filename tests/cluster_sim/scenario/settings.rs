@@ -111,7 +111,7 @@ fn lagging_node_does_not_acknowledge_a_word_that_another_node_has_deleted() {
         world(|world| world.isolate(3, Direction::Both));
         assert_eq!(ask(1, "FT.DICTDEL words deleted"), "Int(1)");
         let cut_off = ask(3, "FT.DICTADD words deleted");
-        assert!(cut_off.starts_with("CLUSTERDOWN"), "{cut_off}");
+        assert!(cut_off.starts_with("ERR Timed out"), "{cut_off}");
         world(World::heal);
         sleep_ms(2_000);
         assert_eq!(ask(3, "FT.DICTADD words deleted"), "Int(1)");
