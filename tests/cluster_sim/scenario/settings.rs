@@ -107,15 +107,17 @@ fn deleted_user_cannot_log_in_on_a_lagging_node_after_the_reply() {
 #[test]
 fn lagging_node_does_not_acknowledge_a_word_that_another_node_has_deleted() {
     run(|| {
-        assert_eq!(ask(1, "FT.DICTADD words deleted"), "Int(1)");
-        world(|world| world.isolate(3, Direction::Both));
-        assert_eq!(ask(1, "FT.DICTDEL words deleted"), "Int(1)");
-        let cut_off = ask(3, "FT.DICTADD words deleted");
-        assert!(cut_off.starts_with("ERR Timed out"), "{cut_off}");
+        assert_eq!(ask(0, "FT.DICTADD words deleted"), "Int(1)");
+        // Node 0 leads the metadata group.
+        world(|world| world.network.cut_links.insert((0, 1)));
+        assert_eq!(ask(0, "FT.DICTDEL words deleted"), "Int(1)");
+        let revision = |idx| world(|world| world.topology_of(idx).unwrap().definitions.revision());
+        assert!(revision(1) < revision(0));
+        let addition = connect(1).send("FT.DICTADD words deleted");
+        sleep_ms(10);
         world(World::heal);
-        sleep_ms(2_000);
-        assert_eq!(ask(3, "FT.DICTADD words deleted"), "Int(1)");
-        assert_eq!(ask(3, "FT.DICTADD words deleted"), "Int(0)");
+        assert_eq!(addition.reply(), "Int(1)");
+        assert_eq!(ask(1, "FT.DICTADD words deleted"), "Int(0)");
     });
 }
 
