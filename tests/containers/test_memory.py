@@ -10,6 +10,8 @@ from harness import HOST, IMAGE, NODE_PORTS, REDIS_IMAGE, Client, ComposeTest, E
 
 MIB = 1 << 20
 LIMITS = {"mem_limit": "256m", "memswap_limit": "256m"}
+# The number of keys that `write_keys` needs for 150 MiB in values of 4,000 bytes.
+KEYS_OF_150_MIB = "39000"
 
 
 def write_keys(client, prefix, value_bytes, total_mib):
@@ -44,10 +46,10 @@ class Memory(ComposeTest):
         with Client(6379, timeout=60) as client, self.assertRaisesRegex(ErrorReply, "more memory"):
             write_keys(client, b"a", 4000, 150)
             client("EVAL \"for i = 1, 1e9 do redis.call('SET', i, 1) end\" 0")
-        keys = server.cli("DBSIZE")
+        wait_until("the undo", lambda: server.cli("DBSIZE") == KEYS_OF_150_MIB)
         server.stop_cleanly()
         self.up()
-        wait_until("all keys", lambda: server.cli("DBSIZE") == keys)
+        wait_until("all keys", lambda: server.cli("DBSIZE") == KEYS_OF_150_MIB)
 
     def test_index_of_a_full_server_follows_updates_and_survives_a_restart(self):
         server, query = self.start_limited("--appendonly yes"), "FT.SEARCH pages @state:{read} LIMIT 0 0"
@@ -105,6 +107,7 @@ WRITES = {
     "EXEC": lambda count: [encode("MULTI"), *(encode("SET", key, VALUE) for key in range(count)), encode("EXEC")],
     "EVAL": lambda count: [encode("EVAL", f"for i = 1, {count} do redis.call('SET', i, ARGV[1]) end", 0, VALUE)],
 }
+ENDLESS_WRITES = "for i = 1, 1e9 do redis.call('SET', i, ARGV[1]) end"
 
 
 def overwrite(client, key, value_bytes):
@@ -165,7 +168,16 @@ class LargeRequests(ComposeTest):
             self.assertEqual(replies[-1], [[VALUE] * 7000, "1"])
             for megabytes in excessive:
                 self.assertEqual([self.applied_share(client, kind, megabytes) for kind in ["MSET", "EXEC"]], [0, 0])
-                self.assertLess(self.applied_share(client, "EVAL", 10 * megabytes), 1)
+
+    def check_script_is_undone(self, port, script):
+        def key_counts():
+            with self.connect(port) as reader:
+                return [reader(request) for request in ["DBSIZE", "SELECT 1", "DBSIZE"]]
+
+        with self.connect(port) as client, self.assertRaisesRegex(ErrorReply, "more memory"):
+            client("SELECT 1")
+            client(f'EVAL "{script}" 0 {VALUE}')
+        wait_until("the undo", lambda: key_counts() == [KEYS_OF_150_MIB, "OK", "0"])
 
     def start_standalone(self, image, options="--appendonly yes --auto-aof-rewrite-percentage 0"):
         command = f"redis-server --protected-mode no --save '' {options}"
@@ -179,6 +191,7 @@ class LargeRequests(ComposeTest):
     def test_standalone_applies_what_fits_and_refuses_the_rest(self):
         self.start_standalone(IMAGE)
         self.check(6379, [0.1, 1, 8, 20], [45])
+        self.check_script_is_undone(6379, ENDLESS_WRITES)
 
     def test_redis_completes_parallel_writes_with_a_backlog(self):
         self.check_writers_with_backlog(REDIS_IMAGE)
@@ -193,13 +206,12 @@ class LargeRequests(ComposeTest):
             service.update(LIMITS, restart="no")
         self.up()
         self.check(NODE_PORTS["aikv-1"], [0.1, 1, 8], [30])
-        self.check_parallel_writers(NODE_PORTS["aikv-1"])
+        self.check_script_is_undone(NODE_PORTS["aikv-1"], ENDLESS_WRITES)
         # Short arguments take more memory in a follower's transaction than in the leader's stream.
         members = "local t = {} for i = 1, 1000 do t[i] = 1 end"
         loop = "while true do redis.call('SADD', 's', unpack(t)) redis.call('DEL', 's') end"
-        client = self.connect(NODE_PORTS["aikv-1"])
-        with self.assertRaisesRegex(ErrorReply, "more memory"):
-            client(f'EVAL "{members} {loop}" 0')
+        self.check_script_is_undone(NODE_PORTS["aikv-1"], f"{members} {loop}")
+        self.check_parallel_writers(NODE_PORTS["aikv-1"])
         for node in NODE_PORTS:
             wait_until("a current read", lambda: self.container(node).cli("-p 6390 EXISTS a00000000") == "1")
         self.assertEqual([self.container(node).health() for node in NODE_PORTS], ["healthy"] * 3)

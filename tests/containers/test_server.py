@@ -175,7 +175,7 @@ class Server(ComposeTest):
         self.assertGreater(int(server.cli("DBSIZE")), 100_000)
 
     def test_tier_keeps_1_gb_through_a_snapshot_and_a_restart_in_256_mb(self):
-        options = "aikv --maxmemory 128mb --tier-max-size 4gb --save ''"
+        options = "aikv --engine aidb --maxmemory 128mb --tier-max-size 4gb --save ''"
         limits = {"mem_limit": "256m", "memswap_limit": "256m"}
         server = self.start(command=options, ports=[f"{HOST}:6379:6379"], volumes=["data:/data"], **limits)
         keys = range(250_000)
