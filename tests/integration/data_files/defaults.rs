@@ -57,7 +57,9 @@ fn image_variables() -> Vec<(String, String)> {
 fn each_shipped_start_is_safe_and_the_name_of_redis_has_its_defaults() {
     let settings_of = |command: &mut Command| {
         let dir = TempDir::new().unwrap();
-        settings(&launch(command.args(["--dir", ".", "--logfile", ""]), dir.path(), free_port()))
+        // A relative path would start at the `data_dir` of the file.
+        command.arg("--dir").arg(dir.path()).args(["--logfile", ""]);
+        settings(&launch(command, dir.path(), free_port()))
     };
     assert_eq!(settings_of(&mut Command::new(AIKV)), SAFE);
     for file in ["config.toml", "packaging/config.toml"] {
