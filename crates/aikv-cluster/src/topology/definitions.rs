@@ -267,7 +267,8 @@ mod tests {
     #[test]
     fn entry_can_shrink_while_the_total_is_above_the_limit() {
         let full = "x".repeat(MAX_DEFINITION_BYTES);
-        let definitions = cluster("a", 1, &[("a", "12"), ("b", &full)]).definitions;
+        let entries = map(&[("a", "12"), ("b", &full)]).into_iter().collect();
+        let definitions = Definitions { revision: Revision(1), entries };
         let replace = |new| definitions.replacement(&map(&[("a", "12")]), map(&[("a", new)])).err();
         assert_eq!([replace("1"), replace("123")], [None, Some(TopologyError::DefinitionsTooLarge)]);
     }
