@@ -107,17 +107,19 @@ fn deleted_user_cannot_log_in_on_a_lagging_node_after_the_reply() {
 #[test]
 fn lagging_node_does_not_acknowledge_a_word_that_another_node_has_deleted() {
     run(|| {
-        assert_eq!(ask(0, "FT.DICTADD words deleted"), "Int(1)");
-        // Node 0 leads the metadata group.
-        world(|world| world.network.cut_links.insert((0, 1)));
-        assert_eq!(ask(0, "FT.DICTDEL words deleted"), "Int(1)");
+        let leader = (0..SIZE).find(|idx| ask(*idx, "INFO raft").contains("raft_meta_role:leader")).unwrap();
+        // The primaries of the leader's shard, and of the other one.
+        let (current, lagging) = (leader % 2, 1 - leader % 2);
+        assert_eq!(ask(current, "FT.DICTADD words deleted"), "Int(1)");
+        world(|world| world.network.cut_links.insert((leader, lagging)));
+        assert_eq!(ask(current, "FT.DICTDEL words deleted"), "Int(1)");
         let revision = |idx| world(|world| world.topology_of(idx).unwrap().definitions.revision());
-        assert!(revision(1) < revision(0));
-        let addition = connect(1).send("FT.DICTADD words deleted");
+        assert!(revision(lagging) < revision(current));
+        let addition = connect(lagging).send("FT.DICTADD words deleted");
         sleep_ms(10);
         world(World::heal);
         assert_eq!(addition.reply(), "Int(1)");
-        assert_eq!(ask(1, "FT.DICTADD words deleted"), "Int(0)");
+        assert_eq!(ask(lagging, "FT.DICTADD words deleted"), "Int(0)");
     });
 }
 
