@@ -4,14 +4,13 @@
 
 use aikv_cluster::node_file;
 use aikv_config::Config;
-use aikv_db::search::saved::SavedCatalog;
-use aikv_db::value::{EncodingLimits, Entry};
+use aikv_db::value::EncodingLimits;
 use aikv_persistence::aof::manifest::Manifest;
 use aikv_persistence::manager::aof::lost_manifest;
 use aikv_persistence::manager::aof_dir_in;
 use aikv_persistence::manager::data_dir::{paired_aof_dir_name, port_rdb_name};
-use aikv_persistence::rdb::read::{ChecksumMode, RejectReason};
-use aikv_persistence::rdb::{AccessInfo, RdbLoadStatus, RdbLoader, RdbVisitor};
+use aikv_persistence::rdb::items::{Item, ItemReader};
+use aikv_persistence::rdb::read::ChecksumMode;
 use aikv_sys::log;
 use std::fs::File;
 use std::io::{ErrorKind, Read};
@@ -36,47 +35,6 @@ pub struct AuxField {
     pub value: Vec<u8>,
 }
 
-/// A visitor that fails at the first key, function library or search index.
-#[derive(Default)]
-struct RejectData {
-    aux_fields: Vec<AuxField>,
-    has_database: bool,
-}
-
-impl RdbVisitor for RejectData {
-    fn on_aux_field(&mut self, name: &[u8], value: &[u8]) {
-        let name = String::from_utf8_lossy(name).into_owned();
-        self.aux_fields.push(AuxField { name, value: value.to_vec() });
-    }
-
-    fn on_select_db(&mut self, _: u64) -> Result<(), RejectReason> {
-        self.has_database = true;
-        Ok(())
-    }
-
-    fn on_entry(&mut self, _: Entry, _: AccessInfo) -> Result<(), RejectReason> {
-        Err(RejectReason::other(""))
-    }
-
-    fn on_empty_key(&mut self, _: &[u8]) {}
-
-    fn on_function_library(&mut self, _: &[u8]) -> Result<(), RejectReason> {
-        Err(RejectReason::other(""))
-    }
-
-    fn on_search_catalog(&mut self, _: SavedCatalog) -> Result<(), RejectReason> {
-        Err(RejectReason::other(""))
-    }
-
-    fn on_module_aux(&mut self, _: &str) -> Result<(), RejectReason> {
-        Ok(())
-    }
-
-    fn on_unknown_module_value(&mut self, _: &str, _: &[u8]) -> Result<(), RejectReason> {
-        Err(RejectReason::other(""))
-    }
-}
-
 /// Returns true unless the file is known to hold no data. A file holds no data if it is missing or empty, or
 /// if it is an RDB file with no keys, functions or indexes.
 fn may_have_data(path: &Path, limits: EncodingLimits) -> bool {
@@ -87,18 +45,30 @@ fn may_have_data(path: &Path, limits: EncodingLimits) -> bool {
     };
     // Read at most this much, to avoid decoding a large first value. An empty RDB file is far smaller.
     const READ_BYTES_MAX: u64 = 1 << 20;
-    let mut loader = RdbLoader::new(file.take(READ_BYTES_MAX), limits, ChecksumMode::Skip);
-    let is_empty = matches!(loader.step(&mut RejectData::default(), u64::MAX), Ok(RdbLoadStatus::Done));
-    !is_empty || !loader.into_source().1.is_empty()
+    let mut reader = ItemReader::new(file.take(READ_BYTES_MAX), limits, ChecksumMode::Skip);
+    let without_data = reader.read_to_end(&mut |item| match item {
+        Item::Key { .. } | Item::Library(_) | Item::Search(_) => Err("the file has data".to_owned()),
+        Item::Aux { .. } | Item::Database(_) | Item::ModuleData(_) => Ok(()),
+    });
+    without_data.and_then(|()| reader.has_trailing_bytes()).unwrap_or(true)
 }
 
 /// Returns the aux fields that precede the data of an RDB file. Stops silently at an error, which the caller
 /// encounters again when it loads the file.
 pub fn read_aux_fields(config: &Config, file: &File) -> Vec<AuxField> {
-    let mut loader = RdbLoader::new(file, EncodingLimits::from_config(config), ChecksumMode::Skip);
-    let mut visitor = RejectData::default();
-    while !visitor.has_database && matches!(loader.step(&mut visitor, 1), Ok(RdbLoadStatus::More)) {}
-    visitor.aux_fields
+    let mut reader = ItemReader::new(file, EncodingLimits::from_config(config), ChecksumMode::Skip);
+    let mut fields = Vec::new();
+    let _ended_at_data = reader.read_to_end(&mut |item| match item {
+        Item::Aux { name, value } => {
+            fields.push(AuxField { name: String::from_utf8_lossy(name).into_owned(), value: value.to_vec() });
+            Ok(())
+        }
+        Item::ModuleData(_) => Ok(()),
+        Item::Database(_) | Item::Key { .. } | Item::Library(_) | Item::Search(_) => {
+            Err("the data begins".to_owned())
+        }
+    });
+    fields
 }
 
 fn list_files(files: &[PathBuf]) -> String {

@@ -10,58 +10,29 @@ use crate::cluster::data_files::{
 };
 use aikv_cluster::wal;
 use aikv_config::Config;
-use aikv_db::search::saved::SavedCatalog;
-use aikv_db::value::{EncodingLimits, Entry};
-use aikv_persistence::rdb::read::{ChecksumMode, RejectReason};
-use aikv_persistence::rdb::{AccessInfo, RdbLoadStatus, RdbLoader, RdbVisitor};
+use aikv_db::value::EncodingLimits;
+use aikv_persistence::rdb::items::{Item, ItemReader};
+use aikv_persistence::rdb::read::ChecksumMode;
 use aikv_sys::{file, log};
 use std::fs::File;
 use std::io;
 use std::path::Path;
 
-/// A visitor that rejects what a node cannot or must not load.
-struct InitialDataCheck {
-    databases: u32,
-    /// True if the file defines ACL users or options. Such a file is rejected, because it comes from outside
-    /// the cluster and is not trusted to define them.
-    has_settings: bool,
-}
-
-impl RdbVisitor for InitialDataCheck {
-    fn on_aux_field(&mut self, name: &[u8], _: &[u8]) {
-        self.has_settings |=
-            [USER_FIELD, OPTIONS_FIELD, ROLE_FIELD].iter().any(|field| name == field.as_bytes());
-    }
-
-    fn on_select_db(&mut self, db: u64) -> Result<(), RejectReason> {
-        if db < u64::from(self.databases) {
-            return Ok(());
+/// Rejects what a node cannot or must not load.
+fn check_item(item: Item<'_>, databases: u32) -> Result<(), String> {
+    let is_setting = |name| [USER_FIELD, OPTIONS_FIELD, ROLE_FIELD].map(str::as_bytes).contains(&name);
+    match item {
+        // The file comes from outside the cluster, and is not trusted to define settings.
+        Item::Aux { name, .. } if is_setting(name) => {
+            Err("the file defines ACL users or options. Load it into a standalone server and run SAVE to \
+                 remove them"
+                .to_owned())
         }
-        Err(RejectReason::Other(format!(
-            "the file has database {db}; raise the option databases on all nodes"
-        )))
-    }
-
-    fn on_entry(&mut self, _: Entry, _: AccessInfo) -> Result<(), RejectReason> {
-        Ok(())
-    }
-
-    fn on_empty_key(&mut self, _: &[u8]) {}
-
-    fn on_function_library(&mut self, _: &[u8]) -> Result<(), RejectReason> {
-        Ok(())
-    }
-
-    fn on_search_catalog(&mut self, catalog: SavedCatalog) -> Result<(), RejectReason> {
-        catalog.validate(self.databases as usize).map_err(RejectReason::other)
-    }
-
-    fn on_module_aux(&mut self, _: &str) -> Result<(), RejectReason> {
-        Ok(())
-    }
-
-    fn on_unknown_module_value(&mut self, module: &str, _: &[u8]) -> Result<(), RejectReason> {
-        Err(RejectReason::Other(format!("the file has a key of the unsupported module type {module}")))
+        Item::Database(db) if db >= u64::from(databases) => {
+            Err(format!("the file has database {db}; raise the option databases on all nodes"))
+        }
+        Item::Search(catalog) => catalog.validate(databases as usize).map_err(|error| error.to_string()),
+        _ => Ok(()),
     }
 }
 
@@ -95,17 +66,9 @@ pub(crate) fn copy_initial_data(config: &Config, bootstrap: &NodeBootstrap) -> R
 }
 
 fn verify_initial_data(config: &Config, path: &Path) -> io::Result<()> {
-    let mut check = InitialDataCheck { databases: config.databases, has_settings: false };
-    let limits = EncodingLimits::from_config(config);
-    let mut loader = RdbLoader::new(File::open(path)?, limits, ChecksumMode::Verify);
-    let mut step = || loader.step(&mut check, u64::MAX).map_err(|error| io::Error::other(error.to_string()));
-    while step()? == RdbLoadStatus::More {}
-    if check.has_settings {
-        return Err(io::Error::other(
-            "the file defines ACL users or options. Load it into a standalone server and run SAVE to remove \
-             them",
-        ));
-    }
+    ItemReader::new(File::open(path)?, EncodingLimits::from_config(config), ChecksumMode::Verify)
+        .read_to_end(&mut |item| check_item(item, config.databases))
+        .map_err(|error| io::Error::other(error.to_string()))?;
     // This check also runs when the snapshot is sent to another node. Run it now, to detect a failure
     // before the cluster exists.
     wal::read_rdb_file(path, |_| Ok(()))

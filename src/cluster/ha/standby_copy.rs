@@ -7,10 +7,11 @@ use aikv_cluster::raft_group::storage::MAX_ENTRY_BYTES;
 use aikv_config::Config;
 use aikv_db::resp::{QueryBuffer, push_request, request_len};
 use aikv_db::search::Catalog;
-use aikv_db::search::saved::{SavedCatalog, redisearch};
+use aikv_db::search::saved::{CommandLine, SavedCatalog, redisearch};
 use aikv_db::value::{self, EncodingLimits, Entry, ValueType, string};
+use aikv_persistence::rdb::RdbLoadStatus;
+use aikv_persistence::rdb::items::{Item, ItemReader};
 use aikv_persistence::rdb::read::{ChecksumMode, RejectReason};
-use aikv_persistence::rdb::{AccessInfo, RdbLoadStatus, RdbLoader, RdbVisitor};
 use aikv_sys::util::memsize::human_bytes;
 use std::fs::File;
 use std::io::Seek;
@@ -30,7 +31,7 @@ pub(crate) enum CopyStep {
 
 pub(crate) struct FullCopy {
     file: File,
-    loader: RdbLoader<File>,
+    reader: ItemReader<'static>,
     contents: Contents,
     /// The database that the commands run so far have selected.
     pub db: usize,
@@ -46,20 +47,24 @@ struct Contents {
     bytes: u64,
     max_bytes: u64,
     libraries: Vec<Vec<u8>>,
-    catalog: SavedCatalog,
+    /// The commands that create the search indexes and dictionaries, each with its database.
+    definitions: Vec<(usize, CommandLine)>,
 }
 
 impl FullCopy {
     /// `max_bytes` limits the memory of the keys.
     pub(crate) fn new(file: File, config: &Config, max_bytes: u64) -> Result<FullCopy, String> {
         let contents = Contents { databases: config.databases as usize, max_bytes, ..Contents::default() };
-        Ok(FullCopy { loader: loader_of(&file, config)?, file, contents, db: 0 })
+        Ok(FullCopy { reader: reader_of(&file, config)?, file, contents, db: 0 })
     }
 
     /// # Errors
     /// Fails if the file is unreadable or corrupt, or has data that this cluster cannot hold.
     pub(crate) fn step(&mut self) -> Result<CopyStep, String> {
-        let status = self.loader.step(&mut self.contents, STEP_BYTES).map_err(|error| error.to_string())?;
+        let status = self
+            .reader
+            .step(STEP_BYTES, &mut |item| self.contents.add(item))
+            .map_err(|error| error.to_string())?;
         let Contents { commands, stream_db, libraries, databases, .. } = &self.contents;
         match (status, commands) {
             (RdbLoadStatus::More, _) => Ok(CopyStep::More),
@@ -78,7 +83,7 @@ impl FullCopy {
     /// Starts the second pass with the commands that replace everything except the keys. The indexes precede
     /// the keys, because `SKIPINITIALSCAN` would otherwise leave those out.
     pub(crate) fn start_loading(&mut self, config: &Config, old: &Catalog) -> Result<(), String> {
-        self.loader = loader_of(&self.file, config)?;
+        self.reader = reader_of(&self.file, config)?;
         let contents = &mut self.contents;
         contents.commands = Some(QueryBuffer::new());
         contents.push(0, &[b"FLUSHALL", b"ASYNC"]);
@@ -88,7 +93,7 @@ impl FullCopy {
             addition[0] = b"FT.DICTDEL".to_vec();
             (db, addition)
         });
-        for (db, words) in deletions.chain(std::mem::take(&mut contents.catalog).commands()) {
+        for (db, words) in deletions.chain(std::mem::take(&mut contents.definitions)) {
             contents.push(db, &Vec::from_iter(words.iter().map(Vec::as_slice)));
         }
         for source in std::mem::take(&mut contents.libraries) {
@@ -107,9 +112,9 @@ impl FullCopy {
     }
 }
 
-fn loader_of(mut file: &File, config: &Config) -> Result<RdbLoader<File>, String> {
+fn reader_of(mut file: &File, config: &Config) -> Result<ItemReader<'static>, String> {
     let file = file.rewind().and_then(|()| file.try_clone()).map_err(|error| error.to_string())?;
-    Ok(RdbLoader::new(file, EncodingLimits::from_config(config), ChecksumMode::Verify))
+    Ok(ItemReader::new(file, EncodingLimits::from_config(config), ChecksumMode::Verify))
 }
 
 impl Contents {
@@ -139,62 +144,47 @@ impl Contents {
             Some(at_ms) => self.encode(&[b"SET", key, value, b"PXAT", at_ms.max(1).to_string().as_bytes()]),
         }
     }
-}
 
-impl RdbVisitor for Contents {
-    fn on_aux_field(&mut self, name: &[u8], value: &[u8]) {
-        if name == b"repl-stream-db" {
-            self.stream_db = String::from_utf8_lossy(value).parse().unwrap_or_default();
+    fn add(&mut self, item: Item<'_>) -> Result<(), String> {
+        match item {
+            Item::Aux { name: b"repl-stream-db", value } => {
+                self.stream_db = String::from_utf8_lossy(value).parse().unwrap_or_default();
+            }
+            Item::Database(db) if db >= self.databases as u64 => {
+                return Err(RejectReason::MissingDb(db, self.databases).to_string());
+            }
+            Item::Database(db) => self.select(db as usize),
+            Item::Key { entry, .. } => match &mut self.commands {
+                None => self.check_key(entry)?,
+                Some(_) if value::entry_type(entry) == ValueType::String => self.encode_string(entry),
+                Some(commands) => commands.feed(&restore_command(entry)?),
+            },
+            Item::Library(source) => self.libraries.push(source.to_vec()),
+            Item::Search(catalog) => {
+                catalog.validate(self.databases).map_err(|error| error.to_string())?;
+                self.definitions = catalog.commands();
+            }
+            Item::ModuleData(redisearch::TYPE_NAME) => {
+                return Err("the search indexes have an unknown format".to_owned());
+            }
+            Item::Aux { .. } | Item::ModuleData(_) => {}
         }
-    }
-
-    fn on_select_db(&mut self, db: u64) -> Result<(), RejectReason> {
-        let index = usize::try_from(db).ok().filter(|db| *db < self.databases);
-        self.select(index.ok_or(RejectReason::MissingDb(db, self.databases))?);
         Ok(())
     }
 
-    fn on_entry(&mut self, entry: Entry, _: AccessInfo) -> Result<(), RejectReason> {
-        if let Some(commands) = &mut self.commands {
-            match value::entry_type(&entry) {
-                ValueType::String => self.encode_string(&entry),
-                _ => commands.feed(&restore_command(&entry).map_err(RejectReason::Other)?),
-            }
-            return Ok(());
-        }
-        let bytes = value::memory_bytes(&entry);
+    /// Checks that the key fits in a Raft entry, and in memory.
+    fn check_key(&mut self, entry: &Entry) -> Result<(), String> {
+        let bytes = value::memory_bytes(entry);
         if bytes > MAX_ENTRY_BYTES / 8 {
-            restore_command(&entry).map_err(RejectReason::Other)?;
+            restore_command(entry)?;
         }
         self.bytes += bytes as u64;
         if self.bytes > self.max_bytes {
-            let limit = human_bytes(self.max_bytes);
-            return Err(RejectReason::Other(format!("the keys exceed maxmemory or the memory of {limit}")));
+            return Err(format!(
+                "the keys exceed maxmemory or the memory of {}",
+                human_bytes(self.max_bytes)
+            ));
         }
         Ok(())
-    }
-
-    fn on_empty_key(&mut self, _: &[u8]) {}
-
-    fn on_function_library(&mut self, source: &[u8]) -> Result<(), RejectReason> {
-        self.libraries.push(source.to_vec());
-        Ok(())
-    }
-
-    fn on_search_catalog(&mut self, catalog: SavedCatalog) -> Result<(), RejectReason> {
-        catalog.validate(self.databases).map_err(RejectReason::other)?;
-        self.catalog = catalog;
-        Ok(())
-    }
-
-    fn on_module_aux(&mut self, module: &str) -> Result<(), RejectReason> {
-        if module == redisearch::TYPE_NAME {
-            return Err(RejectReason::other("the search indexes have an unknown format"));
-        }
-        Ok(())
-    }
-
-    fn on_unknown_module_value(&mut self, module: &str, _: &[u8]) -> Result<(), RejectReason> {
-        Err(RejectReason::Other(format!("a key has the unsupported module type {module}")))
     }
 }

@@ -111,13 +111,14 @@ impl RdbVisitor for Checker<'_> {
         self.activity = "read-opcode";
     }
 
-    fn on_aux_field(&mut self, name: &[u8], value: &[u8]) {
+    fn on_aux_field(&mut self, name: &[u8], value: &[u8]) -> Result<(), RejectReason> {
         let is_version = name == AIKV_AUX_FIELD.as_bytes();
         self.is_from_aikv |= is_version;
         // AiKv's other fields hold password hashes and key names.
         let value = if name.starts_with(b"aikv-") && !is_version { b"(hidden)" } else { value };
         let text = String::from_utf8_lossy;
         self.report_at_offset(&format!("AUX FIELD {} = '{}'", text(name), text(value)));
+        Ok(())
     }
 
     fn on_select_db(&mut self, db: u64) -> Result<(), RejectReason> {

@@ -6,6 +6,7 @@
 //! - `encode`, `decode`: values. `stream`: stream values. `array`: array values. `module_value`: values of
 //!   module types. `legacy`: ziplists and zipmaps. `search_data`: the definitions of search indexes.
 //! - `write`, `read`: complete RDB files. `streaming_loader`: an RDB that arrives in chunks.
+//! - `items`: the contents of an RDB for code that does not load it into a keyspace.
 //! - `dump`: `DUMP` and `RESTORE` payloads. `check`: the `aikv check rdb` report.
 //! - `template`: the hash templates of Redis 8.10. `unsupported`: the messages for features of other servers.
 
@@ -16,6 +17,7 @@ pub mod dump;
 mod encode;
 pub mod format;
 mod input;
+pub mod items;
 mod legacy;
 mod module_value;
 mod output;

@@ -66,7 +66,12 @@ pub trait RdbVisitor {
     fn on_header(&mut self, _format: RdbFormat) {}
 
     /// Called for each aux field.
-    fn on_aux_field(&mut self, _name: &[u8], _value: &[u8]) {}
+    ///
+    /// # Errors
+    /// Fails if the visitor does not accept the field.
+    fn on_aux_field(&mut self, _name: &[u8], _value: &[u8]) -> Result<(), RejectReason> {
+        Ok(())
+    }
 
     /// Selects the database for the following keys.
     ///
@@ -341,11 +346,12 @@ impl<R: Read> RdbLoader<R> {
         self.is_from_dragonfly |= self.key == unsupported::DRAGONFLY_FIELD;
         let value = self.input.string()?.bytes().into_owned();
         match self.search.catalog.read_aux_field(&self.key, &value) {
-            AuxField::Consumed => {}
-            AuxField::Other => visitor.on_aux_field(&self.key, &value),
-            AuxField::Corrupt => return Err(self.input.corrupt("Invalid definition of a search index")),
+            AuxField::Consumed => Ok(()),
+            AuxField::Other => {
+                visitor.on_aux_field(&self.key, &value).map_err(|reason| self.input.error(reason.into()))
+            }
+            AuxField::Corrupt => Err(self.input.corrupt("Invalid definition of a search index")),
         }
-        Ok(())
     }
 
     fn read_module_aux(&mut self, visitor: &mut impl RdbVisitor) -> RdbResult<()> {
@@ -381,8 +387,12 @@ impl<R: Read> RdbLoader<R> {
         Ok(())
     }
 
+    pub(super) fn is_at_end(&mut self) -> RdbResult<bool> {
+        self.input.is_at_end()
+    }
+
     pub(super) fn expect_end(&mut self) -> RdbResult<()> {
-        if self.input.is_at_end()? {
+        if self.is_at_end()? {
             Ok(())
         } else {
             Err(self.input.corrupt("Trailing bytes after the end of the RDB"))

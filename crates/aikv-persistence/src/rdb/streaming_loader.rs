@@ -34,7 +34,7 @@ impl Item {
     fn dispatch(self, visitor: &mut impl RdbVisitor) -> Result<(), RejectReason> {
         match self {
             Item::Format(format) => visitor.on_header(format),
-            Item::AuxField { name, value } => visitor.on_aux_field(&name, &value),
+            Item::AuxField { name, value } => return visitor.on_aux_field(&name, &value),
             Item::Select(db) => return visitor.on_select_db(db),
             Item::Sizes { keys, volatile } => visitor.on_resize_db(keys, volatile),
             Item::Entry(entry, age) => return visitor.on_entry(entry, age),
@@ -228,8 +228,9 @@ impl RdbVisitor for Collector<'_> {
         self.enqueue(Item::Format(format));
     }
 
-    fn on_aux_field(&mut self, name: &[u8], value: &[u8]) {
+    fn on_aux_field(&mut self, name: &[u8], value: &[u8]) -> Result<(), RejectReason> {
         self.enqueue(Item::AuxField { name: name.to_vec(), value: value.to_vec() });
+        Ok(())
     }
 
     fn on_select_db(&mut self, db: u64) -> Result<(), RejectReason> {

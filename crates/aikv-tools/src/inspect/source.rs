@@ -10,15 +10,17 @@ use crate::replay::generation::{Generation, Record};
 use crate::replay::{describe_module_data, load_copy};
 use crate::scratch::Scratch;
 use crate::transfer::selection::Selection;
-use crate::transfer::snapshot::{Item, RdbFacts, read_rdb_with_facts};
+use crate::transfer::snapshot::read_rdb;
 use crate::{ToolResult, count, progress};
 use aikv::Server;
 use aikv_config::Config;
 use aikv_db::value::EncodingLimits;
 use aikv_persistence::manager::choice::{Candidates, Choice, InDoubt, Purpose};
 use aikv_persistence::progress_bar::ProgressReader;
+use aikv_persistence::rdb::items::Item;
 use aikv_sys::clock::UnixMs;
 use aikv_sys::process;
+use aikv_sys::util::num::parse_i64;
 use aikv_sys::util::text::io_error_text;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
@@ -38,6 +40,12 @@ impl Source {
 
 fn cannot_inspect(source: &Path, reason: &str) -> String {
     format!("Cannot inspect {}: {reason}", source.display())
+}
+
+struct RdbFacts {
+    /// The start of the second in which the snapshot began, or `None` if the RDB does not state it.
+    created: Option<UnixMs>,
+    key_records: u64,
 }
 
 /// The part of a source that was read.
@@ -139,8 +147,8 @@ impl<'a> Reader<'a> {
         let (mut keys, mut time) = (0, backup.time);
         for shard in &backup.shards {
             let facts = read_stored(shard, |input| self.read_rdb(input, census))?;
-            keys += facts.key_records();
-            time = time.into_iter().chain(facts.created()).min();
+            keys += facts.key_records;
+            time = time.into_iter().chain(facts.created).min();
         }
         for file in backup.users.iter().chain(&backup.options) {
             read_stored(file, |input| io::copy(input, &mut io::sink()).map_err(|e| io_error_text(&e)))?;
@@ -155,23 +163,28 @@ impl<'a> Reader<'a> {
 
     fn read_dump(&self, path: &Path, census: &mut Census<'_>) -> ToolResult<Origin> {
         let mut input = crate::dump::open(path).map_err(|error| io_error_text(&error))?;
-        Ok(Origin::of_file(path, self.read_rdb(&mut input, census)?.created()))
+        Ok(Origin::of_file(path, self.read_rdb(&mut input, census)?.created))
     }
 
     fn read_rdb(&self, input: &mut dyn Read, census: &mut Census<'_>) -> ToolResult<RdbFacts> {
-        let (facts, mut sample) = (RdbFacts::default(), JsonSample::default());
-        read_rdb_with_facts(input, &facts, &mut |item| match item {
-            Item::Key { db, entry } => {
-                if self.selection.has_db(db) && self.selection.has_key(entry.key()) {
-                    census.add(db, entry, facts.created());
+        let (mut created, mut sample) = (None, JsonSample::default());
+        let key_records = read_rdb(input, &mut |item| {
+            match item {
+                Item::Aux { name: b"ctime", value } => {
+                    created = parse_i64(value).map(|seconds| UnixMs::from_ms(seconds.saturating_mul(1000)));
                 }
-                sample.offer(entry);
-                Ok(())
+                Item::Key { db, entry } => {
+                    if self.selection.has_db(db) && self.selection.has_key(entry.key()) {
+                        census.add(db, entry, created);
+                    }
+                    sample.offer(entry);
+                }
+                Item::ModuleData(module) => self.selection.loss.omit(&describe_module_data(module))?,
+                Item::Aux { .. } | Item::Database(_) | Item::Library(_) | Item::Search(_) => {}
             }
-            Item::Library(_) | Item::Search(_) => Ok(()),
-            Item::ModuleData(module) => self.selection.loss.omit(&describe_module_data(module)),
+            Ok(())
         })?;
-        Ok(facts)
+        Ok(RdbFacts { created, key_records })
     }
 
     /// Reads `log`, or the `dump` beside it if a server would start from that.

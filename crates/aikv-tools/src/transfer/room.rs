@@ -2,13 +2,13 @@
 
 use super::ToolResult;
 use super::selection::Selection;
-use super::snapshot::Item;
 use super::source::Source;
 use super::target::Target;
 use crate::connection::Connection;
 use crate::layout::Info;
 use crate::replay::has_expired;
 use aikv_db::value::{self, Entry};
+use aikv_persistence::rdb::items::Item;
 use aikv_sys::clock::Clock;
 use aikv_sys::util::hash_slot::key_slot;
 use aikv_sys::util::memsize::human_bytes;

@@ -1,7 +1,7 @@
 //! Reads a server that refuses replication, as most managed services do, with SCAN, DUMP and PTTL.
 
 use super::selection::Selection;
-use super::snapshot::{Item, SnapshotWriter};
+use super::snapshot::SnapshotWriter;
 use super::source::SourceReport;
 use super::target::show_key;
 use super::{ToolResult, count, report, warn};
@@ -12,6 +12,7 @@ use aikv_config::Config;
 use aikv_db::resp::push_request;
 use aikv_db::value::{EncodingLimits, Entry};
 use aikv_persistence::rdb::dump::{self, PayloadChecksum};
+use aikv_persistence::rdb::items::Item;
 use aikv_sys::clock::Clock;
 use std::collections::BTreeSet;
 use xxhash_rust::xxh3::xxh3_128;

@@ -1,12 +1,12 @@
 //! Decides which parts of a snapshot an import copies, and where it puts the keys.
 
 use super::ToolResult;
-use super::snapshot::{Consumer, Item};
 use crate::command_line::option;
 use crate::loss::Loss;
 use crate::replay::describe_module_data;
 use aikv_db::search::saved::SavedCatalog;
 use aikv_db::value::{self, timeseries};
+use aikv_persistence::rdb::items::{Consumer, Item};
 use aikv_sys::util::glob::{self, Case};
 use clap::{Arg, ArgAction, ArgMatches, value_parser};
 use std::ffi::OsString;
@@ -124,6 +124,7 @@ impl Selection {
                 timeseries::prefix_links(&mut copy, &self.prefix, |peer| self.has_key(peer));
                 consume(Item::Key { db: self.target_db(db), entry: &copy })
             }
+            Item::Aux { .. } | Item::Database(_) => Ok(()),
             Item::Library(_) if self.is_filtered() => Ok(()),
             Item::Search(catalog) if self.is_filtered() => {
                 let indexes = catalog.indexes.iter().filter(|index| self.has_indexes_of(index.db as u64));

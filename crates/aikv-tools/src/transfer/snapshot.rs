@@ -11,136 +11,32 @@ use aikv_config::Config;
 use aikv_db::search::dictionary_rdb;
 use aikv_db::search::saved::{SavedCatalog, SavedIndex};
 use aikv_db::value::{self, EncodingLimits, Entry, ValueType};
-use aikv_persistence::rdb::format::RdbType;
-use aikv_persistence::rdb::read::{ChecksumMode, RejectReason};
-use aikv_persistence::rdb::{AccessInfo, RdbErrorKind, RdbLoadStatus, RdbLoader, RdbVisitor};
-use aikv_sys::clock::{Clock, UnixMs};
-use aikv_sys::util::num::parse_i64;
-use aikv_sys::util::text::io_error_text;
-use std::cell::Cell;
+use aikv_persistence::rdb::items::{Consumer, Item, ItemReader};
+use aikv_persistence::rdb::read::ChecksumMode;
+use aikv_persistence::rdb::{RdbError, RdbErrorKind};
+use aikv_sys::clock::Clock;
 use std::io::Read;
 
-/// The parts of an RDB that are imported.
-pub(crate) enum Item<'a> {
-    Key {
-        db: u64,
-        entry: &'a Entry,
-    },
-    Library(&'a [u8]),
-    Search(&'a SavedCatalog),
-    /// The name of an unknown module that has stored data outside of any key.
-    ModuleData(&'a str),
+/// Returns true for a key of a type from which workers take jobs.
+pub(crate) fn can_be_queue(entry: &Entry) -> bool {
+    matches!(value::entry_type(entry), ValueType::List | ValueType::Zset | ValueType::Stream)
 }
 
-impl Item<'_> {
-    /// Returns true for a key of a type from which workers take jobs.
-    pub(crate) fn can_be_queue(&self) -> bool {
-        let Item::Key { entry, .. } = self else { return false };
-        matches!(value::entry_type(entry), ValueType::List | ValueType::Zset | ValueType::Stream)
-    }
-}
-
-pub(crate) type Consumer<'a> = &'a mut dyn FnMut(Item<'_>) -> ToolResult<()>;
-
-/// Facts about an RDB that are no items. A consumer can read them while the RDB is being read.
-#[derive(Default)]
-pub(crate) struct RdbFacts {
-    created: Cell<Option<UnixMs>>,
-    key_records: Cell<u64>,
-}
-
-impl RdbFacts {
-    /// Returns the start of the second in which the snapshot began, or `None` if the RDB does not state it.
-    pub(crate) fn created(&self) -> Option<UnixMs> {
-        self.created.get()
-    }
-
-    /// Counts the keys as a manifest does, which includes the empty collections of old Redis versions.
-    pub(crate) fn key_records(&self) -> u64 {
-        self.key_records.get()
-    }
-}
-
-struct Visitor<'a> {
-    db: u64,
-    facts: &'a RdbFacts,
-    consume: Consumer<'a>,
-}
-
-impl RdbVisitor for Visitor<'_> {
-    fn on_aux_field(&mut self, name: &[u8], value: &[u8]) {
-        if name == b"ctime" {
-            let time = parse_i64(value).map(|seconds| UnixMs::from_ms(seconds.saturating_mul(1000)));
-            self.facts.created.set(time);
-        }
-    }
-
-    fn on_key_start(&mut self, _: RdbType, _: &[u8]) {
-        self.facts.key_records.update(|count| count + 1);
-    }
-
-    fn on_select_db(&mut self, db: u64) -> Result<(), RejectReason> {
-        self.db = db;
-        Ok(())
-    }
-
-    fn on_entry(&mut self, entry: Entry, _: AccessInfo) -> Result<(), RejectReason> {
-        (self.consume)(Item::Key { db: self.db, entry: &entry }).map_err(RejectReason::other)
-    }
-
-    fn on_empty_key(&mut self, _: &[u8]) {}
-
-    fn on_function_library(&mut self, source: &[u8]) -> Result<(), RejectReason> {
-        (self.consume)(Item::Library(source)).map_err(RejectReason::other)
-    }
-
-    fn on_search_catalog(&mut self, catalog: SavedCatalog) -> Result<(), RejectReason> {
-        (self.consume)(Item::Search(&catalog)).map_err(RejectReason::other)
-    }
-
-    fn on_module_aux(&mut self, module: &str) -> Result<(), RejectReason> {
-        (self.consume)(Item::ModuleData(module)).map_err(RejectReason::other)
-    }
-
-    fn on_unknown_module_value(&mut self, module: &str, key: &[u8]) -> Result<(), RejectReason> {
-        Err(RejectReason::Other(format!(
-            "The key '{}' has the module type {module}, which AiKv cannot import",
-            show(key)
-        )))
-    }
-}
-
-/// Reads `input` to its end, which must also be the end of the RDB.
-pub(crate) fn read_rdb(input: &mut dyn Read, consume: Consumer<'_>) -> ToolResult<()> {
-    read_rdb_with_facts(input, &RdbFacts::default(), consume)
-}
-
-/// Like [`read_rdb`], and fills `facts`.
-pub(crate) fn read_rdb_with_facts(
-    input: &mut dyn Read,
-    facts: &RdbFacts,
-    consume: Consumer<'_>,
-) -> ToolResult<()> {
+/// Reads `input` to its end, which must also be the end of the RDB. Returns [`ItemReader::key_records`].
+pub(crate) fn read_rdb(input: &mut dyn Read, consume: Consumer<'_>) -> ToolResult<u64> {
+    let describe = |error: RdbError| match error.kind {
+        RdbErrorKind::Rejected(reason) => reason,
+        _ => format!("Cannot read the RDB: {error}"),
+    };
     let limits = EncodingLimits::from_config(&Config::default());
-    let mut loader = RdbLoader::new(input, limits, ChecksumMode::Verify);
-    let mut visitor = Visitor { db: 0, facts, consume };
-    loop {
-        match loader.step(&mut visitor, u64::MAX) {
-            Ok(RdbLoadStatus::More) => {}
-            Ok(RdbLoadStatus::Done) => break,
-            Err(error) => match error.kind {
-                RdbErrorKind::Rejected(reason) => return Err(reason),
-                _ => return Err(format!("Cannot read the RDB: {error}")),
-            },
-        }
+    let mut reader = ItemReader::new(input, limits, ChecksumMode::Verify);
+    reader.read_to_end(consume).map_err(describe)?;
+    if reader.has_trailing_bytes().map_err(describe)? {
+        return Err("The file has more data after the RDB, so it may be an AOF. Start a server on it, and \
+                    import from that server"
+            .to_owned());
     }
-    let (input, buffered) = loader.into_source();
-    match buffered.chain(input).read(&mut [0]).map_err(|error| io_error_text(&error))? {
-        0 => Ok(()),
-        _ => Err("The file has more data after the RDB, so it may be an AOF. Start a server on it, and \
-                  import from that server"
-            .to_owned()),
-    }
+    Ok(reader.key_records())
 }
 
 /// Returns the name in the first line of a function library.
@@ -173,6 +69,7 @@ impl<'a> SnapshotWriter<'a> {
                 warn(&describe_module_data(module));
                 Ok(())
             }
+            Item::Aux { .. } | Item::Database(_) => Ok(()),
         }
     }
 

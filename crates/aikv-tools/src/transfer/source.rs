@@ -7,7 +7,7 @@ use super::outcomes::Outcomes;
 use super::reconnect::{self, Fault, Found};
 use super::scan::LiveSource;
 use super::selection::Selection;
-use super::snapshot::{self, Item, SnapshotWriter, library_name};
+use super::snapshot::{self, SnapshotWriter, can_be_queue, library_name};
 use super::stream::StreamApplier;
 use super::target::{Target, show};
 use super::{ToolResult, lock, scan, warn};
@@ -19,6 +19,7 @@ use crate::full_resync::{self, FullResync, Position, ResyncError, Stream};
 use crate::layout::{Info, Layout, Primary};
 use crate::replay::has_expired;
 use aikv_persistence::progress_bar::ProgressReader;
+use aikv_persistence::rdb::items::{Consumer, Item};
 use aikv_sys::clock::Clock;
 use aikv_sys::util::hash_slot::{SLOTS, key_slot};
 use aikv_sys::util::text::io_error_text;
@@ -271,7 +272,7 @@ impl RdbFile {
     }
 
     /// Reads the selected items, with a progress bar.
-    pub(crate) fn read(&self, selection: &Selection, consume: snapshot::Consumer<'_>) -> ToolResult<()> {
+    pub(crate) fn read(&self, selection: &Selection, consume: Consumer<'_>) -> ToolResult<()> {
         let mut input: Box<dyn Read + '_> = match self {
             RdbFile::Local { file, .. } => {
                 let bytes = file.metadata().map_or(0, |found| found.len());
@@ -280,7 +281,7 @@ impl RdbFile {
             }
             RdbFile::OfBackup(file) => Box::new(ProgressReader::new(self.open()?, file.bytes())),
         };
-        snapshot::read_rdb(&mut input, &mut |item| selection.pass(item, consume))
+        snapshot::read_rdb(&mut input, &mut |item| selection.pass(item, consume)).map(drop)
     }
 
     /// Copies the selected items. With `--skip-existing`, workers may be running, and they drop a job whose
@@ -292,8 +293,11 @@ impl RdbFile {
         keys: KeyWriter,
         selection: &Selection,
     ) -> ToolResult<SourceReport> {
+        fn is_queue(item: &Item<'_>) -> bool {
+            matches!(item, Item::Key { entry, .. } if can_be_queue(entry))
+        }
         let passes: &[fn(&Item<'_>) -> bool] = match keys.mode() {
-            ImportMode::SkipExisting => &[|item| !item.can_be_queue(), |item| item.can_be_queue()],
+            ImportMode::SkipExisting => &[|item| !is_queue(item), is_queue],
             _ => &[|_| true],
         };
         let mut writer = SnapshotWriter::new(&mut target, progress, keys);

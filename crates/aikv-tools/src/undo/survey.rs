@@ -7,11 +7,12 @@ use crate::replay::has_expired;
 use crate::transfer::outcomes::{KeyId, Outcomes};
 use crate::transfer::room::Room;
 use crate::transfer::selection::Selection;
-use crate::transfer::snapshot::Item;
+use crate::transfer::snapshot::can_be_queue;
 use crate::transfer::source::RdbFile;
 use crate::transfer::target::Target;
 use crate::{ToolResult, count, report};
 use aikv_db::value::Entry;
+use aikv_persistence::rdb::items::Item;
 use aikv_sys::clock::Clock;
 use aikv_sys::util::hash_slot::key_slot;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
@@ -68,14 +69,14 @@ impl Survey {
             match item {
                 Item::Key { entry, .. } if has_expired(entry, now_ms) => {}
                 Item::Key { db, entry } if is_wanted(KeyId::new(db, entry.key())) => {
-                    survey.may_have_queues |= item.can_be_queue() && selection.has_key(entry.key());
+                    survey.may_have_queues |= can_be_queue(entry) && selection.has_key(entry.key());
                     survey.add(db, entry, selection, target)?;
                 }
                 Item::Library(_) => has_definitions = true,
                 Item::Search(catalog) => {
                     has_definitions |= !catalog.indexes.is_empty() || !catalog.dictionaries.is_empty();
                 }
-                Item::Key { .. } | Item::ModuleData(_) => {}
+                Item::Key { .. } | Item::Aux { .. } | Item::Database(_) | Item::ModuleData(_) => {}
             }
             Ok(())
         })?;
@@ -94,7 +95,7 @@ impl Survey {
             counts.unmatched += 1;
         } else if selection.is_excluded(entry.key()) {
             counts.excluded += 1;
-            counts.excluded_queues += u64::from(Item::Key { db, entry }.can_be_queue());
+            counts.excluded_queues += u64::from(can_be_queue(entry));
             self.pipeline.push_excluded(entry);
         } else {
             self.pipeline.push(entry);

@@ -342,7 +342,7 @@ impl RdbVisitor for KeyspaceInserter<'_> {
         }
     }
 
-    fn on_aux_field(&mut self, name: &[u8], value: &[u8]) {
+    fn on_aux_field(&mut self, name: &[u8], value: &[u8]) -> Result<(), RejectReason> {
         let text = String::from_utf8_lossy(value);
         match name {
             b"redis-ver" => log::info!("Loading RDB produced by version {text}"),
@@ -374,6 +374,7 @@ impl RdbVisitor for KeyspaceInserter<'_> {
             }
             _ => log::debug!("Ignoring RDB aux field '{}'", String::from_utf8_lossy(name)),
         }
+        Ok(())
     }
 
     fn on_select_db(&mut self, db: u64) -> Result<(), RejectReason> {
