@@ -13,8 +13,6 @@
 //! - `relay_link`: the connections on which a follower relays clients to its leader.
 //! - `ticker`: when the Raft thread ticks and sleeps.
 //! - `inbox`: the channel to the Raft thread.
-//! - `standby`: the Raft loop, and the thread that takes it over while the Raft thread is blocked in a WAL
-//!   write.
 //! - `wal_reader`: the thread that reads old entries for lagging members.
 //! - `wal_writer`, `wal_sync`: the threads that write and fsync the WAL.
 //! - `disk_gauge`: measures the free disk space.
@@ -34,7 +32,6 @@ mod relay_link;
 mod seeds;
 mod send_queue;
 mod snapshot_transfer;
-mod standby;
 mod ticker;
 mod transport;
 mod wal_reader;
@@ -78,12 +75,14 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 pub use ticker::Ticker;
 use wal_reader::{DelayedAppend, WalReader};
-use wal_writer::{DirectWrite, WalWriter};
+use wal_writer::WalWriter;
 
 const LISTENER: Token = Token(usize::MAX - 1);
 const WAKER: Token = Token(usize::MAX - 2);
 /// Interval between Raft ticks.
 const TICK_INTERVAL_US: u64 = 10_000;
+/// Maximum number of events per poll.
+const EVENTS_MAX: usize = 256;
 /// Time budget per iteration for unauthenticated connections, because TLS signatures are expensive.
 const HANDSHAKE_BUDGET_US: u64 = 2_000;
 /// Minimum interval between warnings about failed connections or snapshot transfers.
@@ -196,8 +195,7 @@ impl RaftThreadHandle {
             snapshots_received: 0,
             incoming_snapshots: Vec::new(),
         };
-        let thread =
-            std::thread::Builder::new().name("aikv-peers".to_owned()).spawn(|| standby::run(thread))?;
+        let thread = std::thread::Builder::new().name("aikv-peers".to_owned()).spawn(|| thread.run())?;
         Ok(RaftThreadHandle { sender, events, thread: Some(thread) })
     }
 
@@ -292,6 +290,16 @@ fn warn_if_stalled(subject: &str, start_us: u64, end_us: u64, timing: Timing) {
 }
 
 impl RaftThread {
+    /// Runs the loop until shutdown.
+    fn run(mut self) {
+        alloc::ledger::mark_background_thread();
+        let mut events = Events::with_capacity(EVENTS_MAX);
+        while self.is_running() {
+            self.poll(&mut events);
+            self.process(&events);
+        }
+    }
+
     fn is_running(&self) -> bool {
         self.writer.is_some()
     }
@@ -313,16 +321,15 @@ impl RaftThread {
         }
     }
 
-    /// Handles the events, the inbox and a due tick, and sends the resulting messages. WAL jobs are only
-    /// queued, so [`RaftThread::wake_wal_thread`] must follow.
+    /// Handles the events, the inbox and a due tick, sends the resulting messages, and starts the WAL jobs.
     fn process(&mut self, events: &Events) {
-        if !self.is_running() {
-            return;
-        }
         self.inbox.mark_awake();
         let (timing, mut output) = (self.multi_raft.timing(), std::mem::take(&mut self.spare_output));
         run_pass(&mut Pass { thread: self, events, has_ticked: false }, &mut output);
         self.spare_output = output;
+        if let Some(writer) = &mut self.writer {
+            writer.wake_if_needed();
+        }
         if self.multi_raft.timing() != timing {
             for conn in self.connections.values() {
                 self.set_tcp_timeout(conn);
@@ -364,19 +371,6 @@ impl RaftThread {
             }
         }
         self.accept();
-    }
-
-    /// Returns the queued WAL jobs if this thread should run them itself. On a primary, the jobs always go to
-    /// the WAL thread. A primary can commit through its followers while its own disk is slow, so its Raft
-    /// thread should not wait for that disk.
-    fn take_direct_write(&mut self) -> Option<DirectWrite> {
-        self.writer.as_mut().filter(|_| !self.multi_raft.is_shard_leader())?.take_direct_write()
-    }
-
-    fn wake_wal_thread(&mut self) {
-        if let Some(writer) = &mut self.writer {
-            writer.wake_if_needed();
-        }
     }
 
     /// Flushes the WAL and stops its writer. If that succeeds, records a clean shutdown in the node file.

@@ -1,7 +1,5 @@
-//! The WAL writer thread.
-//!
-//! All jobs pass through one queue, and the thread that holds the lock on [`JobRunner`] runs them in order.
-//! The lock holder is normally the WAL thread. During a [`DirectWrite`], it is the Raft thread.
+//! The WAL writer thread. It runs the jobs of all Raft groups in order, so that the Raft thread never waits
+//! for the disk.
 
 use super::disk_gauge::DiskGauge;
 use super::wal_sync::{Fsyncer, Retrier, SnapshotStorer, Wals};
@@ -19,19 +17,14 @@ use aikv_sys::{alloc, file, log};
 use std::collections::btree_map::Entry;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, Sender, TryRecvError, channel};
-use std::sync::{Arc, Mutex};
-use std::thread::{JoinHandle, Thread};
-use std::time::Duration;
+use std::thread::JoinHandle;
 
 /// The batch window: the time limit for collecting jobs that share one fsync and one completion message. The
 /// limit matters because the Raft thread treats a long time without completions as a disk stall.
 const BATCH_WINDOW_US: u64 = 10_000;
-
-/// Maximum payload bytes in a batch that the Raft thread writes itself. A larger write takes longer than the
-/// context switches that it would save.
-const DIRECT_WRITE_MAX_BYTES: usize = 256 << 10;
 
 /// How queued jobs get started. The variants are in order of urgency, and the most urgent job decides for the
 /// whole queue.
@@ -41,22 +34,17 @@ enum Scheduling {
     Done,
     /// No entry or message depends on the jobs, so they can wait for another job or the next tick.
     Deferred,
-    /// A follower's acknowledgment waits for a small append that needs no fsync.
-    Direct,
     /// The WAL thread must run the jobs now.
-    WalThread,
+    Now,
 }
 
 impl Scheduling {
     fn of(job: &WalJob) -> Scheduling {
-        let WalJob::Write(write) = job else { return Scheduling::WalThread };
-        let batch = &write.batch;
-        let bytes: usize = batch.entries.iter().map(|entry| entry.data.len()).sum();
-        match (batch.entries.len(), batch.messages.len()) {
-            _ if !batch.is_quick() => Scheduling::WalThread,
-            (0, 0) => Scheduling::Deferred,
-            (1.., 1..) if bytes <= DIRECT_WRITE_MAX_BYTES => Scheduling::Direct,
-            _ => Scheduling::WalThread,
+        match job {
+            WalJob::Write(write) if write.batch.entries.is_empty() && write.batch.is_plain_append() => {
+                Scheduling::Deferred
+            }
+            _ => Scheduling::Now,
         }
     }
 }
@@ -65,9 +53,7 @@ impl Scheduling {
 pub(super) struct WalWriter {
     jobs: Sender<WalJob>,
     scheduling: Scheduling,
-    runner: Arc<Mutex<JobRunner>>,
     thread: JoinHandle<bool>,
-    fsync_always: Arc<AtomicBool>,
     retrier: Retrier,
 }
 
@@ -82,27 +68,16 @@ impl WalWriter {
     /// Otherwise a deferred batch could wait so long that the Raft thread would report a disk stall.
     pub(super) fn expedite_deferred_jobs(&mut self) {
         if self.scheduling == Scheduling::Deferred {
-            self.scheduling = Scheduling::WalThread;
+            self.scheduling = Scheduling::Now;
         }
     }
 
     /// Wakes the WAL thread if a queued job cannot wait.
     pub(super) fn wake_if_needed(&mut self) {
-        if self.scheduling > Scheduling::Deferred {
+        if self.scheduling == Scheduling::Now {
             self.scheduling = Scheduling::Done;
             self.thread.thread().unpark();
         }
-    }
-
-    /// Lets the caller run the queued jobs, if they are expected to take only microseconds.
-    pub(super) fn take_direct_write(&mut self) -> Option<DirectWrite> {
-        if self.scheduling != Scheduling::Direct || self.fsync_always.load(Ordering::Relaxed) {
-            return None;
-        }
-        // Use `Deferred` rather than `Done`. A direct write stops at the end of the batch window, and the
-        // next tick must then start the remaining jobs.
-        self.scheduling = Scheduling::Deferred;
-        Some(DirectWrite { runner: Arc::clone(&self.runner), wal_thread: self.thread.thread().clone() })
     }
 
     /// Stops the thread and returns true if everything was written and fsynced. A failing disk is not retried
@@ -112,23 +87,6 @@ impl WalWriter {
         drop(self.jobs);
         self.thread.thread().unpark();
         self.thread.join().unwrap_or(false)
-    }
-}
-
-/// Queued jobs that the Raft thread runs itself. See the `standby` module.
-pub(super) struct DirectWrite {
-    runner: Arc<Mutex<JobRunner>>,
-    wal_thread: Thread,
-}
-
-impl DirectWrite {
-    /// Runs the jobs on the calling thread, which blocks if the disk is slow. If the WAL thread is already
-    /// running other jobs, this method returns at once and lets the WAL thread run the new jobs too.
-    pub(super) fn run(self) {
-        match self.runner.try_lock() {
-            Ok(mut runner) => _ = runner.run_queued_jobs(),
-            Err(_) => self.wal_thread.unpark(),
-        }
     }
 }
 
@@ -146,9 +104,8 @@ pub(super) fn start(params: &RaftStartParams, thread_sender: RaftThreadSender) -
         files.insert(*member_id, wal);
     }
     let (sender, jobs) = channel();
-    let fsync_always = Arc::clone(&params.fsync_always);
     let retrier = Retrier::default();
-    let runner = Arc::new(Mutex::new(JobRunner {
+    let runner = JobRunner {
         dir: params.dir.clone(),
         log_ends: LogEndRecorder::new(&params.dir, node_id.clone()),
         node_id,
@@ -156,44 +113,17 @@ pub(super) fn start(params: &RaftStartParams, thread_sender: RaftThreadSender) -
         status: Arc::clone(&params.raft_status),
         files,
         jobs,
-        fsync_always: Arc::clone(&fsync_always),
+        fsync_always: Arc::clone(&params.fsync_always),
         fsyncer: Fsyncer::start(retrier.clone())?,
         snapshots: SnapshotStorer::start(retrier.clone(), params.history.clone(), thread_sender.clone())?,
         gauge: DiskGauge::open(&params.dir, Arc::clone(&params.raft_status))?,
         thread_sender,
-        has_failed: false,
-    }));
-    let shared = Arc::clone(&runner);
+    };
     let thread = std::thread::Builder::new().name("aikv-log".to_owned()).spawn(move || {
         alloc::ledger::mark_background_thread();
-        run_writer(&shared)
+        runner.run().is_some()
     })?;
-    Ok(WalWriter { jobs: sender, scheduling: Scheduling::Done, runner, thread, fsync_always, retrier })
-}
-
-/// Runs jobs until the channel closes. Returns false if shutdown was requested while the disk was failing.
-fn run_writer(runner: &Mutex<JobRunner>) -> bool {
-    loop {
-        let progress = runner.lock().map_or(Progress::Failed, |mut runner| runner.run_queued_jobs());
-        match progress {
-            Progress::Ran => {}
-            Progress::Idle { until_fsync } => std::thread::park_timeout(until_fsync),
-            Progress::Closed => return true,
-            Progress::Failed => return false,
-        }
-    }
-}
-
-/// The result of [`JobRunner::run_queued_jobs`].
-enum Progress {
-    /// Jobs were completed, and more may be queued.
-    Ran,
-    /// The queue was empty.
-    Idle { until_fsync: Duration },
-    /// The queue is closed, and all files are fsynced.
-    Closed,
-    /// Shutdown was requested while the disk was failing.
-    Failed,
+    Ok(WalWriter { jobs: sender, scheduling: Scheduling::Done, thread, retrier })
 }
 
 /// The open WALs and the job queue.
@@ -210,43 +140,34 @@ struct JobRunner {
     snapshots: SnapshotStorer,
     gauge: DiskGauge,
     thread_sender: RaftThreadSender,
-    /// A job was abandoned, so the later ones must not be written.
-    has_failed: bool,
 }
 
 impl JobRunner {
-    /// Runs the queued jobs for at most one batch window, and reports their completions in one message.
-    fn run_queued_jobs(&mut self) -> Progress {
-        if self.has_failed {
-            return Progress::Failed;
+    /// Runs jobs until the queue closes, and then fsyncs all files. Returns `None` if shutdown was requested
+    /// while the disk was failing.
+    fn run(mut self) -> Option<()> {
+        loop {
+            self.fsyncer.poll(&mut self.files, boot_time_us());
+            match self.jobs.try_recv() {
+                Ok(first) => {
+                    let written = self.run_batch(first)?;
+                    self.log_ends.update(self.files.values());
+                    self.thread_sender.send(RaftThreadMsg::Local(LocalInput::WalWritten(written)));
+                    alloc::publish();
+                    self.gauge.maybe_measure();
+                }
+                Err(TryRecvError::Empty) => {
+                    // A background fsync may have made a new segment durable.
+                    self.log_ends.update(self.files.values());
+                    self.gauge.maybe_measure();
+                    std::thread::park_timeout(self.fsyncer.time_until_due(boot_time_us()));
+                }
+                Err(TryRecvError::Disconnected) => return self.make_all_durable(),
+            }
         }
-        self.fsyncer.poll(&mut self.files, boot_time_us());
-        let progress = match self.jobs.try_recv() {
-            Ok(first) => {
-                let Some(written) = self.run_batch(first) else {
-                    self.has_failed = true;
-                    return Progress::Failed;
-                };
-                self.log_ends.update(self.files.values());
-                self.thread_sender.send(RaftThreadMsg::Local(LocalInput::WalWritten(written)));
-                alloc::publish();
-                Progress::Ran
-            }
-            Err(TryRecvError::Empty) => {
-                // A background fsync may have made a new segment durable.
-                self.log_ends.update(self.files.values());
-                Progress::Idle { until_fsync: self.fsyncer.time_until_due(boot_time_us()) }
-            }
-            Err(TryRecvError::Disconnected) => {
-                return self.make_all_durable().map_or(Progress::Failed, |()| Progress::Closed);
-            }
-        };
-        self.gauge.maybe_measure();
-        progress
     }
 
-    /// Runs `first` and the jobs after it. Returns `None` if shutdown was requested while the disk was
-    /// failing.
+    /// Runs `first` and the jobs after it, for at most one batch window.
     fn run_batch(&mut self, first: WalJob) -> Option<Vec<WalCompletion>> {
         let (mut written, start_us, mut next) = (Vec::new(), boot_time_us(), Some(first));
         while let Some(job) = next {
@@ -340,6 +261,7 @@ mod tests {
     use aikv_cluster::raft_group::{MemberKind, WalBatch};
     use mio::{Poll, Token, Waker};
     use raft::eraftpb;
+    use std::time::Duration;
 
     /// Runs the writer until the job channel closes and returns the messages that it sent. Returns `None` if
     /// the writer waits for an fsync thread that has ended.
@@ -347,7 +269,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("create a temporary directory");
         let poll = Poll::new().expect("epoll");
         let (thread_sender, inbox) = Inbox::new(Waker::new(poll.registry(), Token(0)).expect("an eventfd"));
-        let is_done = run_writer(&Mutex::new(JobRunner {
+        let runner = JobRunner {
             dir: dir.path().to_owned(),
             node_id: NodeId::default(),
             retrier: Retrier::default(),
@@ -361,9 +283,8 @@ mod tests {
             snapshots: SnapshotStorer::start(Retrier::default(), Default::default(), thread_sender.clone())
                 .expect("a thread"),
             thread_sender,
-            has_failed: false,
-        }));
-        is_done.then(|| inbox.messages().collect())
+        };
+        runner.run().map(|()| inbox.messages().collect())
     }
 
     fn entry(index: u64) -> WalJob {

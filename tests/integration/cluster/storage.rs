@@ -290,24 +290,15 @@ fn old_entries_for_a_lagging_replica_are_paged_in_by_the_reader_thread() {
     assert_ne!(page_faults(&cluster), before);
 }
 
-/// Returns the bytes that a node's Raft thread has written to files.
-fn raft_thread_written_bytes(node: &ServerProcess) -> usize {
-    let io = read_thread_file(node, "aikv-peers", "io");
-    io.lines().find_map(|line| line.strip_prefix("wchar: ")?.parse().ok()).expect("the kernel counts writes")
-}
-
 #[test]
-fn replica_writes_on_its_raft_thread_and_stays_in_contact_while_a_write_is_blocked() {
+fn replica_stays_in_contact_and_can_shut_down_while_a_wal_write_is_blocked() {
     const VALUE: &[u8] = &[b'v'; 60_000];
     let mut cluster = shard_of_three();
     let (ports, mut port) = (cluster.ports(), cluster.nodes[0].port);
     let mut set = |key: &[u8]| {
         wait_until("the write", || call(&ports, &mut port, &[b"SET", key, VALUE]).is_some());
     };
-    wait_until("a direct write", || {
-        set(b"first");
-        cluster.nodes.iter().any(|node| raft_thread_written_bytes(node) >= VALUE.len())
-    });
+    set(b"first");
 
     let mut subscriber = cluster.nodes[2].connect();
     subscriber.line("SUBSCRIBE channel");
@@ -323,7 +314,6 @@ fn replica_writes_on_its_raft_thread_and_stays_in_contact_while_a_write_is_block
     cluster.run_ok(2, "DEBUG DISK-FAULT NONE");
     wait_until("the replica to catch up", || has_keys(&cluster, 2, 2));
 
-    // The standby thread also handles a shutdown.
     let earlier_failures = failures(&cluster.nodes[2]);
     cluster.run_ok(2, "DEBUG DISK-FAULT WRITE ENOSPC");
     set(b"third");

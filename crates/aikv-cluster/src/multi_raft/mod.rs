@@ -286,7 +286,7 @@ impl MultiRaft {
     }
 
     /// Returns true if this node leads the shard whose data it holds.
-    pub fn is_shard_leader(&self) -> bool {
+    pub(crate) fn is_shard_leader(&self) -> bool {
         self.groups.data().is_leader()
     }
 

@@ -112,13 +112,13 @@ impl WalBatch {
         self.hard_state.is_none() && self.entries.is_empty() && self.is_plain_append()
     }
 
-    /// Returns true if the batch holds up no message, and is [`WalBatch::is_quick`].
+    /// Returns true if the batch stores only entries and a hard state, and holds up no message or fsync.
     pub fn is_plain_append(&self) -> bool {
         self.messages.is_empty() && self.is_quick()
     }
 
     /// Returns true if the batch stores nothing but entries and a hard state, and demands no fsync.
-    pub fn is_quick(&self) -> bool {
+    pub(crate) fn is_quick(&self) -> bool {
         matches!(
             self,
             WalBatch {
