@@ -1,7 +1,7 @@
 //! The request path: parsing, admission checks, `call`, execution units, blocking and held replies.
 //!
 //! Entry points:
-//! - From the event loop: `process_input` and `prefetch_for`.
+//! - From the event loop: `process_input` and `prefetch_for`, and `flush_propagated` before it sends replies.
 //! - Running a command: `call` or `call_non_blocking`. The caller surrounds them with `enter_unit` and
 //!   `leave_unit`, or with `begin_command` and `finish_command`. Transactions use `exec_queue`, and scripts
 //!   use `admit_in_script`.
@@ -20,6 +20,7 @@ pub(crate) mod call;
 pub(super) mod call_stats;
 pub(crate) mod checks;
 pub(crate) mod cold;
+mod flush;
 pub(crate) mod held_replies;
 pub(crate) mod large_reads;
 pub(crate) mod limits;

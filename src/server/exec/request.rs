@@ -397,7 +397,7 @@ impl Server {
             // Cluster mode hashes keys differently, and may have been enabled since the command was queued.
             let hash_hint =
                 if self.cluster.is_sharded(&self.config) { KeyHashHint::default() } else { hash_hint };
-            let (mark, errors) = (client.reply.mark(), self.stats.counters.error_replies);
+            let mark = client.reply.mark();
             match self.admit_queued(client, command, &args) {
                 Err(Rejection::Error(error)) => self.reply_error(client, &error),
                 _ => {
@@ -408,7 +408,7 @@ impl Server {
                 }
             }
             // In a replay, the replies can be far larger than the commands, and a script never held them all.
-            if (client.role.is_replaying() && errors == self.stats.counters.error_replies)
+            if (client.role.is_replaying() && !client.reply.is_error_since(mark))
                 || (client.reply_mode == ReplyMode::Off && !command.has_flag(Flags::PUSH_REPLY))
             {
                 client.reply.rewind(mark);

@@ -8,7 +8,9 @@ use crate::environment::NetOp;
 use crate::lifecycle::{LoadSource, STARTUP_WAIT_INPUT_BYTES};
 use crate::server::Server;
 use crate::server::replication::primary::new_repl_id;
-use crate::server::replication::replica::apply::{OVERSIZED_VALUE, selects_missing_db};
+use crate::server::replication::replica::apply::{
+    Applied, OVERSIZED_VALUE, find_replay_error, selects_missing_db,
+};
 use aikv_clients::client::waiting::WaitCause;
 use aikv_clients::client::{BlockReason, Client, ClientRole, Clients};
 use aikv_db::client_id::ClientId;
@@ -356,20 +358,24 @@ impl Server {
             multi.queue.push(command, &args, KeyHashHint::default());
             return Ok(());
         }
-        let (errors, refused_allocations) =
-            (self.stats.counters.error_replies, self.budget.refused_allocations());
-        self.execute_aof_command(client, command, args);
+        let refused_allocations = self.budget.refused_allocations();
+        let applied = self.execute_aof_command(client, command, args);
         if refused_allocations != self.budget.refused_allocations() {
             let (path, at) = loader.command_location();
             return Err(format!("Cannot load {path}: the command at offset {at} {OVERSIZED_VALUE}"));
         }
-        if loader.forwarded && errors != self.stats.counters.error_replies {
+        if loader.forwarded && applied == Applied::Failed {
             self.repl_stream.record_skipped_write();
         }
         Ok(())
     }
 
-    fn execute_aof_command(&mut self, client: &mut Box<Client>, command: &'static Command, args: Args<'_>) {
+    fn execute_aof_command(
+        &mut self,
+        client: &mut Box<Client>,
+        command: &'static Command,
+        args: Args<'_>,
+    ) -> Applied {
         let outer = std::mem::replace(&mut self.unit.deny_blocking, true);
         self.enter_unit();
         client.last_command = Some(command);
@@ -380,6 +386,7 @@ impl Server {
         }
         self.leave_unit();
         self.unit.deny_blocking = outer;
+        let has_failed = find_replay_error(&client.reply, ReplyMark::default(), command).is_some();
         if suspended {
             // The script is busy and now runs one time slice per iteration. Loading resumes when the script
             // ends. The suspended script takes the loading client with it, so leave a placeholder client
@@ -390,6 +397,7 @@ impl Server {
         } else {
             self.finish_aof_command(client);
         }
+        if has_failed { Applied::Failed } else { Applied::Done }
     }
 
     /// Restores the loading client after a busy script from the AOF has finished.

@@ -26,6 +26,14 @@ struct StreamStatus {
     durable: ReplOffset,
 }
 
+/// When a persistence operation runs.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Moment {
+    /// The keyspace may have a part of a transaction or script, so no rewrite or backup may capture it.
+    InsideUnit,
+    BetweenUnits,
+}
+
 /// The reply to a `BGREWRITEAOF` that failed to start.
 const CANNOT_REWRITE: CmdError = CmdError::new(
     "ERR Can't execute an AOF background rewriting. Please check the server logs for more information.",
@@ -37,8 +45,17 @@ impl Server {
         &mut self,
         work: impl FnOnce(&mut Persistence, &mut PersistCtx<'_>) -> R,
     ) -> R {
-        let (before, in_execution_unit) =
-            (repl_stream_status(&self.repl_stream), self.unit.deny_blocking || self.scripting.is_suspended());
+        let is_inside = self.unit.deny_blocking || self.scripting.is_suspended();
+        self.with_persistence_at(if is_inside { Moment::InsideUnit } else { Moment::BetweenUnits }, work)
+    }
+
+    /// Like [`Server::with_persistence`], for a caller that knows the moment.
+    pub(super) fn with_persistence_at<R>(
+        &mut self,
+        moment: Moment,
+        work: impl FnOnce(&mut Persistence, &mut PersistCtx<'_>) -> R,
+    ) -> R {
+        let before = repl_stream_status(&self.repl_stream);
         if self.unit.depth > 0 {
             // Update the search indexes first. A flush earlier in this execution unit may have dropped an
             // index, and a snapshot must not contain that index.
@@ -56,7 +73,7 @@ impl Server {
             clock: &self.time.clock,
             now: self.time.now,
             loading: self.lifecycle.is_loading(),
-            in_execution_unit,
+            in_execution_unit: moment == Moment::InsideUnit,
             oom_base: self.env.process.oom_base,
         };
         let result = work(&mut self.persistence, &mut ctx);
@@ -119,23 +136,6 @@ impl Server {
             PersistEvent::RaftSnapshotSaved { success } => {
                 self.if_node(|node, ctx| node.on_raft_snapshot_saved(success, ctx.time.now.mono()))
             }
-        }
-    }
-
-    /// Passes new commands to the Raft thread in cluster mode, and flushes the AOF. Called once per
-    /// event-loop iteration, before replies are sent.
-    pub(super) fn flush_propagated(&mut self) {
-        if self.cluster.is_enabled() {
-            self.submit_executed_writes();
-            let has_keys = self.cluster.migrations().is_some_and(|running| running.has_work());
-            let deadline_ns = if has_keys { self.proportional_deadline_ns() } else { 0 };
-            self.if_node(|node, ctx| node.advance_slot_export(ctx, deadline_ns));
-            if self.cluster.expect_node().take_resumable_writers() {
-                self.waits().resume_postponed_clients();
-            }
-        }
-        if self.persistence.aof.has_work(&self.repl_stream) {
-            self.with_persistence(Persistence::flush_aof_before_sleep);
         }
     }
 

@@ -403,3 +403,29 @@ fn script_can_neither_change_the_role_nor_drop_the_functions() {
         assert!(reply.contains("not allowed from script"), "{command}: {reply}");
     }
 }
+
+#[test]
+fn only_failed_commands_count_as_skipped_in_the_stream_and_in_the_aof() {
+    let cases: [(&[&str], u64); 7] = [
+        (&["INCR text"], 1),
+        (&["UNKNOWN.SET text"], 1),
+        (&["MULTI", "SET a 1", "INCR text", "SET b 1", "EXEC"], 1),
+        // These replies contain an error, or a line that looks like one.
+        (&["MULTI", "SET a \n-ERR", "GETDEL a", "EXEC"], 0),
+        (&["TS.MADD missing 1 1"], 0),
+        (&["MULTI", "TS.MADD missing 1 1", "EXEC"], 0),
+        (&["EVAL redis.pcall('incr','text') 0"], 0),
+    ];
+    for (lines, skipped) in cases {
+        let (mut env, index) = replica(&[]);
+        feed_from_primary(
+            &mut env.server,
+            index,
+            &encode(&[&["SET text x"], lines, &["SET last 1"]].concat()),
+        );
+        for server in [&env.server, &restarted(&[("replicaof", "primary 1")])] {
+            assert!(has_key(server, 3, "last"), "{lines:?}");
+            assert_eq!(server.repl_stream.skipped_writes(), skipped, "{lines:?}");
+        }
+    }
+}

@@ -10,6 +10,7 @@ pub(crate) mod refusals;
 
 use super::Server;
 use super::exec::state::CallStart;
+use super::persistence::Moment;
 use super::persistence::state::LoadRequester;
 use crate::cluster::private_record::PrivateRecord;
 use aikv_clients::client::multi::MultiQueue;
@@ -136,11 +137,7 @@ impl Server {
         if self.persistence.aof.rewrite.count < self.undo.required_rewrites {
             return None;
         }
-        // The unit is still running, so no rewrite may capture the keyspace.
-        let outer = std::mem::replace(&mut self.unit.deny_blocking, true);
-        let sources = self.with_persistence(Persistence::complete_aof_sources);
-        self.unit.deny_blocking = outer;
-        sources.map(Log::Aof)
+        self.with_persistence_at(Moment::InsideUnit, Persistence::complete_aof_sources).map(Log::Aof)
     }
 
     /// Closes the unit without propagating its writes, and takes back its notifications and messages.

@@ -3,6 +3,7 @@
 use super::{Shell, digest, run_all, send, start};
 use crate::cluster::ha::ServiceCluster;
 use crate::cluster::harness::Cluster;
+use crate::config::check::unprivileged_failure;
 use crate::terminal::Terminal;
 use aikv::testing::server::command_table;
 use aikv_cluster::ids::{GroupId, MemberId};
@@ -123,6 +124,25 @@ fn undo_takes_the_log_of_another_server_only_if_it_is_named() {
     assert!(undo(server.port).contains("does not belong") && !undo(clone.port).contains("does not belong"));
     send(&server, "ACL SETUSER default -config");
     shell.fails(&undo_line(server.port, "--yes"), "+config|get");
+}
+
+#[test]
+fn undo_suggests_sudo_only_if_access_is_denied() {
+    let (shell, server) = (Shell::new(), start(HISTORY));
+    run_all(&mut server.connect(), "SET a 1,FLUSHALL,WAITAOF 1 0 0");
+    let address = format!("127.0.0.1:{}", server.port);
+    for (dir, change, is_denied) in [
+        ("file", "chmod 0 appendonlydir/*.incr.aof", true),
+        ("directory", "chmod 0 appendonlydir", true),
+        ("Permission denied", "rm appendonlydir/*.incr.aof", false),
+    ] {
+        shell.run(&format!("cp -r {} '{dir}'; chmod a+rwx .", server.dir().display()));
+        shell.run(&format!("cd '{dir}'; chmod -R a+rwX .; {change}"));
+        let args = ["undo", &address, "--yes", "--work-dir", ".", "--data-dir", dir];
+        let errors = unprivileged_failure(&shell.dir, &args);
+        assert!(errors.contains("Cannot undo from") && errors.contains("sudo") == is_denied, "{errors}");
+        shell.run(&format!("chmod -R u+rwX '{dir}'"));
+    }
 }
 
 #[test]

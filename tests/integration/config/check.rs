@@ -38,7 +38,7 @@ fn check_creates_nothing() {
 }
 
 /// Runs the binary as a user other than root, and returns its errors.
-fn unprivileged_failure(dir: &TempDir, args: &[&str]) -> String {
+pub(crate) fn unprivileged_failure(dir: &TempDir, args: &[&str]) -> String {
     const UNPRIVILEGED: u32 = 65_534;
     // Run the binary through an inherited file descriptor, because an unprivileged user may have no access to
     // the build directory.

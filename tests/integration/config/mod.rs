@@ -1,7 +1,7 @@
 //! Tests of how a server is configured: files of other servers, environment variables, CONFIG REWRITE,
 //! `aikv check config` and the log options.
 
-mod check;
+pub(crate) mod check;
 mod command_line;
 mod effects;
 mod environment;

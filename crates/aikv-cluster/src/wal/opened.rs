@@ -73,15 +73,14 @@ impl OpenedMember {
         }
         let snapshot_path = member_dir.join("snapshot");
         let snapshot = read_snapshot(&OsFiles, &snapshot_path)?;
-        let open = |path: &Path| File::open(path).map_err(|error| corrupt(path, error));
         let rdb_path = (!snapshot.data.is_empty()).then(|| resolve_rdb_path(member_dir, &snapshot.data));
-        let rdb = rdb_path.as_deref().map(open).transpose()?;
+        let rdb = rdb_path.as_deref().map(aikv_sys::file::open).transpose()?;
         let listed = list_segments(&OsFiles, member_dir)?;
         let first = first_segment_after(&listed, snapshot.last_included.index)
             .ok_or_else(|| corrupt(member_dir, "the WAL segments after the snapshot are missing"))?;
         let mut segments = Vec::new();
         for segment in listed.into_iter().skip(first) {
-            let file = open(&segment.path)?;
+            let file = aikv_sys::file::open(&segment.path)?;
             segments.push(OpenedSegment { segment, length: file.metadata()?.len(), file });
         }
         if read_snapshot(&OsFiles, &snapshot_path)?.last_included != snapshot.last_included {

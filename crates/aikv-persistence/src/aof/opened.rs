@@ -52,8 +52,9 @@ impl OpenedAof {
         // Once a file has data, its predecessor is complete. The last file is therefore measured first.
         for entry in manifest.incrs.iter().rev().chain(&manifest.base) {
             let (name, path) = (entry.name.clone(), path.with_file_name(&entry.name));
-            let file = file::open(&path)
-                .map_err(|error| io::Error::other(format!("{name}: {}", io_error_text(&error))))?;
+            let file = file::open(&path).map_err(|error| {
+                io::Error::new(error.kind(), format!("{name}: {}", io_error_text(&error)))
+            })?;
             files.insert(0, OpenedFile { name, length: file.metadata()?.len(), file });
         }
         if file::read(path)? != text {

@@ -311,7 +311,9 @@ impl Listing {
     /// Skips hidden files, temporary files, `kept-*` directories, and the directories of `aikv backup`,
     /// which are read only through their manifest.
     fn add_dir(&mut self, dir: &Path, depth: usize) -> io::Result<()> {
-        let unreadable = |error| io::Error::other(format!("{}: {}", dir.display(), io_error_text(&error)));
+        let unreadable = |error: io::Error| {
+            io::Error::new(error.kind(), format!("{}: {}", dir.display(), io_error_text(&error)))
+        };
         let entries = match fs::read_dir(dir).and_then(Iterator::collect::<io::Result<Vec<_>>>) {
             // The history is private, and a restore of the current data does not need it.
             Err(error) if dir.ends_with(HISTORY_DIR) => {

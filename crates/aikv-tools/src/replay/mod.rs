@@ -59,10 +59,10 @@ pub(crate) fn start_quiet_log() -> ToolResult<()> {
 }
 
 /// Reads the logs below `dir`.
-pub(crate) fn read_timeline(config: &Config, dir: &Path, loss: Loss) -> ToolResult<Timeline> {
-    let logs = datasets::find_logs(dir, config).map_err(|error| io_error_text(&error))?;
+pub(crate) fn read_timeline(config: &Config, dir: &Path, loss: Loss) -> io::Result<Timeline> {
+    let logs = datasets::find_logs(dir, config)?;
     if logs.is_empty() {
-        return Err("this needs a directory with an AOF, a Raft log or a history".to_owned());
+        return Err(io::Error::other("this needs a directory with an AOF, a Raft log or a history"));
     }
     Ok(Timeline::read(&logs, config, loss))
 }

@@ -309,7 +309,7 @@ pub(crate) struct Timeline {
     /// server can free their space.
     newest: Option<Generation>,
     /// The errors of the generations that are left out.
-    errors: Vec<String>,
+    errors: Vec<io::Error>,
 }
 
 impl Timeline {
@@ -332,7 +332,8 @@ impl Timeline {
             if let Err(error) = Generation::open(path).and_then(&mut add)
                 && aikv_sys::file::exists(path).unwrap_or(true)
             {
-                timeline.errors.push(format!("Cannot read {}: {}", path.display(), io_error_text(&error)));
+                let text = format!("Cannot read {}: {}", path.display(), io_error_text(&error));
+                timeline.errors.push(io::Error::new(error.kind(), text));
             }
         }
         timeline.surveys.reverse();
@@ -341,6 +342,11 @@ impl Timeline {
 
     pub(crate) fn is_complete(&self) -> bool {
         self.errors.is_empty()
+    }
+
+    /// Returns why the newest of the unreadable generations is left out.
+    pub(crate) fn error_kind(&self) -> io::ErrorKind {
+        self.errors.first().map_or(io::ErrorKind::Other, io::Error::kind)
     }
 
     /// Returns the generation that continues the one at `index` without a gap.
@@ -469,7 +475,7 @@ impl Timeline {
 
     fn open(self, index: usize) -> ToolResult<Generation> {
         for error in &self.errors {
-            warn(error);
+            warn(&error.to_string());
         }
         match self.newest.filter(|_| index + 1 == self.surveys.len()) {
             Some(generation) => Ok(generation),
@@ -480,7 +486,7 @@ impl Timeline {
 
 impl fmt::Display for Timeline {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (mut lines, spans) = (self.errors.clone(), self.spans());
+        let (mut lines, spans) = (Vec::from_iter(self.errors.iter().map(io::Error::to_string)), self.spans());
         for (index, survey) in self.surveys.iter().enumerate() {
             if index > 0 && self.successor(index - 1).is_none() {
                 lines.push("Gap: writes may be missing here, as after a full resync or a restore".to_owned());

@@ -211,7 +211,8 @@ fn rescue(
     let is_archive = file::create_dirs_durably(&extracted)
         .and_then(|()| datasets::extract_if_archive(source, &extracted))
         .map_err(|error| io_error_text(&error))?;
-    let cut = read_timeline(config, if is_archive { &extracted } else { source }, loss)?.cut(until)?;
+    let timeline = read_timeline(config, if is_archive { &extracted } else { source }, loss);
+    let cut = timeline.map_err(|error| io_error_text(&error))?.cut(until)?;
     if cut.generation.is_of_shard() {
         on_shard()?;
     }

@@ -11,6 +11,7 @@ use aikv_config::Config;
 use aikv_persistence::manager::aof::record::AofRecord;
 use aikv_sys::file;
 use aikv_sys::util::text::io_error_text;
+use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -48,8 +49,7 @@ impl DataDir {
         })?;
         let path = if named.is_some() { path } else { narrow_to_own_aof(server, path, config)? };
         let mut dir = DataDir { path, doubt: None };
-        let logs =
-            datasets::find_logs(&dir.path, config).map_err(|error| dir.explain(&io_error_text(&error)))?;
+        let logs = datasets::find_logs(&dir.path, config).map_err(|error| dir.explain(&error))?;
         // The replay reports a directory without a log.
         let Some(log) = logs.last() else { return Ok(dir) };
         let is_member = file::is_dir(log).map_err(|error| io_error_text(&error))?;
@@ -83,11 +83,12 @@ impl DataDir {
         }
     }
 
-    /// Completes an error of the logs, which is only a text by now, and prints a doubt that may explain it.
-    pub(super) fn explain(&self, error: &str) -> String {
+    /// Completes an error of the logs, and prints a doubt that may explain it.
+    pub(super) fn explain(&self, error: &io::Error) -> String {
         self.warn_of_doubt();
-        let advice = if error.contains("Permission denied") { ADVICE } else { "Nothing was changed." };
-        format!("Cannot undo from {}: {error}\n{advice}", self.path.display())
+        let advice =
+            if error.kind() == ErrorKind::PermissionDenied { ADVICE } else { "Nothing was changed." };
+        format!("Cannot undo from {}: {}\n{advice}", self.path.display(), io_error_text(error))
     }
 }
 

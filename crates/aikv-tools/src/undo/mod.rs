@@ -241,12 +241,14 @@ impl Undo {
         Survey::take(&file, &self.selection, self.existing, is_wanted, &mut self.target()?)
     }
 
-    fn find_cut(&self, until: &Until) -> ToolResult<Cut> {
+    fn find_cut(&self, until: &Until) -> io::Result<Cut> {
         let timeline = replay::read_timeline(&self.config, self.data_dir.path(), self.selection.loss)?;
-        match until {
+        let kind = timeline.error_kind();
+        let cut = match until {
             Until::Flush if self.can_ask => timeline.cut_at_chosen_flush(choose_flush),
             _ => timeline.cut(until),
-        }
+        };
+        cut.map_err(|text| io::Error::new(kind, text))
     }
 
     /// Writes the RDB file, and prints the start of the plan.

@@ -7,6 +7,7 @@ use crate::cluster::ha::standby_link::Stop;
 use crate::cluster::private_record::PrivateRecord;
 use crate::server::Server;
 use crate::server::exec::state::ResolvedCommand;
+use crate::server::replication::replica::apply::Applied;
 use crate::server::replication::replica::apply::selects_missing_db;
 use aikv_clients::client::Client;
 use aikv_cluster::raft_group::storage::MAX_ENTRY_BYTES;
@@ -118,9 +119,7 @@ impl Server {
             found.end = Some(BatchEnd::Refused(cause));
             return false;
         }
-        let errors = self.stats.counters.unexpected_error_replies;
-        let is_applied = self.apply_replicated_command(client, resolved, args)
-            && errors == self.stats.counters.unexpected_error_replies;
+        let is_applied = self.apply_replicated_command(client, resolved, args) == Applied::Done;
         if !is_applied {
             found.end = Some(BatchEnd::Failed(args.get(0).escape_ascii().to_string()));
         }

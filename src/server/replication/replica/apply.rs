@@ -17,13 +17,24 @@ use aikv_db::command::spec::Flags;
 use aikv_db::command::table::Command;
 use aikv_db::keyspace::Keyspace;
 use aikv_db::resp::request::RequestLimits;
-use aikv_db::resp::{Args, QueryBuffer};
+use aikv_db::resp::{Args, QueryBuffer, Reply, ReplyMark};
 use aikv_sys::crash::{is_user_data_hidden, loggable};
 use aikv_sys::log;
 
 /// Describes a command that has failed `Budget::check_block`.
 pub(crate) const OVERSIZED_VALUE: &str = "creates a value that is larger than the memory of this machine";
 const NO_LIMITS: RequestLimits = RequestLimits { bulk_bytes_max: i64::MAX as u64, unauthenticated: false };
+
+/// The outcome of a command from a primary, a Raft log or the AOF.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Applied {
+    /// The command has run without an error, or has been queued in a transaction.
+    Done,
+    /// The command is unknown, or it or a command of its transaction has failed. Later commands may run.
+    Failed,
+    /// The rest of the stream cannot be applied safely.
+    MustStop,
+}
 
 impl Server {
     /// Applies one batch from the link's query buffer.
@@ -58,17 +69,19 @@ impl Server {
     /// Applies one batch of replicated commands. Returns the number of input bytes up to the end of the last
     /// complete execution unit.
     pub(crate) fn apply_replicated_batch(&mut self, client: &mut Client, input: &mut QueryBuffer) -> usize {
-        self.apply_batch_with(client, input, Server::apply_replicated_command)
+        self.apply_batch_with(client, input, |server, client, resolved, args| {
+            server.apply_replicated_command(client, resolved, args) != Applied::MustStop
+        })
     }
 
-    /// Applies all complete commands of `input`. Returns false, and may leave some out, if one fails.
+    /// Applies all complete commands of `input`. Returns false, and closes `client`, at the first failure.
     pub(in crate::server) fn try_apply_all(&mut self, client: &mut Client, input: &mut QueryBuffer) -> bool {
-        let errors = self.stats.counters.unexpected_error_replies;
         loop {
-            self.apply_replicated_batch(client, input);
-            let is_ok = client.close.is_none() && errors == self.stats.counters.unexpected_error_replies;
-            if !is_ok || !input.has_more() {
-                return is_ok;
+            self.apply_batch_with(client, input, |server, client, resolved, args| {
+                server.apply_replicated_command(client, resolved, args) == Applied::Done
+            });
+            if client.close.is_some() || !input.has_more() {
+                return client.close.is_none();
             }
         }
     }
@@ -114,14 +127,13 @@ impl Server {
         complete_len
     }
 
-    /// Applies one replicated command. Returns false if the rest of the stream cannot be applied safely.
     #[inline]
     pub(in crate::server) fn apply_replicated_command(
         &mut self,
         client: &mut Client,
         resolved: ResolvedCommand,
         args: Args<'_>,
-    ) -> bool {
+    ) -> Applied {
         let command = if self.has_renamed_commands && self.cluster.is_enabled() {
             self.table.resolve_in_cluster(&args)
         } else {
@@ -134,27 +146,26 @@ impl Server {
             let name = String::from_utf8_lossy(args.get(0));
             self.report_unknown_command(ClientRole::Primary, &name);
             let cause = format!("the command '{name}' is unknown, or has other arguments");
-            return self.with_cluster(|cluster, ctx| cluster.try_skip_write(ctx, cause));
+            return self.skip_failed_write(cause);
         };
         if self.primary_link().is_some() && !is_replicable(command, &args) {
             log::error!("The primary sent '{}', which is never replicated; disconnecting", command.spec.name);
             self.delay_reconnect();
-            return false;
+            return Applied::MustStop;
         }
         if let Some(multi) = &mut client.multi
             && !command.has_flag(Flags::IMMEDIATE_IN_MULTI)
         {
-            let db_exists = !selects_missing_db(&self.keyspace, &args);
-            if db_exists {
-                multi.queue.push(command, &args, resolved.hash_hint);
-                client.complete_request();
-            } else {
+            if selects_missing_db(&self.keyspace, &args) {
                 self.on_missing_db();
+                return Applied::MustStop;
             }
-            return db_exists;
+            multi.queue.push(command, &args, resolved.hash_hint);
+            client.complete_request();
+            return Applied::Done;
         }
         self.wait_for_readers(command);
-        let (call_start, errors) = (self.begin_command(client), self.stats.counters.error_replies);
+        let call_start = self.begin_command(client);
         let refused_allocations = self.budget.refused_allocations();
         // Replicated commands never block, so only the lazy-free outcome needs handling.
         match self.call(client, command, args, resolved.hash_hint) {
@@ -168,14 +179,11 @@ impl Server {
         if self.clients.has_monitors() {
             self.notifier().feed_monitors(client, command, args);
         }
-        let (mut db_exists, mut has_failed) = (true, false);
-        if errors != self.stats.counters.error_replies
-            && let Some(error) = first_error(&client.reply.copy_since(call_start.mark))
-        {
-            self.report_divergence(ClientRole::Primary, &error, command.spec.name);
-            db_exists = error.as_bytes() != DB_OUT_OF_RANGE.as_bytes();
-            has_failed = true;
+        let error = find_replay_error(&client.reply, call_start.mark, command);
+        if let Some(error) = &error {
+            self.report_divergence(ClientRole::Primary, error, command.spec.name);
         }
+        let db_exists = error.as_ref().is_none_or(|error| error.as_bytes() != DB_OUT_OF_RANGE.as_bytes());
         client.reply.rewind(call_start.mark);
         self.finish_command(client, command, Some(&args), call_start);
         let fits = refused_allocations == self.budget.refused_allocations();
@@ -185,14 +193,20 @@ impl Server {
             self.on_oversized_value(command);
         }
         let can_continue = db_exists && fits;
-        if has_failed && (can_continue || self.replication.link.is_none() || self.cluster.is_enabled()) {
-            let cause = format!("the command '{}' failed", command.spec.name);
-            return self.with_cluster(|cluster, ctx| cluster.try_skip_write(ctx, cause)) && can_continue;
-        } else if has_failed && command.has_flag(Flags::EXEC) {
+        let mut applied = Applied::Done;
+        if error.is_some() && (can_continue || self.replication.link.is_none() || self.cluster.is_enabled()) {
+            applied = self.skip_failed_write(format!("the command '{}' failed", command.spec.name));
+        } else if error.is_some() && command.has_flag(Flags::EXEC) {
             // A partial resync would repeat the commands of the transaction that have succeeded.
             change_repl_id(&mut self.repl_stream);
         }
-        can_continue
+        if can_continue { applied } else { Applied::MustStop }
+    }
+
+    #[cold]
+    fn skip_failed_write(&mut self, cause: String) -> Applied {
+        let is_skipped = self.with_cluster(|cluster, ctx| cluster.try_skip_write(ctx, cause));
+        if is_skipped { Applied::Failed } else { Applied::MustStop }
     }
 
     /// Delays the next reconnect, because the primary will send the same failing command again.
@@ -266,6 +280,14 @@ fn is_replicable(command: &Command, args: &Args<'_>) -> bool {
 
 /// Limit on the logged part of an error reply. A script can produce errors of any length.
 const MAX_LOGGED_ERROR_BYTES: usize = 4096;
+
+/// Returns the error with which a replayed command has failed. An error inside a reply, as from `TS.MADD`, is
+/// no failure. In a replay, [`Server::exec_queue`] keeps only the replies of the commands that have failed.
+#[inline]
+pub(crate) fn find_replay_error(reply: &Reply, start: ReplyMark, command: &Command) -> Option<String> {
+    let may_have_failed = reply.is_error_since(start) || command.has_flag(Flags::EXEC);
+    if may_have_failed { first_error(&reply.copy_since(start)) } else { None }
+}
 
 /// Returns the first error in a reply, including one nested in the reply to `EXEC`.
 pub(crate) fn first_error(reply: &[u8]) -> Option<String> {
