@@ -71,7 +71,7 @@ use fan_out::FanOutState;
 use formation::Formation;
 use ha::ServiceState;
 use ha::session_move::SessionPause;
-use ha::standby::ClusterRole;
+use ha::standby::StandbyState;
 use handover::Handover;
 use meet::Meets;
 use read_rounds::ReadRounds;
@@ -89,7 +89,7 @@ pub struct Cluster {
     /// were a standalone server.
     service: ServiceState,
     options: ClusterOptions,
-    role: ClusterRole,
+    standby_state: StandbyState,
     handover: Handover,
     read_rounds: ReadRounds,
     /// The `CLUSTER MEET` handshakes in progress.
@@ -166,12 +166,12 @@ impl Cluster {
         &mut self.options
     }
 
-    pub(crate) fn role(&self) -> &ClusterRole {
-        &self.role
+    pub(crate) fn standby_state(&self) -> &StandbyState {
+        &self.standby_state
     }
 
-    pub(crate) fn role_mut(&mut self) -> &mut ClusterRole {
-        &mut self.role
+    pub(crate) fn standby_state_mut(&mut self) -> &mut StandbyState {
+        &mut self.standby_state
     }
 
     pub(crate) fn handover_mut(&mut self) -> &mut Handover {

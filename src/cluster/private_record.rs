@@ -6,7 +6,7 @@
 //! `server::cluster::private_records` applies the records.
 
 use crate::cluster::ha::session_move::{Announcement, HandoverId, MovedScripts};
-use crate::cluster::ha::standby::{ClusterRole, Position, to_json};
+use crate::cluster::ha::standby::{Position, StandbyState, to_json};
 use crate::cluster::settings::options::OptionValues;
 use aikv_clients::acl::CommandCounts;
 use aikv_cluster::ids::NodeId;
@@ -67,7 +67,7 @@ pub(crate) enum PrivateRecord<'a> {
     /// `aikv-undone <digest> <time>`: a transaction or script that the next leader must refuse too.
     Undone { digest: u64, at: UnixMs },
     /// `aikv-role json <role>`: whether the cluster is a standby, with all its state.
-    Role(ClusterRole),
+    Role(StandbyState),
     /// `aikv-position json <position>`: ends each execution unit of a standby that has writes of its source.
     Position(Position),
     /// `aikv-users-digest <check ID> <digest>`: a standby sends the digest of its users to its source.

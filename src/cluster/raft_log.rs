@@ -90,7 +90,7 @@ impl ClusterState {
                 if let Some(primary) = self.shard.primary_term_mut() {
                     primary.commit_times.on_submitted(offset, ctx.time.now.mono_ns);
                 }
-                self.send_apply_result(ApplyResult::Executed { term, commands, end_offset: offset.0 });
+                self.send_apply_result(ApplyResult::ProposeWrites { term, commands, end_offset: offset.0 });
                 drop(chunk);
                 if offset < ctx.repl_stream.end_offset() {
                     free_copied_writes(ctx.repl_stream);

@@ -62,9 +62,9 @@ impl Server {
             (AdmissionFlags::BUSY, self.scripting.scripts.is_busy()),
             (AdmissionFlags::WRITES, self.lifecycle.is_replica() || self.config.requires_replicas()),
             (AdmissionFlags::WRITES, self.lifecycle.is_standby()),
-            (AdmissionFlags::INCOMPLETE_COPY, self.cluster.role().is_incomplete()),
+            (AdmissionFlags::INCOMPLETE_COPY, self.cluster.standby_state().is_incomplete()),
             (AdmissionFlags::READERS, self.keyspace.has_readers()),
-            (AdmissionFlags::UNDONE, self.undo.has_refusals()),
+            (AdmissionFlags::UNDONE, self.unit_undo.has_refusals()),
             (AdmissionFlags::IMPORT, self.config.import_mode),
             (
                 AdmissionFlags::STALE,

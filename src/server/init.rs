@@ -62,7 +62,7 @@ impl Server {
             blocked: BlockedClients::default(),
             tasks: Default::default(),
             cold: Default::default(),
-            undo: Default::default(),
+            unit_undo: Default::default(),
             lifecycle: Lifecycle::default(),
             acl,
             user_files: Default::default(),

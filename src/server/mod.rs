@@ -32,7 +32,7 @@ mod start;
 #[cfg(test)]
 mod tests;
 mod tls;
-pub(crate) mod undo;
+pub(crate) mod unit_undo;
 mod users;
 
 use self::exec::state::{ExecutionUnit, ResolvedCommand};
@@ -121,7 +121,7 @@ pub struct Server {
     tasks: exec::tasks::TaskQueue,
     cold: exec::cold::ColdPacing,
     large_reads: exec::large_reads::LargeReads,
-    undo: undo::UndoState,
+    unit_undo: unit_undo::UnitUndo,
     /// Loading, pause, replica and shutdown state.
     pub lifecycle: Lifecycle,
     /// The ACL users.

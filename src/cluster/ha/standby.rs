@@ -1,4 +1,4 @@
-//! The replicated role of a whole HA cluster: a primary, or a standby that copies a source. The Raft log and
+//! The replicated state that makes a whole HA cluster a primary, or a standby of a source. The Raft log and
 //! its snapshots carry this state as JSON. `server::ha::standby` has the link to the source. See
 //! `docs/design/standby.md`.
 
@@ -16,7 +16,7 @@ pub(crate) fn new_token() -> Token {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct ClusterRole {
+pub(crate) struct StandbyState {
     /// `None` if the cluster accepts writes.
     pub standby: Option<Standby>,
     /// The last promotion of a drained standby. It states a fact about the past, so a demotion keeps it.
@@ -66,7 +66,7 @@ pub(crate) struct Promotion {
     pub offset: u64,
 }
 
-impl ClusterRole {
+impl StandbyState {
     pub(crate) fn is_incomplete(&self) -> bool {
         self.standby.as_ref().is_some_and(|standby| standby.data == StandbyData::Incomplete)
     }

@@ -197,7 +197,7 @@ impl Server {
         let was_primary = node.has_primary_copy() && !node.has_stranded_keys(&self.keyspace);
         let last_copy = node.member_to_keep(&self.keyspace);
         self.step_down();
-        self.adopt_role(Default::default());
+        self.adopt_standby_state(Default::default());
         self.waits().resume_postponed_clients();
         let Some(mut node) = self.cluster.take_node() else { return };
         if !was_primary || !self.config.cluster_seeds.is_empty() {

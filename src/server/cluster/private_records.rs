@@ -4,7 +4,7 @@ use crate::cluster::private_record::PrivateRecord;
 use crate::server::ServerCtx;
 use crate::server::commands::persistence::last_backup;
 use crate::server::settings::options::adopt_options;
-use crate::server::undo::refusals::UnitDigest;
+use crate::server::unit_undo::refusals::UnitDigest;
 
 pub(in crate::server) fn apply_private_record(ctx: &mut ServerCtx<'_>, record: PrivateRecord<'_>) {
     let is_follower = ctx.server.cluster.is_enabled() && ctx.server.lifecycle.is_replica();
@@ -29,7 +29,7 @@ pub(in crate::server) fn apply_private_record(ctx: &mut ServerCtx<'_>, record: P
         }
         PrivateRecord::Backlog(backlog_use) if is_follower => ctx.server.apply_backlog_use(backlog_use),
         PrivateRecord::UsersDigest { id, digest } => ctx.server.compare_standby_users(ctx.client, id, digest),
-        PrivateRecord::Role(role) if is_follower => ctx.server.adopt_role(role),
+        PrivateRecord::Role(role) if is_follower => ctx.server.adopt_standby_state(role),
         PrivateRecord::Position(position) if is_follower => ctx.server.adopt_position(position),
         PrivateRecord::Time(time) if is_follower => {
             ctx.server.if_node(|node, ctx| node.apply_time_mark(ctx, time));

@@ -3,7 +3,7 @@
 use crate::cluster::data_files::{
     BACKLOG_FIELD, OPTIONS_FIELD, ROLE_FIELD, SCRIPT_FIELD, USER_FIELD, read_aux_fields,
 };
-use crate::cluster::ha::standby::{ClusterRole, to_json};
+use crate::cluster::ha::standby::{StandbyState, to_json};
 use crate::cluster::handover::Handover;
 use crate::cluster::private_record::PrivateRecord;
 use crate::cluster::settings::options::OptionValues;
@@ -61,7 +61,7 @@ impl Server {
             self.apply_backlog_use(BacklogUse::None);
             self.with_users(|users| users.restore_replicated_users(ReplicatedUsers::default()));
             adopt_options(self, OptionValues::default());
-            self.adopt_role(ClusterRole::default());
+            self.adopt_standby_state(StandbyState::default());
             self.with_node(ClusterState::impose_definitions);
             self.restart_aof_if_stopped();
             return self.cluster.expect_node().send_apply_result(ApplyResult::SnapshotLoaded);
@@ -156,13 +156,13 @@ fn snapshot_fields(server: &Server) -> Vec<(&'static str, String)> {
     if server.replication.backlog_use != BacklogUse::None {
         fields.push((BACKLOG_FIELD, server.replication.backlog_use.encode()));
     }
-    if *server.cluster.role() != ClusterRole::default() {
-        fields.push((ROLE_FIELD, to_json(server.cluster.role())));
+    if *server.cluster.standby_state() != StandbyState::default() {
+        fields.push((ROLE_FIELD, to_json(server.cluster.standby_state())));
     }
     fields
 }
 
-/// Switches to the options, scripts and role of a Raft snapshot, which also undoes uncommitted changes. Runs
+/// Switches to the options, scripts and standby state of a Raft snapshot, undoing uncommitted changes. Runs
 /// before the keys are loaded, because options determine their encodings.
 fn restore_from_snapshot(server: &mut Server, file: &File, path: &Path) -> io::Result<()> {
     let cache = &mut server.scripting.scripts.cache;
@@ -172,7 +172,7 @@ fn restore_from_snapshot(server: &mut Server, file: &File, path: &Path) -> io::R
         drop(cache.flush());
     }
     let mut options = OptionValues::default();
-    let (mut backlog_use, mut role) = (BacklogUse::None, ClusterRole::default());
+    let (mut backlog_use, mut standby_state) = (BacklogUse::None, StandbyState::default());
     for field in read_aux_fields(&server.config, file) {
         if field.name == BACKLOG_FIELD {
             backlog_use = BacklogUse::decode(&field.value).unwrap_or(BacklogUse::Replicas);
@@ -185,7 +185,7 @@ fn restore_from_snapshot(server: &mut Server, file: &File, path: &Path) -> io::R
         {
             options = values;
         } else if field.name == ROLE_FIELD {
-            role = serde_json::from_slice(&field.value)?;
+            standby_state = serde_json::from_slice(&field.value)?;
         } else if field.name == SCRIPT_FIELD
             && let Err(error) = cache.load(&words.concat())
         {
@@ -194,7 +194,7 @@ fn restore_from_snapshot(server: &mut Server, file: &File, path: &Path) -> io::R
     }
     adopt_options(server, options);
     server.apply_backlog_use(backlog_use);
-    server.adopt_role(role);
+    server.adopt_standby_state(standby_state);
     Ok(())
 }
 

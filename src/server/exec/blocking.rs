@@ -154,7 +154,7 @@ impl Server {
     /// Serves the clients blocked on ready keys in FIFO order, like `handleClientsBlockedOnKeys` in Redis.
     /// Keys that become ready in the process are served afterwards instead of recursively.
     pub(crate) fn serve_ready_keys(&mut self) {
-        if self.undo.is_active() || std::mem::replace(&mut self.unit.serving_blocked, true) {
+        if self.unit_undo.is_active() || std::mem::replace(&mut self.unit.serving_blocked, true) {
             return;
         }
         // A write from the primary may have made the keys ready. The blocked clients' commands are still

@@ -100,7 +100,7 @@ impl Server {
         } else if self.is_writable_replica() && !self.lifecycle.is_applying() {
             self.replication.has_local_writes = true;
         } else if self.unit.propagation_disabled {
-            self.undo.record_unlogged_write(&self.persistence.aof.rewrite);
+            self.unit_undo.record_unlogged_write(&self.persistence.aof.rewrite);
         }
     }
 

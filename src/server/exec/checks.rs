@@ -17,7 +17,7 @@ use crate::server::memory_guard::check_container;
 use crate::server::persistence::snapshot::check_readers;
 use crate::server::scripting::TOO_SLOW_FOR_READER;
 use crate::server::settings::unknown_users::check_users_are_known;
-use crate::server::undo::refusals::check_undone;
+use crate::server::unit_undo::refusals::check_undone;
 use aikv_clients::client::waiting::WaitCause;
 use aikv_clients::client::{AdmissionFlags, Client, ClientRole};
 use aikv_config::Config;
@@ -234,7 +234,7 @@ impl Server {
         {
             return Err(Rejection::Error(CANNOT_READ));
         }
-        if self.undo.is_active() {
+        if self.unit_undo.is_active() {
             return Err(Rejection::Error(LOADING));
         }
         if self.active_checks.contains(AdmissionFlags::WRITES) {

@@ -1,7 +1,7 @@
 //! Applies the request budget (`aikv_db::budget`) to every command: limits its reply, and turns an exceeded
 //! limit into an error. A large write is admitted only if its copies fit. A transaction or script that has
 //! written is stopped only to save the process, after ten times the usual work, or by a limit that the
-//! operator has set. `server::undo` handles its writes. See `docs/design/memory-guard.md`.
+//! operator has set. `server::unit_undo` handles its writes. See `docs/design/memory-guard.md`.
 
 use super::state::ExecutionUnit;
 use crate::lifecycle::Lifecycle;

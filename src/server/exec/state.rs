@@ -1,7 +1,7 @@
 //! State of the current execution unit, command and event-loop iteration.
 
 use super::limits::{Interruption, UnitUsage};
-use crate::server::undo::messages::UnitMessages;
+use crate::server::unit_undo::messages::UnitMessages;
 use aikv_clients::client::ReplyMode;
 use aikv_db::client_id::{ClientId, ClientIndex};
 use aikv_db::command::KeyHashHint;

@@ -3,7 +3,7 @@
 //! once: notifications are sent, watched keys are marked and blocked clients are served.
 
 use crate::server::Server;
-use crate::server::undo::messages::UnitMessages;
+use crate::server::unit_undo::messages::UnitMessages;
 use aikv_db::keyspace::change_log::{ChangeKind, KeyspaceChange, Subscribers};
 use aikv_db::propagation::{Atomicity, SinkId, SinkKind};
 use aikv_persistence::manager::Persistence;
@@ -128,7 +128,7 @@ impl Server {
 
     fn process_changes(&mut self, changes: impl Iterator<Item = KeyspaceChange>) {
         let notified = std::mem::take(&mut self.unit.notified_changes);
-        if self.undo.is_active() {
+        if self.unit_undo.is_active() {
             // The observers have seen these changes when they were first made.
             return;
         }

@@ -199,7 +199,7 @@ impl Server {
             self.persistence.aof_history(&self.config, self.time.now.unix()).record_log_time(time);
         }
         // A client that waits for BGSAVE watches LASTSAVE, so an undo must not change it.
-        if !self.undo.is_active() {
+        if !self.unit_undo.is_active() {
             self.with_persistence(|persistence, ctx| {
                 persistence.mark_saved(ctx, ctx.keyspace.changes.dirty())
             });
@@ -269,7 +269,7 @@ impl Server {
             LoadInput::Diskless(_) => Default::default(),
         };
         match requester {
-            LoadRequester::Undo => self.on_aof_restored(),
+            LoadRequester::UnitUndo => self.on_aof_restored(),
             LoadRequester::FullResync => self.finish_full_resync(input),
             LoadRequester::RaftGroup => {
                 let LoadInput::Rdb(snapshot) = &input else { unreachable!("a Raft snapshot is an RDB file") };

@@ -31,6 +31,7 @@ struct StreamStatus {
 pub(super) enum Moment {
     /// The keyspace may have a part of a transaction or script, so no rewrite or backup may capture it.
     InsideUnit,
+    /// No transaction or script is running.
     BetweenUnits,
 }
 

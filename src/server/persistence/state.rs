@@ -14,7 +14,7 @@ pub enum LoadRequester {
     /// A client blocked in `DEBUG LOADAOF`.
     Client(ClientId),
     /// The undo of a transaction or script.
-    Undo,
+    UnitUndo,
     /// A full resync from the primary.
     FullResync,
     /// The shard's Raft group, which is restoring a Raft snapshot.

@@ -591,7 +591,7 @@ impl MultiRaft {
     fn describe_failure(&self, result: &ApplyResult) -> Option<String> {
         match result {
             ApplyResult::Halted { index, cause } => Some(self.describe_halt(*index, cause)),
-            ApplyResult::Executed { commands, .. } if commands.len() > MAX_ENTRY_BYTES => Some(format!(
+            ApplyResult::ProposeWrites { commands, .. } if commands.len() > MAX_ENTRY_BYTES => Some(format!(
                 "Stepping down to undo a write of {} bytes, which exceeds the limit of {MAX_ENTRY_BYTES} \
                  bytes for a Raft entry. Split the command, transaction or script",
                 commands.len()

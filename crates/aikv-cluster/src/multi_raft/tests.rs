@@ -80,7 +80,7 @@ impl TestNode {
 
     fn execute(&mut self, commands: Bytes) {
         let (term, end_offset) = (self.raft.groups.data().term(), commands.len() as u64);
-        self.report(ApplyResult::Executed { term, commands, end_offset });
+        self.report(ApplyResult::ProposeWrites { term, commands, end_offset });
     }
 
     /// Runs for half a second and returns the files that became obsolete.

@@ -87,8 +87,8 @@ pub enum ApplyTask {
 /// A report from the state machine to the Raft thread.
 #[derive(Clone, Debug)]
 pub enum ApplyResult {
-    /// The primary executed writes that must now be appended to the log.
-    Executed {
+    /// Appends writes to the log. The primary has already executed them.
+    ProposeWrites {
         /// The term from [`ApplyTask::BecomePrimary`].
         term: Term,
         /// The propagated commands, which become the payload of one entry.
@@ -142,8 +142,9 @@ impl ApplyResult {
     /// Appends the writes of `next` to those of this result, so that they share a log entry. Returns false,
     /// and changes nothing, unless both results are small batches of writes from one term.
     pub(crate) fn try_merge(&mut self, next: &ApplyResult) -> bool {
-        let ApplyResult::Executed { term, commands, end_offset } = self else { return false };
-        let ApplyResult::Executed { term: next_term, commands: more, end_offset: next_offset } = next else {
+        let ApplyResult::ProposeWrites { term, commands, end_offset } = self else { return false };
+        let ApplyResult::ProposeWrites { term: next_term, commands: more, end_offset: next_offset } = next
+        else {
             return false;
         };
         // A barrier must be at the end of its entry.
@@ -520,7 +521,7 @@ impl RaftGroup {
     /// Handles a report from the state machine.
     pub(crate) fn on_apply_result(&mut self, result: ApplyResult, out: &mut GroupReady) {
         match result {
-            ApplyResult::Executed { term, commands, end_offset } => {
+            ApplyResult::ProposeWrites { term, commands, end_offset } => {
                 self.propose_executed(term, commands, end_offset, out)
             }
             ApplyResult::Applied(index) => {

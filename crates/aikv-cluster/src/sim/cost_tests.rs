@@ -121,7 +121,7 @@ impl InstantGroup {
     fn write(&mut self) {
         self.end_offset += 1;
         let (term, end_offset) = (self.members[0].term(), self.end_offset);
-        let executed = ApplyResult::Executed { term, commands: "x".into(), end_offset };
+        let executed = ApplyResult::ProposeWrites { term, commands: "x".into(), end_offset };
         self.run(0, |member, out| member.on_apply_result(executed, out));
     }
 
@@ -238,7 +238,7 @@ fn follower_with_the_newer_log_campaigns_once_the_other_has() {
 
 #[test]
 fn writes_share_an_entry_unless_they_are_large_or_follow_a_barrier() {
-    let executed = |commands: &[u8], term, end_offset| ApplyResult::Executed {
+    let executed = |commands: &[u8], term, end_offset| ApplyResult::ProposeWrites {
         term: Term(term),
         commands: commands.to_vec().into(),
         end_offset,

@@ -426,7 +426,7 @@ impl Sim {
             group.on_persisted(Some(ready_number), &mut out);
         }
         for result in std::mem::take(&mut machine.apply_results) {
-            if let ApplyResult::Executed { term, .. } = &result {
+            if let ApplyResult::ProposeWrites { term, .. } = &result {
                 self.stats.late_writes += u64::from(!group.is_leader() || group.term() != *term);
             }
             group.on_apply_result(result, &mut out);

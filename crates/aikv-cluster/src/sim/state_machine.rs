@@ -161,7 +161,7 @@ impl TestStateMachine {
             && !self.commands.is_empty()
         {
             let commands = std::mem::take(&mut self.commands).into();
-            output.results.push(ApplyResult::Executed { term, commands, end_offset: self.end_offset });
+            output.results.push(ApplyResult::ProposeWrites { term, commands, end_offset: self.end_offset });
         }
     }
 

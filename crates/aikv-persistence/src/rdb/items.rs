@@ -1,5 +1,5 @@
 //! Reads an RDB as a sequence of [`Item`]s, for code that examines or forwards a file without loading it.
-//! [`ItemReader`] has no type parameters, so the decoder is compiled once, and with this crate's optimization.
+//! [`ItemReader`] has no type parameters, so the decoder is compiled once, at this crate's `opt-level`.
 
 use super::format::RdbType;
 use super::input::RdbResult;

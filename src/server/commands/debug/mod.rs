@@ -326,7 +326,7 @@ fn populate(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let size = if ctx.args.len() == 5 { Some(positive(4)?).filter(|size| *size > 0) } else { None };
     let prefix = ctx.args.try_get(3).unwrap_or(b"key");
     inspect::populate(&mut ctx.server.keyspace, ctx.client.db, prefix, count, size);
-    ctx.server.undo.record_unlogged_write(&ctx.server.persistence.aof.rewrite);
+    ctx.server.unit_undo.record_unlogged_write(&ctx.server.persistence.aof.rewrite);
     reply_ok(ctx)
 }
 

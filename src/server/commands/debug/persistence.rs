@@ -48,7 +48,7 @@ pub(crate) fn reload(ctx: &mut ServerCtx<'_>) -> CmdResult {
     if save {
         server.with_persistence(Persistence::save_blocking).map_err(|_| SAVE_FAILED)?;
     } else {
-        server.undo.record_unlogged_write(&server.persistence.aof.rewrite);
+        server.unit_undo.record_unlogged_write(&server.persistence.aof.rewrite);
     }
     if flush {
         server.persistence.rdb.mark_reloading();

@@ -303,7 +303,8 @@ fn role(ctx: &mut ServerCtx<'_>) -> CmdResult {
         let state = if server.cluster.read_rounds().has_timed_out() { "connect" } else { "connected" };
         return replica_role(reply, &primary, state, offset);
     }
-    if let Some((standby, report)) = server.cluster.role().standby.as_ref().zip(server.standby_report())
+    if let Some((standby, report)) =
+        server.cluster.standby_state().standby.as_ref().zip(server.standby_report())
         && ctx.client.conn.is_service()
     {
         let state = server.primary_link().map_or("connect", PrimaryLink::state_name);

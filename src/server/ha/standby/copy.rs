@@ -15,13 +15,13 @@ use std::io;
 impl Server {
     /// Stops at `+FULLRESYNC`, unless the copy destroys nothing or the operator has requested it.
     pub(in crate::server) fn on_full_copy_offered(&mut self, client: &mut Client) {
-        let role = self.cluster.role();
-        let must_replace = role.standby.as_ref().is_some_and(|standby| standby.must_replace);
+        let state = self.cluster.standby_state();
+        let must_replace = state.standby.as_ref().is_some_and(|standby| standby.must_replace);
         let replid = self.primary_link().and_then(|link| link.full_resync_id());
         let stop = if replid == Some(&self.repl_stream.repl_ids().replid) {
             // Each write, starting with the copy's FLUSHALL, would circulate forever.
             Stop::Halted("its source is a replica of this cluster; promote that source".to_owned())
-        } else if must_replace || role.is_incomplete() || self.is_dataset_empty() {
+        } else if must_replace || state.is_incomplete() || self.is_dataset_empty() {
             self.standby_link().copy_as_of_ms = self.time.now.wall_ms;
             return;
         } else {

@@ -2,7 +2,7 @@
 //! the Raft primary. That leader connects to the source as a replica does, runs the source's writes, and logs
 //! their effects. See `docs/design/standby.md`.
 //!
-//! This file changes the role, and opens and closes the link.
+//! This file changes the standby state, and opens and closes the link.
 //!
 //! - `stream`: applies the source's stream.
 //! - `copy`: runs a full copy.
@@ -16,7 +16,7 @@ pub(in crate::server) mod source;
 mod stream;
 mod users;
 
-use crate::cluster::ha::standby::{ClusterRole, Promotion, Standby, StandbyData, new_token};
+use crate::cluster::ha::standby::{Promotion, Standby, StandbyData, StandbyState, new_token};
 use crate::cluster::ha::standby_link::{StandbyLink, Stop};
 use crate::cluster::private_record::PrivateRecord;
 use crate::cluster::state::ClusterState;
@@ -53,7 +53,7 @@ impl Server {
         if source.host.is_empty() || source.port == 0 {
             return Err(CmdError::new("ERR REPLICAOF needs the host and the port of the source"));
         }
-        let ClusterRole { standby, promotion } = self.cluster.role().clone();
+        let StandbyState { standby, promotion } = self.cluster.standby_state().clone();
         let was_primary = standby.is_none();
         let (demoted_at, data) = match standby {
             Some(old) => (old.demoted_at, old.data),
@@ -61,13 +61,13 @@ impl Server {
         };
         let (PrimaryAddress { host, port }, must_replace) = (source, loss == DataLoss::Accepted);
         let standby = Some(Standby { host, port, demoted_at, must_replace, data });
-        if standby == self.cluster.role().standby && self.primary_link().is_some() {
+        if standby == self.cluster.standby_state().standby && self.primary_link().is_some() {
             // A new link would abandon a running copy. The reply waits for the earlier command's commit.
             self.submit_with_fsync();
             return Ok(());
         }
         self.close_standby_link();
-        self.log_role(ClusterRole { standby, promotion });
+        self.log_standby_state(StandbyState { standby, promotion });
         if was_primary {
             self.unblock_clients_on_role_change();
         }
@@ -77,17 +77,17 @@ impl Server {
 
     /// Lets this cluster accept writes.
     pub(in crate::server) fn promote_cluster(&mut self, loss: DataLoss) -> Result<(), CmdError> {
-        let role = self.cluster.role();
-        if role.is_incomplete() && loss == DataLoss::Refused {
+        let state = self.cluster.standby_state();
+        if state.is_incomplete() && loss == DataLoss::Refused {
             return Err(INCOMPLETE);
         }
-        if role.standby.is_none() {
+        if state.standby.is_none() {
             // The reply must wait for an earlier promotion that has not committed yet.
             self.submit_with_fsync();
             return Ok(());
         }
-        let mut promotion = role.promotion.clone();
-        if let Some(token) = role.position().and_then(|position| position.source_token) {
+        let mut promotion = state.promotion.clone();
+        if let Some(token) = state.position().and_then(|position| position.source_token) {
             // The former source continues from here, on whichever member leads by then.
             self.with_primary(|primary| primary.set_backlog_use(BacklogUse::Standby));
             self.apply_backlog_use(BacklogUse::Standby);
@@ -98,17 +98,17 @@ impl Server {
             promotion = Some(Promotion { token, replid, offset: offset.0 });
         }
         self.close_standby_link();
-        self.log_role(ClusterRole { standby: None, promotion });
+        self.log_standby_state(StandbyState { standby: None, promotion });
         Ok(())
     }
 
-    /// Logs a change of role. Its record shares an entry with an fsync barrier, so that neither the reply
+    /// Logs a new state. Its record shares an entry with an fsync barrier, so that neither the reply
     /// nor the record leaves before a majority has it on disk.
-    fn log_role(&mut self, role: ClusterRole) {
+    fn log_standby_state(&mut self, state: StandbyState) {
         self.with_node(ClusterState::submit_writes);
-        PrivateRecord::Role(role.clone()).append_to(&mut self.repl_stream);
+        PrivateRecord::Role(state.clone()).append_to(&mut self.repl_stream);
         self.submit_with_fsync();
-        self.adopt_role(role);
+        self.adopt_standby_state(state);
     }
 
     fn submit_with_fsync(&mut self) {
@@ -116,22 +116,22 @@ impl Server {
         self.with_node(ClusterState::submit_writes);
     }
 
-    /// Puts a role from the log, from a snapshot or from this leader into effect.
-    pub(in crate::server) fn adopt_role(&mut self, role: ClusterRole) {
-        self.lifecycle.set_standby(role.standby.is_some());
-        if role.is_incomplete() {
+    /// Puts a state from the log, from a snapshot or from this leader into effect.
+    pub(in crate::server) fn adopt_standby_state(&mut self, state: StandbyState) {
+        self.lifecycle.set_standby(state.standby.is_some());
+        if state.is_incomplete() {
             // A replica keeps its old data, instead of serving a part of the new.
             self.with_primary(|primary| primary.close_replicas());
         }
-        *self.cluster.role_mut() = role;
+        *self.cluster.standby_state_mut() = state;
         self.refresh_derived_state();
     }
 
     /// Connects the leader of a standby to its source. Does nothing in any other cluster.
     pub(in crate::server) fn open_standby_link(&mut self) {
-        let (role, now) = (self.cluster.role(), self.time.now);
-        let Some(standby) = &role.standby else { return };
-        let position = role.position().cloned();
+        let (state, now) = (self.cluster.standby_state(), self.time.now);
+        let Some(standby) = &state.standby else { return };
+        let position = state.position().cloned();
         let resume_from = position.as_ref().filter(|_| !standby.must_replace).map(|at| at.psync_point());
         let mut link = PrimaryLink::new(resume_from, now.mono(), now.wall_ms / 1000);
         link.standby_source = Some(standby.source());
@@ -161,18 +161,18 @@ impl Server {
     }
 
     pub(in crate::server) fn stop_standby(&mut self, stop: Stop) {
-        log::error!("{}", report::describe_stop(&stop, self.cluster.role()));
+        log::error!("{}", report::describe_stop(&stop, self.cluster.standby_state()));
         self.close_standby_link();
         self.standby_link().stop = Some(stop);
     }
 
     /// Changes how the dataset relates to the source. The record ends the running execution unit.
     fn propagate_standby_data(&mut self, data: StandbyData) {
-        let mut role = self.cluster.role().clone();
-        role.standby.as_mut().expect("only a standby has a link").data = data;
-        self.propagate_record(&PrivateRecord::Role(role.clone()));
-        self.standby_link().position = role.position().cloned();
-        self.adopt_role(role);
+        let mut state = self.cluster.standby_state().clone();
+        state.standby.as_mut().expect("only a standby has a link").data = data;
+        self.propagate_record(&PrivateRecord::Role(state.clone()));
+        self.standby_link().position = state.position().cloned();
+        self.adopt_standby_state(state);
     }
 
     fn propagate_record(&mut self, record: &PrivateRecord<'_>) {

@@ -1,6 +1,6 @@
 //! The state of a standby as its leader reports it, in INFO and in the warnings.
 
-use crate::cluster::ha::standby::{ClusterRole, Position, Token};
+use crate::cluster::ha::standby::{Position, StandbyState, Token};
 use crate::cluster::ha::standby_link::Stop;
 use crate::server::Server;
 use aikv_metrics::health::{Warning, WarningKind};
@@ -55,13 +55,14 @@ impl Server {
             WarningKind::StandbyBehind.warn(text)
         });
         let stop = self.cluster.primary_term().and_then(|primary| primary.standby.stop.as_ref());
-        let stopped = stop.map(|it| WarningKind::StandbyStopped.warn(describe_stop(it, self.cluster.role())));
+        let stopped =
+            stop.map(|it| WarningKind::StandbyStopped.warn(describe_stop(it, self.cluster.standby_state())));
         behind.into_iter().chain(stopped).chain(self.users_warning()).collect()
     }
 }
 
-pub(super) fn describe_stop(stop: &Stop, role: &ClusterRole) -> String {
-    let standby = role.standby.as_ref().expect("only a standby has a link");
+pub(super) fn describe_stop(stop: &Stop, state: &StandbyState) -> String {
+    let standby = state.standby.as_ref().expect("only a standby has a link");
     let command = format!("REPLICAOF {} {}", standby.host.escape_debug(), standby.port);
     match stop {
         Stop::NeedsCopy => format!(

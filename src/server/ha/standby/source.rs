@@ -16,7 +16,7 @@ const IS_STANDBY: CmdError = CmdError::new("NOMASTERLINK The source is a standby
 pub(in crate::server) fn greet_standby(ctx: &mut ServerCtx<'_>, token: &[u8]) -> CmdResult {
     let (server, token) = (&mut *ctx.server, num::parse_u64(token).ok_or(error::NOT_INTEGER)?);
     server.replication.replicas.get_or_insert(ctx.client.id).capa.standby = true;
-    let reply = match server.cluster.role().promotion.as_ref().filter(|it| it.token.get() == token) {
+    let reply = match server.cluster.standby_state().promotion.as_ref().filter(|it| it.token.get() == token) {
         Some(promotion) => format!("{HA_SOURCE} {} {}", promotion.replid, promotion.offset),
         // A promotion before the PSYNC would lead to a full copy.
         None if token != 0 && server.lifecycle.is_standby() => return Err(IS_STANDBY),
@@ -34,8 +34,8 @@ impl Server {
         client: &Client,
         from: Option<(&[u8], i64)>,
     ) -> Result<(), CmdError> {
-        let Some(standby) = &self.cluster.role().standby else { return Ok(()) };
-        if self.cluster.role().is_incomplete() {
+        let Some(standby) = &self.cluster.standby_state().standby else { return Ok(()) };
+        if self.cluster.standby_state().is_incomplete() {
             return Err(LOADING);
         }
         if !self.replication.replicas.get(client.id).is_some_and(|replica| replica.is_standby()) {

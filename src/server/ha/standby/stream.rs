@@ -44,9 +44,9 @@ enum BatchEnd {
 impl Server {
     /// Returns the token for the handshake: 0 unless the source may translate it to a position.
     pub(in crate::server) fn handshake_token(&self) -> Option<u64> {
-        let role = self.cluster.role();
-        let must_replace = role.standby.as_ref()?.must_replace;
-        Some(role.token().filter(|_| !must_replace).map_or(0, Token::get))
+        let state = self.cluster.standby_state();
+        let must_replace = state.standby.as_ref()?.must_replace;
+        Some(state.token().filter(|_| !must_replace).map_or(0, Token::get))
     }
 
     /// Continues the stream after `+CONTINUE`, under the source's current replication ID.
@@ -148,8 +148,8 @@ impl Server {
             (Ok(Some(PrivateRecord::UsersMatch { id, are_equal })), _) => {
                 self.record_users_match(id, are_equal)
             }
-            (Ok(Some(PrivateRecord::Role(role))), _) => {
-                if let Some(token) = role.token() {
+            (Ok(Some(PrivateRecord::Role(state))), _) => {
+                if let Some(token) = state.token() {
                     found.end = Some(BatchEnd::Demoted(token));
                     client.close_now();
                 }
@@ -185,8 +185,8 @@ impl Server {
     }
 
     pub(in crate::server) fn adopt_position(&mut self, position: Position) {
-        let was_incomplete = self.cluster.role().is_incomplete();
-        self.cluster.role_mut().set_position(position);
+        let was_incomplete = self.cluster.standby_state().is_incomplete();
+        self.cluster.standby_state_mut().set_position(position);
         if was_incomplete {
             self.refresh_derived_state();
         }
@@ -198,7 +198,7 @@ impl Server {
             return;
         };
         let standby = &primary.standby;
-        let has_moved = standby.position.as_ref() != self.cluster.role().position();
+        let has_moved = standby.position.as_ref() != self.cluster.standby_state().position();
         if self.config.cluster_write_acks != WriteAcks::Quorum && standby.stop.is_none() {
             self.stop_standby(Stop::Halted(format!("{NEEDS_QUORUM}; set that on all nodes")));
         } else if has_moved && self.time.now.mono() >= standby.log_due && self.can_log_source_writes() {

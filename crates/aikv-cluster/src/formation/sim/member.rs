@@ -105,7 +105,7 @@ impl Member {
         if let Some(term) = self.primary_term.filter(|_| self.served_shard().is_some()) {
             self.written_offset += 1;
             let (commands, end_offset) = (Bytes::from_static(b"w"), self.written_offset);
-            self.report(ApplyResult::Executed { term, commands, end_offset });
+            self.report(ApplyResult::ProposeWrites { term, commands, end_offset });
         }
     }
 

@@ -63,7 +63,7 @@ pub(super) fn replication(s: &Server, f: &mut Fields) {
 /// Adds the state of a standby cluster. Only its leader knows the link, and only its service port shows the
 /// source as the primary.
 fn standby_link(s: &Server, f: &mut Fields) {
-    let Some(standby) = &s.cluster.role().standby else { return };
+    let Some(standby) = &s.cluster.standby_state().standby else { return };
     f.add("standby_source", format!("{}:{}", subfield(&standby.host), standby.port));
     let Some(report) = s.standby_report() else { return };
     f.add("standby_state", report.state);
@@ -72,7 +72,7 @@ fn standby_link(s: &Server, f: &mut Fields) {
         f.add("standby_source_replid", &position.replid);
     }
     for (name, token) in
-        [("standby_token", s.cluster.role().token()), ("standby_source_token", report.source_token)]
+        [("standby_token", s.cluster.standby_state().token()), ("standby_source_token", report.source_token)]
     {
         if let Some(token) = token {
             f.add(name, token.get());

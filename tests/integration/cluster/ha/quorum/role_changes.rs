@@ -39,7 +39,9 @@ impl Leader {
             _ => None,
         });
         let writes = results.map_while(|result| match result {
-            ApplyResult::Executed { commands, .. } => Some(String::from_utf8_lossy(&commands).into_owned()),
+            ApplyResult::ProposeWrites { commands, .. } => {
+                Some(String::from_utf8_lossy(&commands).into_owned())
+            }
             _ => None,
         });
         writes.collect()

@@ -49,7 +49,7 @@ enum Phase {
 
 /// The progress of an undo, and what the server remembers for later ones.
 #[derive(Default)]
-pub(crate) struct UndoState {
+pub(crate) struct UnitUndo {
     phase: Phase,
     refusals: Refusals,
     /// The last transaction that a limit has stopped. EXEC has freed its queue when the unit ends.
@@ -58,7 +58,7 @@ pub(crate) struct UndoState {
     required_rewrites: u64,
 }
 
-impl UndoState {
+impl UnitUndo {
     /// Returns true while the keyspace passes through states that no client may observe.
     #[inline]
     pub(super) fn is_active(&self) -> bool {
@@ -80,7 +80,8 @@ impl Server {
     /// Records the commands of a transaction that a limit has stopped. `db` was selected at its start.
     #[cold]
     pub(super) fn record_stopped_transaction(&mut self, db: usize, queue: &MultiQueue) {
-        self.undo.stopped_transaction = UnitDigest::new(&self.config, db, queue.iter().map(|(_, args)| args));
+        self.unit_undo.stopped_transaction =
+            UnitDigest::new(&self.config, db, queue.iter().map(|(_, args)| args));
     }
 
     /// Ends a unit that was stopped after a write: discards it, replaces its reply with an error, and closes
@@ -103,11 +104,11 @@ impl Server {
             return false;
         };
         let digest = if command.has_flag(Flags::EXEC) {
-            self.undo.stopped_transaction
+            self.unit_undo.stopped_transaction
         } else {
             UnitDigest::new(&self.config, client.db, std::iter::once(args))
         };
-        self.undo.phase = Phase::Due(digest, log);
+        self.unit_undo.phase = Phase::Due(digest, log);
         self.discard_unit(client);
         self.unit.client_id = call_start.outer_client_id;
         client.reply.discard_since(call_start.mark);
@@ -134,7 +135,7 @@ impl Server {
         if let Some(node) = self.cluster.node() {
             return node.shard.term().map(Log::Raft);
         }
-        if self.persistence.aof.rewrite.count < self.undo.required_rewrites {
+        if self.persistence.aof.rewrite.count < self.unit_undo.required_rewrites {
             return None;
         }
         self.with_persistence_at(Moment::InsideUnit, Persistence::complete_aof_sources).map(Log::Aof)
@@ -156,15 +157,15 @@ impl Server {
     /// Starts the return to the state of the log, if a unit has just been discarded.
     #[inline]
     pub(super) fn restore_from_log(&mut self) {
-        if matches!(self.undo.phase, Phase::Due(..)) {
+        if matches!(self.unit_undo.phase, Phase::Due(..)) {
             self.start_restore();
         }
     }
 
     #[cold]
     fn start_restore(&mut self) {
-        let Phase::Due(digest, log) = std::mem::take(&mut self.undo.phase) else { return };
-        self.undo.phase = Phase::Restoring(digest);
+        let Phase::Due(digest, log) = std::mem::take(&mut self.unit_undo.phase) else { return };
+        self.unit_undo.phase = Phase::Restoring(digest);
         self.refuse_unit(digest, self.time.now.unix());
         self.clients.release_held_replies(self.repl_stream.durable_offset());
         match log {
@@ -188,7 +189,7 @@ impl Server {
         self.leave_unit();
         self.wait_for_freed_dataset();
         self.lifecycle.begin_startup_wait(self.time.now.mono().plus_ms(self.config.debug_startup_wait_ms));
-        self.start_aof_load(LoadRequester::Undo, sources);
+        self.start_aof_load(LoadRequester::UnitUndo, sources);
         // A short AOF is loaded before any client sees `LOADING`.
         self.step_load(u64::MAX);
     }
@@ -201,7 +202,7 @@ impl Server {
             record.append_to(&mut self.repl_stream);
         }
         self.abandon_term(term);
-        self.undo.phase = Phase::Idle;
+        self.unit_undo.phase = Phase::Idle;
     }
 
     /// Memory may be exhausted, so the old dataset must be gone before the load begins.
@@ -213,7 +214,7 @@ impl Server {
 
     /// Resumes normal operation after the AOF has been loaded again.
     pub(super) fn on_aof_restored(&mut self) {
-        if let Phase::Restoring(digest) = std::mem::take(&mut self.undo.phase) {
+        if let Phase::Restoring(digest) = std::mem::take(&mut self.unit_undo.phase) {
             // A long load must not use up the time of the refusal.
             self.refuse_unit(digest, self.time.now.unix());
         }

@@ -72,7 +72,7 @@ impl Refusals {
 impl Server {
     /// Refuses a unit that this server or its primary has undone at the time `at`.
     pub(in crate::server) fn refuse_unit(&mut self, digest: UnitDigest, at: UnixMs) {
-        self.undo.refusals.add(digest, at);
+        self.unit_undo.refusals.add(digest, at);
         self.refresh_derived_state();
     }
 }
@@ -84,8 +84,8 @@ pub(in crate::server) fn check_undone(
     command: &Command,
     args: &Args<'_>,
 ) -> Result<(), Rejection> {
-    server.undo.refusals.expire(server.time.now.unix());
-    if server.undo.refusals.is_empty() {
+    server.unit_undo.refusals.expire(server.time.now.unix());
+    if server.unit_undo.refusals.is_empty() {
         server.refresh_derived_state();
         return Ok(());
     }
@@ -96,7 +96,7 @@ pub(in crate::server) fn check_undone(
         }
         None => return Ok(()),
     };
-    if server.undo.refusals.contains(digest) { Err(Rejection::Error(REFUSED)) } else { Ok(()) }
+    if server.unit_undo.refusals.contains(digest) { Err(Rejection::Error(REFUSED)) } else { Ok(()) }
 }
 
 #[cfg(test)]
@@ -117,6 +117,6 @@ mod tests {
             server.advance_ms(60_000);
         }
         assert_eq!(server.request(client, "EVAL return(1) 0"), ":1\r\n");
-        assert!(!server.undo.has_refusals());
+        assert!(!server.unit_undo.has_refusals());
     }
 }
