@@ -105,8 +105,8 @@ pub(crate) fn load_node_dir(
         check_release(config, &topology).map_err(io::Error::other)?;
     }
     // Nothing has been written up to here.
-    let recovered = inspected.repair()?;
     let mut format = claim_node_dir(&dir, release)?;
+    let recovered = inspected.repair()?;
     let new_credentials = || (random_hex(20).into(), random_hex(32));
     let (identity, integrity) = NodeIdentity::open(&dir, clock.wall_ms(), new_credentials)?;
     seeds_file::store(&dir, &seeds)?;

@@ -61,8 +61,8 @@ pub(crate) enum PrivateRecord<'a> {
     /// `aikv-repl-id <replication ID> <offset>`: the first record of a term, with the offset at which that
     /// record starts in the leader's stream.
     ReplId { replid: &'a str, offset: ReplOffset },
-    /// `aikv-backlog keep <0 | 1>`: whether the followers keep a backlog for the leader's replicas. From
-    /// cluster version 6 on, 2 means a standby cluster.
+    /// `aikv-backlog keep <0 | 1>`: whether the followers keep a backlog for the leader's replicas. The
+    /// value 2 means that one of those is a standby cluster.
     Backlog(BacklogUse),
     /// `aikv-undone <digest> <time>`: a transaction or script that the next leader must refuse too.
     Undone { digest: u64, at: UnixMs },

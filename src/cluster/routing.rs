@@ -159,7 +159,7 @@ impl ClusterState {
 
     /// Returns true if `cluster-consistent-reads` is set on this node or for the cluster. Only then does a
     /// replica turn away the reads that no round can confirm.
-    pub(super) fn has_explicit_consistent_reads(&self, config: &Config) -> bool {
+    fn has_explicit_consistent_reads(&self, config: &Config) -> bool {
         config.sources.is_consistent_reads_explicit
             || self.topology().settings.options().any(|(name, _)| name == b"cluster-consistent-reads")
     }

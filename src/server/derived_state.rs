@@ -23,10 +23,7 @@ impl Server {
             cluster.fsync_always.store(always, Ordering::Relaxed);
         }
         self.active_checks = self.compute_active_checks();
-        if self.keyspace.cluster_version != self.cluster.version() {
-            self.keyspace.cluster_version = self.cluster.version();
-            self.search.follow_cluster_version(&self.keyspace);
-        }
+        self.keyspace.cluster_version = self.cluster.version();
         self.keyspace.has_raft_log = self.cluster.is_enabled();
         self.memory.eviction.eviction_paused = self.is_eviction_paused();
         self.slow_threshold_ns = slow_threshold_ns(&self.config, &self.stats, &self.cluster);

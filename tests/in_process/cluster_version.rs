@@ -10,17 +10,11 @@ use regex::Regex;
 use std::fs;
 
 /// The cluster version of the last release.
-const FROZEN_VERSION: ClusterVersion = ClusterVersion(5);
+const FROZEN_VERSION: ClusterVersion = ClusterVersion::V6;
 
 /// The additions that have no `min_cluster_version`, such as a new argument. Each is a line in the format of
 /// the list, with the version that the code checks before the addition reaches a log or a snapshot.
-const GATED_IN_CODE: &[(&str, ClusterVersion)] = &[
-    ("record aikv-undone: <digest> <time>", ClusterVersion::V6),
-    ("record aikv-users-digest: <check ID> <digest>", ClusterVersion::V6),
-    ("record aikv-users-match: <check ID> <0 | 1>", ClusterVersion::V6),
-    ("record aikv-role: json <role>", ClusterVersion::V6),
-    ("record aikv-position: json <position>", ClusterVersion::V6),
-];
+const GATED_IN_CODE: &[(&str, ClusterVersion)] = &[];
 
 const INSTRUCTIONS: &str = "\
 A node of the last release would halt at these in a rolling upgrade. Do not add to the frozen list.

@@ -6,7 +6,7 @@
 use crate::AIKV;
 use crate::cluster::format::copy_dir;
 use crate::cluster::harness::{ELECTION_TIMEOUT, call, text};
-use aikv_cluster::version::{MIN_PROTOCOL_VERSION, PROTOCOL_VERSION};
+use aikv_cluster::version::{FIRST_VERSION, MIN_PROTOCOL_VERSION, PROTOCOL_VERSION};
 use aikv_testkit::port::free_port;
 use aikv_testkit::{Readiness, Reply, ServerProcess, wait_until};
 use serde_json::Value;
@@ -73,7 +73,7 @@ impl Release {
 /// Returns the node directory of a cluster of one node, in the oldest format that this release reads.
 pub fn oldest_node_dir() -> PathBuf {
     let mut releases = Release::all();
-    releases.retain(|release| release.cluster_format() == MIN_PROTOCOL_VERSION.0);
+    releases.retain(|release| release.cluster_format() == FIRST_VERSION.0);
     releases.iter().map(|release| release.0.join("node/cluster")).min().expect("a release with that format")
 }
 
@@ -163,8 +163,8 @@ fn wait_until_upgraded(nodes: &[ServerProcess]) {
 #[test]
 fn each_earlier_cluster_format_is_stored() {
     let formats = Vec::from_iter(Release::all().iter().map(Release::cluster_format));
-    assert!((MIN_PROTOCOL_VERSION.0..PROTOCOL_VERSION.0).all(|format| formats.contains(&format)));
-    assert!(formats.iter().all(|format| *format >= MIN_PROTOCOL_VERSION.0), "{formats:?}");
+    assert!((FIRST_VERSION.0..PROTOCOL_VERSION.0).all(|format| formats.contains(&format)));
+    assert!(formats.iter().all(|format| *format >= FIRST_VERSION.0), "{formats:?}");
 }
 
 #[test]
@@ -221,32 +221,74 @@ fn single_node_opens_whole_with_its_slots() {
     }
 }
 
-/// Returns the nodes and their service ports.
-fn start_ha(dir: &Path) -> (Vec<ServerProcess>, [u16; 3]) {
-    let [ports, service_ports] = [(); 2].map(|()| [(); 3].map(|()| free_port()));
-    let seeds = ports.map(|port| format!("127.0.0.1:{port}")).join(",");
+/// Starts the first `count` nodes of a cluster in HA mode. Returns them with their service ports.
+fn start_ha_nodes(dir: &Path, count: usize) -> (Vec<ServerProcess>, Vec<u16>) {
+    let [ports, service_ports] = [(); 2].map(|()| Vec::from_iter((0..count).map(|_| free_port())));
+    let seeds = Vec::from_iter(ports.iter().map(|port| format!("127.0.0.1:{port}"))).join(",");
     fs::write(dir.join("secret"), SECRET).unwrap();
-    let nodes = Vec::from_iter((0..3).map(|index| {
+    let nodes = Vec::from_iter((0..count).map(|index| {
+        let node_dir = dir.join(index.to_string());
+        // A copy starts with other seeds only without this file, which 0.1.0 has not written.
+        _ = fs::remove_file(node_dir.join("cluster/seeds"));
         let options = format!(
-            "--cluster-mode ha --port {} --service-port {} --cluster-seeds {seeds} --cluster-initial-nodes 3 \
+            "--cluster-mode ha --port {} --service-port {} --cluster-seeds {seeds} \
              --cluster-secret-file ../secret",
             ports[index], service_ports[index]
         );
-        start_node(&dir.join(index.to_string()), &options)
+        start_node(&node_dir, &options)
     }));
+    (nodes, service_ports)
+}
+
+/// Starts all `count` nodes of a cluster in HA mode, and waits until they serve.
+fn start_ha(dir: &Path, count: usize) -> (Vec<ServerProcess>, Vec<u16>) {
+    let (nodes, service_ports) = start_ha_nodes(dir, count);
     wait_until_upgraded(&nodes);
-    for port in service_ports {
-        wait_for_text(port, ["ECHO", "served"], "served");
+    for port in &service_ports {
+        wait_for_text(*port, ["ECHO", "served"], "served");
     }
     (nodes, service_ports)
+}
+
+#[test]
+fn first_node_to_start_takes_only_the_format_of_the_last_release() {
+    for release in Release::all() {
+        let dir = release.copy("ha");
+        let (nodes, _) = start_ha_nodes(dir.path(), 1);
+        let version = format!("raft_cluster_version:{}\r", release.cluster_format());
+        wait_for_text(nodes[0].port, ["INFO", "raft"], &version);
+        assert_eq!(read_format(nodes[0].dir()), MIN_PROTOCOL_VERSION.0);
+    }
+}
+
+#[test]
+fn standby_opens_whole_and_continues_without_a_copy() {
+    // Release 0.1.0 has no standbys.
+    for release in Release::all().into_iter().filter(|release| release.cluster_format() > FIRST_VERSION.0) {
+        let (source_dir, dir) = (release.copy("ha"), release.copy("standby"));
+        let (_nodes, ports) = start_ha(dir.path(), 1);
+        let standby = ports[0];
+        wait_for_text(standby, ["INFO", "replication"], "standby_source:127.0.0.1:61021\r");
+        release.assert_contents(&ports, "keys data indexes dictionaries databases");
+
+        // Without REPLACE, a standby that has data accepts only a partial resync.
+        let (_source_nodes, source_ports) = start_ha(source_dir.path(), 3);
+        run(source_ports[0], "SET later written");
+        run(standby, &format!("REPLICAOF 127.0.0.1 {}", source_ports[0]));
+        wait_for_text(standby, ["GET", "later"], "written");
+
+        run(standby, "REPLICAOF NO ONE");
+        run(standby, "DEL later");
+        release.assert_contents(&ports, STANDALONE);
+    }
 }
 
 #[test]
 fn ha_mode_opens_whole_on_each_node_and_undoes_a_flush() {
     for release in Release::all() {
         let dir = release.copy("ha");
-        let (nodes, service_ports) = start_ha(dir.path());
-        for (node, port) in nodes.iter().zip(service_ports) {
+        let (nodes, service_ports) = start_ha(dir.path(), 3);
+        for (node, port) in nodes.iter().zip(service_ports.iter().copied()) {
             wait_until("the node to lead", || {
                 node.connect().info("service_state") == "serving" || {
                     node.connect().line("CLUSTER FAILOVER");
@@ -259,7 +301,7 @@ fn ha_mode_opens_whole_on_each_node_and_undoes_a_flush() {
         release.assert_contents(&service_ports[2..], HA);
 
         drop(nodes);
-        let (_nodes, service_ports) = start_ha(dir.path());
+        let (_nodes, service_ports) = start_ha(dir.path(), 3);
         release.assert_contents(&service_ports[..1], HA);
     }
 }

@@ -98,7 +98,7 @@ def change_definitions(cluster, node):
 
 
 def change_dictionary(cluster, node):
-    """One dictionary lasts through the whole upgrade, after which the log has only its changed words."""
+    """One dictionary lasts through the whole upgrade. The log has only its changed words."""
 
     def dump(other):
         return sorted(other("FT.DICTDUMP", "words"))
@@ -110,29 +110,24 @@ def change_dictionary(cluster, node):
 
 
 def compare_indexes(cluster, node):
-    """Checks that old and new nodes find the same documents, and that the new rules begin with version 6."""
+    """Checks that old and new nodes find the same documents."""
     if b"shapes" not in node("FT._LIST"):
         log_in(node.client_port)("FT.CREATE", "shapes", "PREFIX", 1, "shape:", "SCHEMA", "s", "GEOSHAPE")
-        # The second polygon is a line in the plane, and so is indexed only under the new rules.
+        # The second polygon is a line in the plane, and an area only on the sphere.
         cluster.call("HSET", "shape:box", "s", "POLYGON((170 70, -170 70, -170 89, 170 89, 170 70))")
         cluster.call("HSET", "shape:cap", "s", "POLYGON((0 80, 90 80, 180 80, -90 80, 0 80))")
-    expected = [b"shape:box"] if any(other.binary == OLD for other in cluster.nodes) else [b"shape:cap"]
     search = ["FT.SEARCH", "shapes", "@s:[CONTAINS $p]", "NOCONTENT", "PARAMS", 2, "p", "POINT(5 85)", "DIALECT", 3]
-    cluster.wait_for(search, lambda: log_in(node.client_port)(*search)[1:] == expected)
+    cluster.wait_for(search, lambda: log_in(node.client_port)(*search)[1:] == [b"shape:cap"])
 
 
 def list_vocabulary(cluster, node):
-    """A new node of shards refuses these commands until every node can take part."""
+    """On shards, old and new nodes each compute a part of these replies."""
     name, client = next(names), log_in(node.client_port)
     create = ["FT.CREATE", name, "PREFIX", 1, name, "SCHEMA", "tag", "TAG", "text", "TEXT"]
     client(*create)
     cluster.call("HSET", f"{name}:1", "tag", "red", "text", "chair")
-    for command, expected in [(["FT.TAGVALS", name, "tag"], [b"red"]), (["FT.SPELLCHECK", name, "chair"], [])]:
-        try:
-            assert client(*command) == expected, command
-        except ErrorReply as error:
-            assert any(other.binary == OLD for other in cluster.nodes), f"{command}: {error}"
-            assert node.binary == OLD or "needs cluster version" in str(error), f"{command}: {error}"
+    assert client("FT.TAGVALS", name, "tag") == [b"red"]
+    assert client("FT.SPELLCHECK", name, "chair") == []
     client("FT.DROPINDEX", name)
 
 
@@ -211,7 +206,7 @@ def import_keys(cluster, node):
 
 
 def undo_transaction(cluster, node):
-    """The record that tells the next primary to refuse the transaction would halt an old node."""
+    """Each node must apply the record that makes the next primary refuse the transaction."""
     key = next(key for key in names if serves(node, key))
     cluster.call("SET", key, "whole")
     client = log_in(node.client_port)
@@ -248,15 +243,14 @@ def stored_topology(node):
 def compare_topologies(cluster, node):
     """An old node drops a field that it does not know, so such a field would split the topology."""
     marker = next(names)
-    # Each of these changes logs the whole dictionary, whose control characters take six bytes each.
-    node("FT.DICTADD", "filler", "\x01" * (256 << 10), marker)
 
     def has_new_snapshots():
-        word = next(names)
-        node("FT.DICTADD", "filler", word)
-        node("FT.DICTDEL", "filler", word)
+        # Each control character takes six bytes in the log.
+        node("FT.DICTADD", "filler", "\x01" * (256 << 10))
+        node("FT.DICTDEL", "filler", "\x01" * (256 << 10))
         return all(marker.encode() in stored_topology(other) for other in cluster.nodes)
 
+    node("FT.DICTADD", "filler", marker)
     cluster.wait_for("snapshots of the topology", has_new_snapshots)
     fields = [field_paths(json.loads(stored_topology(other))) for other in cluster.nodes]
     different = set.union(*fields) - set.intersection(*fields)
@@ -268,8 +262,7 @@ def use(cluster, node):
     [primary] = [member for member in cluster.shard_of(node) if member.is_primary()]
     with tracking(cluster, primary), import_mode(cluster, primary):
         cluster.promote(node)
-    if node.binary == NEW:
-        undo_transaction(cluster, node)
+    undo_transaction(cluster, node)
     import_keys(cluster, node)
     change_users(cluster, node)
     change_options(cluster, node)
@@ -342,9 +335,9 @@ class Upgrade(unittest.TestCase):
         self.run_upgrade(4, "--cluster-mode sharded --cluster-shards 2 --cluster-wide-settings yes")
 
     def test_lists_of_released_versions_are_unchanged(self):
-        git, commit = ["git", "-C", FIXTURES], (FIXTURES / "last-release").read_text().strip()
-        lists = [name for name in run(*git, "ls-tree", "--name-only", commit).split() if "cluster-version-" in name]
+        git, lists = ["git", "-C", FIXTURES], [path.name for path in FIXTURES.glob("cluster-version-*.txt")]
         self.assertTrue(lists)
         for name in lists:
+            commit = run(*git, "log", "-1", "--format=%H", "--diff-filter=A", "--", name)
             released = run(*git, "show", f"{commit}:./{name}")
             self.assertEqual((FIXTURES / name).read_text().splitlines(), released.splitlines())

@@ -127,7 +127,6 @@ pub enum ClusterMessage {
     /// A request to all shards, or a response to such a request.
     FanOut(FanOutMessage),
     /// The TEMPORARY search indexes that clients of an HA follower have just used, each with its database.
-    /// Needs cluster version 6.
     IndexesUsed(Vec<(usize, ByteString)>),
 }
 

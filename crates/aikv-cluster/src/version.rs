@@ -13,9 +13,13 @@ use std::path::Path;
 use std::{fs, io};
 
 /// The newest protocol version that this release supports.
-pub const PROTOCOL_VERSION: ClusterVersion = ClusterVersion::V6;
-/// The oldest protocol version that this release supports.
-pub const MIN_PROTOCOL_VERSION: ClusterVersion = ClusterVersion(5);
+pub const PROTOCOL_VERSION: ClusterVersion = ClusterVersion::V7;
+/// The oldest protocol version that this release supports. Its features are used at any cluster version,
+/// because every peer has them.
+pub const MIN_PROTOCOL_VERSION: ClusterVersion = ClusterVersion::V6;
+/// The version of release 0.1.0. This is the oldest format that opens, and the version of an empty topology,
+/// on which stored entries must replay as they first did. No release may therefore raise it.
+pub const FIRST_VERSION: ClusterVersion = ClusterVersion(5);
 
 /// The file in the node directory that holds its format version.
 pub(crate) const FORMAT_FILE: &str = "format";
@@ -61,7 +65,7 @@ pub fn check_greeting(greeting: &str) -> io::Result<()> {
 pub fn check_format(dir: &Path, release: ClusterVersion) -> io::Result<Option<ClusterVersion>> {
     let path = dir.join(FORMAT_FILE);
     let found = match fs::read_to_string(&path).map(|text| text.trim().parse().map(ClusterVersion)) {
-        Ok(Ok(format)) if (MIN_PROTOCOL_VERSION..=release).contains(&format) => return Ok(Some(format)),
+        Ok(Ok(format)) if (FIRST_VERSION..=release).contains(&format) => return Ok(Some(format)),
         Ok(Ok(format)) => format!("format {format}"),
         Ok(Err(_)) => {
             let reason = "invalid format version; restore the directory from a backup";
@@ -74,7 +78,7 @@ pub fn check_format(dir: &Path, release: ClusterVersion) -> io::Result<Option<Cl
         Err(_) => return Ok(None),
     };
     let reason = format!(
-        "the directory has {found}, and this release reads only the formats {MIN_PROTOCOL_VERSION} to \
+        "the directory has {found}, and this release reads only the formats {FIRST_VERSION} to \
          {release}. Put the file back if it was lost, or start the AiKv build that last ran here. \
          To move its keys to this release, copy them to a new cluster with aikv import"
     );
@@ -89,14 +93,16 @@ pub fn write_format(dir: &Path, format: ClusterVersion) -> io::Result<()> {
     file::write_atomically(&dir.join(FORMAT_FILE), format!("{format}\n").as_bytes())
 }
 
-/// Runs [`check_format`], and gives a new directory the format of the release. Returns the format.
+/// Runs [`check_format`], and returns the format with which the node runs. A new directory gets that of the
+/// release. An old one gets at least [`MIN_PROTOCOL_VERSION`], because the node writes that version's data.
 ///
 /// # Errors
 /// Fails like [`check_format`] and [`write_format`].
 pub fn claim_node_dir(dir: &Path, release: ClusterVersion) -> io::Result<ClusterVersion> {
     file::create_dirs_durably(dir)?;
     match check_format(dir, release)? {
-        Some(format) => Ok(format),
+        Some(format) if format >= MIN_PROTOCOL_VERSION => Ok(format),
+        Some(_) => write_format(dir, MIN_PROTOCOL_VERSION).map(|()| MIN_PROTOCOL_VERSION),
         None => write_format(dir, release).map(|()| release),
     }
 }
@@ -109,9 +115,20 @@ mod tests {
     fn peers_need_a_common_protocol_version() {
         let error = |greeting| check_greeting(greeting).expect_err(greeting).to_string();
         assert!(check_greeting(&greeting()).is_ok() && check_greeting("AIKV/1-99").is_ok());
-        assert!(error("AIKV/1-4").ends_with("upgrade the peer"));
+        assert!(check_greeting("AIKV/5-6").is_ok());
+        assert!(error("AIKV/5-5").ends_with("upgrade the peer"));
         assert!(error("AIKV/98-99").ends_with("upgrade this node"));
         assert_eq!(error("GET"), "the peer is not an AiKv cluster node");
+    }
+
+    #[test]
+    fn old_directory_gets_only_the_format_of_the_oldest_peer() {
+        let temp = tempfile::tempdir().expect("temp dir");
+        for format in [FIRST_VERSION, MIN_PROTOCOL_VERSION] {
+            write_format(temp.path(), format).expect("write");
+            assert_eq!(claim_node_dir(temp.path(), PROTOCOL_VERSION).ok(), Some(MIN_PROTOCOL_VERSION));
+            assert_eq!(check_format(temp.path(), PROTOCOL_VERSION).ok(), Some(Some(MIN_PROTOCOL_VERSION)));
+        }
     }
 
     #[test]

@@ -21,8 +21,8 @@ use super::enums::*;
 use super::ignored::*;
 use super::setting::*;
 use super::{
-    ALLOW_SAME_VALUE, ApplyHook, ClusterVersion, DENY_LOADING, HIDDEN, IMMUTABLE, LOCAL_IF_SHARDED,
-    MODIFIABLE, MULTI_ARG, NEVER_REWRITTEN, PROTECTED, SENSITIVE, Scope, VOLATILE,
+    ALLOW_SAME_VALUE, ApplyHook, DENY_LOADING, HIDDEN, IMMUTABLE, LOCAL_IF_SHARDED, MODIFIABLE, MULTI_ARG,
+    NEVER_REWRITTEN, PROTECTED, SENSITIVE, Scope, VOLATILE,
 };
 use aikv_timeseries::{DuplicatePolicy, Encoding};
 use checks::*;
@@ -717,8 +717,7 @@ options_with_ignored! {
         "repl-backlog-ttl" repl_backlog_ttl: u64 = 3600, int(0, LONG_MAX), MODIFIABLE, scope: Scope::Cluster;
         /// Warn if fewer than this many replicas and standby clusters have kept up for `repl-timeout`.
         /// Raft followers do not count, and a standby ignores the option. Above 0, the backlog is kept.
-        "expected-replicas" expected_replicas: u32 = 0, int(0, INT_MAX), MODIFIABLE, scope: Scope::Cluster,
-            min_cluster_version: ClusterVersion::V6;
+        "expected-replicas" expected_replicas: u32 = 0, int(0, INT_MAX), MODIFIABLE, scope: Scope::Cluster;
         /// Disable TCP_NODELAY on replica connections, so that the kernel coalesces small packets.
         "repl-disable-tcp-nodelay" repl_disable_tcp_nodelay: bool = false, YesNo, MODIFIABLE;
         /// Stream the RDB to replicas during a full resync instead of writing it to disk first.

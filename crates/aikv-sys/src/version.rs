@@ -28,6 +28,8 @@ impl ClusterVersion {
     pub const ANY: ClusterVersion = ClusterVersion(1);
     /// The version of release 0.2.0.
     pub const V6: ClusterVersion = ClusterVersion(6);
+    /// The version of release 0.3.0.
+    pub const V7: ClusterVersion = ClusterVersion(7);
     /// The version of a standalone server, which may use every feature.
     pub const STANDALONE: ClusterVersion = ClusterVersion(u32::MAX);
 }

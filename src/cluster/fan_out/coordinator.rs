@@ -8,7 +8,6 @@ use aikv_cluster::ids::GatherId;
 use aikv_db::budget::TemporaryMemory;
 use aikv_db::client_id::ClientId;
 use aikv_db::command::cluster_scope::{ClusterScope, Distributed};
-use aikv_db::command::error::check_cluster_version;
 use aikv_db::command::table::Command;
 use aikv_db::command::task::{Progress, Task};
 use aikv_db::command::{CmdError, Ctx, Outcome};
@@ -117,9 +116,6 @@ impl Cluster {
         let ClusterScope::Shards(distributed) = call.command.spec.cluster_scope else {
             return self.start_definition_change(ctx, call, 0).map(|finished| finished.completion);
         };
-        if let Err(error) = check_cluster_version(self.version(), distributed.since, call.command.spec.name) {
-            return Some(Completion::Error(error));
-        }
         self.start_gather(ctx, call, Continuation::Merge(distributed));
         None
     }

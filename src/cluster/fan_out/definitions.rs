@@ -22,7 +22,7 @@ use aikv_cluster::byte_string::ByteString;
 use aikv_cluster::fan_out::Audience;
 use aikv_cluster::topology::definitions::{DefinitionChange, DefinitionMap, Definitions};
 use aikv_cluster::topology::{TopologyChange, TopologyError};
-use aikv_config::{ClusterVersion, Config};
+use aikv_config::Config;
 use aikv_db::budget::{Budget, request_limits};
 use aikv_db::client_id::ClientId;
 use aikv_db::command::cluster_scope::ClusterScope;
@@ -142,7 +142,6 @@ impl ClusterState {
     fn may_be_flushed(&self, ctx: &ClusterCtx<'_>, call: &ClusterCall) -> bool {
         let has_keys = self.is_primary() && self.shard_id().is_some_and(|id| self.topology().has_slots(id));
         created_index(call, ctx.search).is_some_and(|entry| entry.is_flushed() || !has_keys)
-            && self.topology().cluster_version() >= ClusterVersion::V6
     }
 
     /// Returns true if the command would make a change that some work of the shards must precede.
@@ -244,7 +243,7 @@ impl ClusterState {
         let change = (after != before).then(|| definitions.replacement(&before, after));
         let mut change = change.transpose().map_err(topology_error)?;
         if let Some(change) = &mut change {
-            change.shorten(&before, self.topology().cluster_version(), dictionaries::splices);
+            change.shorten(&before, dictionaries::splices);
         }
         Ok(Draft { reply: reply.take(), change })
     }

@@ -7,7 +7,7 @@ use aikv_clients::client::{Client, Clients};
 use aikv_cluster::byte_string::ByteString;
 use aikv_cluster::message::ClusterMessage;
 use aikv_cluster::multi_raft::ClusterRequest;
-use aikv_config::{ClusterVersion, Config, Scope};
+use aikv_config::{Config, Scope};
 use aikv_db::command::CmdError;
 use aikv_db::command::spec::{Flags, OnReaderPort};
 use aikv_db::command::table::Command;
@@ -116,7 +116,6 @@ impl ClusterState {
     /// Keeps the leader from expiring the TEMPORARY indexes that the clients of this follower use.
     pub(crate) fn report_used_indexes(&mut self, indexes: Vec<(usize, Vec<u8>)>) {
         if !indexes.is_empty()
-            && self.topology().cluster_version() >= ClusterVersion::V6
             && let Some(to) = self.recorded_primary().filter(|id| *id != self.my_id()).cloned()
         {
             let indexes = indexes.into_iter().map(|(db, name)| (db, ByteString(name))).collect();

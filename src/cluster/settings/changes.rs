@@ -200,8 +200,7 @@ impl ClusterState {
         }
         let settings = &self.topology().settings;
         let draft = drafter(ctx, settings, call.args.as_args())?;
-        let version = self.topology().cluster_version();
-        settings.check_size(&draft.to_change(settings), version).map_err(topology_error)?;
+        settings.check_size(&draft.to_change(settings)).map_err(topology_error)?;
         Ok(Some(draft))
     }
 

@@ -10,7 +10,7 @@ use aikv_cluster::health::{DefaultUser, SettingDigests, node_name};
 use aikv_cluster::ids::NodeId;
 use aikv_cluster::message::ClusterMessage;
 use aikv_cluster::multi_raft::ClusterRequest;
-use aikv_config::{ClusterVersion, Config, OPTIONS, OptionSpec, Section, lookup};
+use aikv_config::{Config, OPTIONS, OptionSpec, Section, lookup};
 use aikv_sys::clock::MonoMs;
 use aikv_sys::log;
 use aikv_sys::util::checksum::{Crc64, crc64};
@@ -128,11 +128,7 @@ impl ClusterState {
     }
 
     fn digests(&self, ctx: &ClusterCtx<'_>) -> SettingDigests {
-        // Nodes of version 5 have the opposite default, and list this option exactly if it was set to `yes`.
-        let cluster_consistent_reads = self.topology().cluster_version() >= ClusterVersion::V6
-            || !self.has_explicit_consistent_reads(ctx.config);
-        let defaults = Config { cluster_consistent_reads, ..Config::default() };
-        let mut digests = option_digests(ctx.config, &defaults);
+        let mut digests = option_digests(ctx.config, &Config::default());
         digests.insert(USERS.to_owned(), ctx.acl.users_digest().crc);
         digests.insert(FUNCTIONS.to_owned(), functions_digest(ctx.functions));
         digests.insert(RENAMED_COMMANDS.to_owned(), renamed_commands_digest(ctx.config));

@@ -115,9 +115,8 @@ impl UserAdmin<'_> {
 
 impl Server {
     /// Puts the changed users and options of the topology into effect. In HA mode, the topology decides only
-    /// the cluster version, and whether this node's shard is the one that has the users.
+    /// whether this node's shard is the one that has the users.
     pub(in crate::server) fn follow_settings(&mut self) {
-        self.with_users(|admin| admin.follow_cluster_version());
         let node = self.cluster.expect_node();
         if !self.config.is_ha_mode()
             && let Some(previous) = node.take_settings_update()

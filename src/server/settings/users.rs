@@ -22,7 +22,6 @@ use aikv_clients::acl::{
 use aikv_clients::client::info::quoted_name;
 use aikv_clients::client::{Client, CloseMode};
 use aikv_cluster::node_file::USERS_FILE;
-use aikv_config::ClusterVersion;
 use aikv_db::client_id::ClientIndex;
 use aikv_db::resp::OwnedArgs;
 use aikv_sys::log;
@@ -161,13 +160,6 @@ impl UserAdmin<'_> {
         let is_affected = |name: &&Vec<u8>| *name == DEFAULT_USER || old.get(*name) != new.get(*name);
         for name in BTreeSet::from_iter(old.keys().chain(new.keys()).filter(is_affected)) {
             self.follow_record(name);
-        }
-    }
-
-    /// From cluster version 6 on, a password from the environment wins over every replicated one.
-    pub(in crate::server) fn follow_cluster_version(&mut self) {
-        if self.acl.set_has_old_nodes(self.cluster.version() < ClusterVersion::V6) {
-            self.follow_record(DEFAULT_USER);
         }
     }
 

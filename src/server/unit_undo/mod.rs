@@ -16,7 +16,6 @@ use crate::cluster::private_record::PrivateRecord;
 use aikv_clients::client::multi::MultiQueue;
 use aikv_clients::client::{Client, CloseMode, ReplyMode};
 use aikv_cluster::ids::Term;
-use aikv_config::ClusterVersion;
 use aikv_db::budget::Exceeded;
 use aikv_db::command::CmdError;
 use aikv_db::command::spec::Flags;
@@ -197,7 +196,7 @@ impl Server {
     /// Stops serving at once. The Raft thread keeps the leadership until the earlier writes are committed,
     /// and then makes this node load its snapshot.
     fn restore_from_raft_log(&mut self, digest: UnitDigest, term: Term) {
-        if self.cluster.version() >= ClusterVersion::V6 && self.cluster.expect_node().is_primary() {
+        if self.cluster.expect_node().is_primary() {
             let record = PrivateRecord::Undone { digest: digest.0, at: self.time.now.unix() };
             record.append_to(&mut self.repl_stream);
         }

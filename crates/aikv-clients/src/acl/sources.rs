@@ -25,14 +25,12 @@ enum Override {
     User(Arc<User>),
 }
 
-/// Everything that decides one user. The last three fields concern only the default user.
+/// Everything that decides one user. The last two fields concern only the default user.
 struct Sources<'a> {
     file: Option<&'a Arc<User>>,
     cluster: Override,
     /// A user that has the passwords from the environment.
     environment: Option<&'a User>,
-    /// A node of release 0.1.0 may have set the passwords since this node started.
-    has_newer_password: bool,
     /// The user as it was when ACL UNSET ended its override.
     kept: Option<&'a Arc<User>>,
 }
@@ -40,12 +38,12 @@ struct Sources<'a> {
 impl Sources<'_> {
     /// Returns `None` if the user does not exist.
     fn effective_user(self) -> Option<Arc<User>> {
-        let (mut user, environment) = match self.cluster {
+        let mut user = match self.cluster {
             Override::Deleted => return None,
-            Override::User(user) => (user, self.environment.filter(|_| !self.has_newer_password)),
-            Override::None => (Arc::clone(self.file?), self.environment),
+            Override::User(user) => user,
+            Override::None => Arc::clone(self.file?),
         };
-        if let Some(environment) = environment {
+        if let Some(environment) = self.environment {
             Arc::make_mut(&mut user).copy_passwords(environment);
         }
         Some(self.kept.filter(|_| user.is_open()).map_or(user, Arc::clone))
@@ -60,11 +58,6 @@ pub(super) struct NodeSources {
     /// The default user that the configured `requirepass` gives if the files declare none.
     implied_default: Option<Arc<User>>,
     environment: Option<User>,
-    /// The cluster may have nodes that accept a change of a password from the environment.
-    has_old_nodes: bool,
-    /// The count of password changes when the node had caught up after its start. A flag would not do,
-    /// because the node replays its log to undo writes.
-    password_changes_at_start: u64,
     /// The count of the last cluster-wide ACL LOAD that this node has acted on.
     applied_loads: u64,
     /// The default user that stays in effect after ACL UNSET, because the files give it no password.
@@ -141,13 +134,6 @@ impl Acl {
         let passwords = |user: &User| (user.nopass, BTreeSet::from_iter(user.passwords().to_vec()));
         user.name == DEFAULT_USER
             && self.node.environment.as_ref().is_some_and(|own| passwords(own) != passwords(user))
-    }
-
-    /// Records whether the cluster's version is below 6. Returns true if that may change the default user.
-    pub fn set_has_old_nodes(&mut self, has_old_nodes: bool) -> bool {
-        std::mem::replace(&mut self.node.has_old_nodes, has_old_nodes) != has_old_nodes
-            && self.node.environment.is_some()
-            && self.is_overridden(DEFAULT_USER)
     }
 
     /// Returns true if a restart without an override would admit clients without a password. `declared` is
@@ -256,9 +242,6 @@ impl Acl {
                 None => Override::None,
             },
             environment: self.node.environment.as_ref().filter(|_| is_default),
-            has_newer_password: self.node.has_old_nodes
-                && self.recovered().is_none()
-                && self.replicated.counts.password_changes > self.node.password_changes_at_start,
             kept: self.node.kept_default.as_ref().filter(|_| is_default && self.has_kept_default_user()),
         };
         sources.effective_user()
@@ -412,7 +395,6 @@ impl Acl {
             self.replicated
                 .keep_deletions(&std::mem::take(stored), |name| self.node.files.contains_key(name));
         }
-        self.node.password_changes_at_start = self.replicated.counts.password_changes;
     }
 
     /// Like [`Acl::update_stored_copy`], but only for the changed users, whose lines can be appended. Returns
@@ -447,9 +429,6 @@ impl Acl {
         let digests = self.override_digests(&self.node.files);
         let node = &mut self.node;
         node.edits.update(digests.into_iter());
-        // A node that joins a cluster takes over its counts, which can be lower.
-        node.password_changes_at_start =
-            node.password_changes_at_start.min(self.replicated.counts.password_changes);
         node.stored_records = self.replicated.records.len();
         self.stored = StoredUsers::Current;
         let mut lines = [self.replicated.encode(), node.edits.encode(DIGESTS)].concat();
@@ -515,7 +494,6 @@ mod tests {
                 acl.set_environment_password();
             }
             acl.set_file_password(&config);
-            acl.set_has_old_nodes(true);
             acl.recover_stored_copy(&self.copy);
             acl.replace_replicated(self.cluster.clone());
             acl.on_caught_up();
@@ -532,7 +510,6 @@ mod tests {
                 rules.iter().any(|rule| User::is_password_rule(rule)),
             );
             acl.record_replicated(DEFAULT_USER, change.records[DEFAULT_USER].clone());
-            acl.replicated.counts.password_changes += u64::from(change.sets_password);
         }
 
         /// Runs a step, and returns the passwords that then log in.
@@ -549,7 +526,6 @@ mod tests {
                     other.run("-@all");
                     self.acl.replace_replicated(other.cluster);
                 }
-                None if step == "upgrade" => _ = self.acl.set_has_old_nodes(false),
                 None if step == "unset" => {
                     self.acl.record_replicated(DEFAULT_USER, UserRecord::Unset);
                     self.acl.return_default_user_to_files();
@@ -624,19 +600,11 @@ mod tests {
     #[test]
     fn default_user_has_the_right_passwords_through_restarts_and_repetitions() {
         const OPEN: &str = "file env a b any";
-        let histories: [&[(&str, &str)]; 8] = [
-            &[("start env", "env"), ("resetpass >a", "a"), ("upgrade", "env"), ("resetpass >b", "env")],
+        let histories: [&[(&str, &str)]; 6] = [
             &[("start env", "env"), ("other node", "env")],
             &[("start file", "file"), (">a", "file a"), ("start b", "file a"), ("unset", "b")],
-            &[("start env", "env"), ("resetpass >a", "a"), ("start env", "env"), ("resetpass >a", "a")],
-            &[
-                ("start env", "env"),
-                ("resetpass >a", "a"),
-                ("start env", "env"),
-                ("-@all", "env"),
-                ("start", "a"),
-            ],
-            &[("start env", "env"), (">a", "env a"), ("<env", "a"), ("unset", "env"), ("start env", "env")],
+            &[("start", OPEN), (">a", "a"), ("start env", "env"), ("-@all", "env"), ("start", "a")],
+            &[("start file", "file"), (">a", "file a"), ("start env", "env"), ("unset", "env")],
             &[
                 ("start", OPEN),
                 (">a", "a"),

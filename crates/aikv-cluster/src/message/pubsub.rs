@@ -12,7 +12,7 @@ pub struct MessageBatch {
     pub is_sharded: bool,
     /// `None` unless the sender is the leader of an HA cluster.
     pub position: Option<StreamPosition>,
-    /// Set by the Raft thread for each receiver. `None` before cluster version 6.
+    /// Set by the Raft thread for each receiver. `None` until the first message to that receiver.
     pub link: Option<LinkPosition>,
     /// The number of messages. A batch without any only repeats the positions.
     pub count: u64,

@@ -44,7 +44,7 @@ mod upgrade;
 mod vitals;
 
 use crate::address_book::host_of;
-use crate::ids::{ClusterVersion, GroupId, LogIndex, MemberId, NodeId, ProposalId, Term};
+use crate::ids::{GroupId, LogIndex, MemberId, NodeId, ProposalId, Term};
 use crate::message::{ClusterMessage, MessageBatch, SentCounts};
 use crate::raft_group::safety_rules::SafetyRules;
 use crate::raft_group::storage::MAX_ENTRY_BYTES;
@@ -572,15 +572,13 @@ impl MultiRaft {
     /// An empty batch goes only to the nodes for which it has a position to repeat.
     fn forward_messages(&mut self, batch: &MessageBatch, ready: &mut MultiRaftReady) {
         let topology = self.groups.meta().topology();
-        let is_counted = topology.cluster_version() >= ClusterVersion::V6;
         if batch.count == 0 {
             self.sent_messages.retain(|node_id| topology.nodes.contains_key(node_id));
         }
         let is_recipient = |node: &ClusterNode| !batch.is_sharded || node.shard_id == self.groups.shard_id();
         for (to, _) in topology.nodes.iter().filter(|(id, node)| **id != self.node_id && is_recipient(node)) {
-            let link =
-                if is_counted { self.sent_messages.advance(to, batch.count, self.now_us) } else { None };
-            if batch.count > 0 || batch.position.is_some() || link.is_some() {
+            let link = self.sent_messages.advance(to, batch.count, self.now_us);
+            if batch.position.is_some() || link.is_some() {
                 let message = ClusterMessage::Publish(MessageBatch { link, ..batch.clone() });
                 ready.messages.push((to.clone(), message));
             }

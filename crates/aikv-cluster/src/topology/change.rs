@@ -229,7 +229,6 @@ impl TopologyChange {
             TopologyChange::Batch(changes) => {
                 changes.iter().map(Self::required_version).fold(ClusterVersion::ANY, Ord::max)
             }
-            TopologyChange::Define(change) => change.required_version(),
             _ => ClusterVersion::ANY,
         }
     }

@@ -5,7 +5,7 @@
 use super::TopologyError;
 use super::shared_map::SharedMap;
 use crate::byte_string::ByteString;
-use crate::ids::{ClusterVersion, Revision};
+use crate::ids::Revision;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -30,7 +30,7 @@ pub struct DefinitionChange {
     base: Revision,
     set: DefinitionMap,
     remove: Vec<ByteString>,
-    /// The entries of which only a part changes. Empty below cluster version 6.
+    /// The entries of which only a part changes.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     edit: BTreeMap<ByteString, Vec<Splice>>,
 }
@@ -70,19 +70,14 @@ impl DefinitionChange {
     pub fn shorten(
         &mut self,
         old: &DefinitionMap,
-        version: ClusterVersion,
         compare: impl Fn(&ByteString, &[u8], &[u8]) -> Option<Vec<Splice>>,
     ) {
-        for (name, old) in old.iter().filter(|_| version >= ClusterVersion::V6) {
+        for (name, old) in old {
             if let Some(steps) = self.set.get(name).and_then(|new| compare(name, &old.0, &new.0)) {
                 self.set.remove(name);
                 self.edit.insert(name.clone(), steps);
             }
         }
-    }
-
-    pub(super) fn required_version(&self) -> ClusterVersion {
-        if self.edit.is_empty() { ClusterVersion::ANY } else { ClusterVersion::V6 }
     }
 }
 
@@ -219,23 +214,18 @@ mod tests {
     }
 
     #[test]
-    fn edit_of_an_entry_needs_version_6_and_must_fit_the_entry() {
+    fn edit_of_an_entry_works_at_any_version_and_must_fit_the_entry() {
         let mut topology = cluster("a", 1, &[("d", "one two")]);
-        let edit = |version, skip| {
+        let edit = |skip| {
             let old = map(&[("d", "one two")]);
             let mut change = topology.definitions.replacement(&old, map(&[("d", "one 2")])).unwrap();
             let insert = ByteString(b"2".to_vec());
-            change.shorten(&old, version, |_, _, _| {
-                Some(vec![Splice { keep: 4, skip, insert: insert.clone() }])
-            });
+            change.shorten(&old, |_, _, _| Some(vec![Splice { keep: 4, skip, insert: insert.clone() }]));
             TopologyChange::Define(change)
         };
-        let [whole, short, too_long] =
-            [edit(ClusterVersion(5), 3), edit(ClusterVersion::V6, 3), edit(ClusterVersion::V6, 4)];
-        assert_eq!(
-            [&whole, &short].map(TopologyChange::required_version),
-            [ClusterVersion::ANY, ClusterVersion::V6]
-        );
+        let [short, too_long] = [edit(3), edit(4)];
+        assert_eq!(topology.cluster_version(), crate::version::FIRST_VERSION);
+        assert_eq!(topology.check_version(short.required_version()), Ok(()));
         let text =
             r#"{"define":{"base":1,"set":{},"remove":[],"edit":{"d":[{"keep":4,"skip":3,"insert":"2"}]}}}"#;
         assert_eq!(TopologyChange::decode(text).as_ref(), Some(&short));

@@ -21,7 +21,7 @@ mod slots;
 mod tests;
 
 use crate::ids::{ClusterVersion, MemberId, MergeId, NodeId, ShardId, SlotRange, Term};
-use crate::version::MIN_PROTOCOL_VERSION;
+use crate::version::FIRST_VERSION;
 use aikv_sys::util::hash_slot::SLOTS;
 pub use change::{SlotState, TopologyChange, TopologyError};
 pub use client_address::{ClientAddress, PortPair};
@@ -184,7 +184,7 @@ impl Default for Topology {
             origin: Origin::default(),
             definitions: Definitions::default(),
             settings: SharedSettings::default(),
-            cluster_version: MIN_PROTOCOL_VERSION,
+            cluster_version: FIRST_VERSION,
         }
     }
 }
@@ -662,7 +662,7 @@ pub fn slots_in(ranges: &[SlotRange]) -> impl Iterator<Item = u16> + '_ {
 #[cfg(any(test, feature = "test-util"))]
 impl JoiningNode {
     /// Creates a test node with metadata member ID `n`, shard ID `10 * n` and shard member ID `100 * n`.
-    /// The node has the oldest supported protocol version, so that a new version changes no test encoding.
+    /// The node has the first protocol version, so that a new version changes no test encoding.
     pub fn example(name: &str, n: u64, slots: Vec<SlotRange>) -> JoiningNode {
         let address = NodeAddress {
             host: "10.0.0.1".to_owned(),
@@ -677,7 +677,7 @@ impl JoiningNode {
             shard_id: ShardId::new(n * 10),
             member_id: MemberId(n * 100),
             slots,
-            protocol_version: MIN_PROTOCOL_VERSION,
+            protocol_version: FIRST_VERSION,
         }
     }
 }

@@ -5,7 +5,7 @@
 use super::shared_map::SharedMap;
 use super::{TopologyChange, TopologyError};
 use crate::byte_string::ByteString;
-use crate::ids::{ClusterVersion, Revision};
+use crate::ids::Revision;
 use aikv_sys::util::digest::sha256_hex;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
@@ -13,8 +13,6 @@ use std::fmt;
 
 /// Limit for the size of the users and options. The Raft thread encodes all of them for each snapshot.
 const MAX_SETTINGS_BYTES: usize = 8 << 20;
-/// The limit below cluster version 6, because a node of release 0.1.0 copies all users for each change.
-const MAX_V5_SETTINGS_BYTES: usize = 1 << 20;
 /// Limit for the names of the deletions that the topology remembers.
 const MAX_DELETED_BYTES: usize = 1 << 20;
 /// The number of deletions that the topology remembers. Each node keeps the older ones that its files need.
@@ -200,13 +198,12 @@ impl SharedSettings {
     /// # Errors
     /// Fails if the settings would grow beyond their limit, or if the change alone exceeds it. The names of
     /// all users are below the limit, so users can always be deleted.
-    pub fn check_size(&self, change: &SettingsChange, version: ClusterVersion) -> Result<(), TopologyError> {
-        let limit = if version < ClusterVersion::V6 { MAX_V5_SETTINGS_BYTES } else { MAX_SETTINGS_BYTES };
+    pub fn check_size(&self, change: &SettingsChange) -> Result<(), TopologyError> {
         let mut after = self.clone();
         after.apply(change)?;
         let name_bytes: usize = change.users.keys().map(|name| name.0.len()).sum();
-        if name_bytes > limit || (after.bytes() > limit && after.bytes() > self.bytes()) {
-            return Err(TopologyError::SettingsTooLarge(limit));
+        if name_bytes > MAX_SETTINGS_BYTES || after.bytes() > MAX_SETTINGS_BYTES.max(self.bytes()) {
+            return Err(TopologyError::SettingsTooLarge(MAX_SETTINGS_BYTES));
         }
         Ok(())
     }
@@ -222,6 +219,7 @@ impl SharedSettings {
         }
         self.password_changes += u64::from(change.sets_password);
         self.loads += u64::from(change.loads_files);
+        // Every release must reach the same revision, or their nodes would accept different changes.
         let mut is_changed = change.sets_password || change.loads_files;
         for (name, user) in &change.users {
             is_changed |= self.insert_user(&name.0, user);
@@ -354,13 +352,19 @@ mod tests {
 
     #[test]
     fn full_settings_refuse_a_user_and_accept_a_deletion() {
-        let limits = [(ClusterVersion(5), MAX_V5_SETTINGS_BYTES), (ClusterVersion::V6, MAX_SETTINGS_BYTES)];
-        for (version, limit) in limits {
-            let settings = with_users(&[("a", &"x".repeat(limit - 4))]);
-            let check = |name, rules| settings.check_size(&change(&settings, &[(name, rules)]), version);
-            assert_eq!(check("b", "off"), Err(TopologyError::SettingsTooLarge(limit)));
-            assert_eq!([check("b", "on"), check("b", "")], [Ok(()), Ok(())]);
-        }
+        let settings = with_users(&[("a", &"x".repeat(MAX_SETTINGS_BYTES - 4))]);
+        let check = |name, rules| settings.check_size(&change(&settings, &[(name, rules)]));
+        assert_eq!(check("b", "off"), Err(TopologyError::SettingsTooLarge(MAX_SETTINGS_BYTES)));
+        assert_eq!([check("b", "on"), check("b", "")], [Ok(()), Ok(())]);
+    }
+
+    #[test]
+    fn setting_the_same_password_again_raises_the_revision() {
+        let user = [("default", "on #hash")];
+        let mut settings = with_users(&user);
+        let repeated = SettingsChange { sets_password: true, ..change(&settings, &user) };
+        assert_eq!(settings.apply(&repeated), Ok(()));
+        assert_eq!((settings.revision(), settings.password_changes()), (Revision(2), 1));
     }
 
     #[test]

@@ -2,7 +2,6 @@
 //! error texts of RedisJSON.
 
 use aikv_collections::entry::{Payload, PayloadMut};
-use aikv_config::ClusterVersion;
 use aikv_db::budget::{Budget, Estimate, Exceeded};
 use aikv_db::command::Ctx;
 use aikv_db::command::args::is_keyword;
@@ -102,17 +101,6 @@ impl<'a> PathArg<'a> {
     pub(crate) fn missing_or(&self, other: &str) -> CmdError {
         missing_or(&self.path, other)
     }
-}
-
-/// Checks that all nodes can evaluate the path of a write. The caller reports an invalid path.
-pub(crate) fn check_path_version(ctx: &Ctx<'_>, path: &str) -> Result<(), CmdError> {
-    if let Err(error) = ctx.require_cluster_version(ClusterVersion::V6, "a JSONPath of this size")
-        && let Ok(path) = JsonPath::parse(&json::path::from_any_syntax(path))
-        && path.exceeds_v5_limits(ctx.budget)?
-    {
-        return Err(error);
-    }
-    Ok(())
 }
 
 pub(super) fn missing(path: &str) -> CmdError {

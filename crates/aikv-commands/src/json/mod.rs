@@ -1,7 +1,7 @@
 //! The RedisJSON commands, with both JSONPath and legacy path syntax. Replies, errors and keyspace events
 //! match RedisJSON 2.8, the version that ships with Redis 7.4.
 
-pub(crate) mod common;
+mod common;
 mod modify;
 mod precision;
 mod read;

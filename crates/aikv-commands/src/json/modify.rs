@@ -26,7 +26,6 @@ fn modify_matches<T>(
     update: &Update<'_>,
     modify: impl FnMut(&mut Node) -> Result<T, CmdError>,
 ) -> Result<Vec<Option<T>>, CmdError> {
-    common::check_path_version(ctx, &path_arg.path)?;
     let key = ctx.key(1);
     let mut entry = ctx.ks.write(ctx.db, key);
     let document = entry.as_deref_mut().map(common::of_mut).transpose()?.ok_or(NO_KEY)?;
@@ -289,7 +288,6 @@ fn insert(
         Some(at) if at < 0 => len.checked_sub(at.unsigned_abs() as usize),
         Some(at) => Some(at as usize).filter(|at| *at <= len),
     };
-    common::check_path_version(ctx, &path_arg.path)?;
     let entry = ctx.ks.write(ctx.db, ctx.key(1));
     let document = entry.as_deref().map(common::of).transpose()?.ok_or(NO_KEY)?;
     let outside = std::cell::Cell::new(false);

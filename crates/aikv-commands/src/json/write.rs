@@ -60,7 +60,6 @@ fn target(
     path_arg: &PathArg<'_>,
     condition: SetCondition,
 ) -> Result<Target, CmdError> {
-    common::check_path_version(ctx, &path_arg.path)?;
     let entry = ctx.ks.write(ctx.db, key);
     let document = entry.as_deref().map(common::of).transpose()?;
     match document {
@@ -361,7 +360,6 @@ fn delete_at(document: &mut Node, mut locations: Vec<NodeLocation>) -> usize {
 
 pub(super) fn del(ctx: &mut Ctx<'_>) -> CmdResult {
     let path_arg = PathArg::or_root(ctx.args.try_get(2))?;
-    common::check_path_version(ctx, &path_arg.path)?;
     let key = ctx.key(1);
     let mut entry = ctx.ks.write(ctx.db, key);
     let mut is_emptied = false;

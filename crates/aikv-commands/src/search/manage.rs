@@ -201,9 +201,6 @@ fn check_fields(ctx: &Ctx<'_>, key_type: KeyType, fields: &[Field]) -> Result<()
         return Ok(());
     }
     definition::check_new_fields(ctx.args.get(1), key_type, fields)?;
-    for field in fields.iter().filter(|_| key_type == KeyType::Json) {
-        crate::json::common::check_path_version(ctx, &String::from_utf8_lossy(&field.path))?;
-    }
     let max = ctx.config.search_max_dimensions;
     let is_too_large = |field: &&Field| matches!(&field.kind, FieldKind::Vector(it) if it.dimensions > max);
     match fields.iter().find(is_too_large) {

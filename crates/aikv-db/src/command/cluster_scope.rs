@@ -2,7 +2,6 @@
 
 use super::{CmdResult, Ctx, DataFn};
 use crate::resp::Args;
-use aikv_config::ClusterVersion;
 use bytes::Bytes;
 use std::rc::Rc;
 
@@ -46,14 +45,12 @@ pub struct Distributed {
     /// Writes the reply from all partial results. A shard can contribute several partial results, but each
     /// key is covered by only one partial result.
     pub merge: fn(&mut Ctx<'_>, &[Bytes]) -> CmdResult,
-    /// The cluster version from which every shard has `part`.
-    pub since: ClusterVersion,
 }
 
 impl Distributed {
-    /// Returns the handlers of a command that all supported releases can run on shards.
+    /// Pairs the two handlers.
     pub const fn new(part: DataFn, merge: fn(&mut Ctx<'_>, &[Bytes]) -> CmdResult) -> Distributed {
-        Distributed { part, merge, since: ClusterVersion::ANY }
+        Distributed { part, merge }
     }
 }
 

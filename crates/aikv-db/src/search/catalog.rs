@@ -17,8 +17,8 @@ use super::{CatalogEntry, Definition, Pause, SearchError, definition};
 use crate::budget::Budget;
 use crate::keyspace::change_log::{ChangeKind, KeyspaceChange, Subscribers, event};
 use crate::keyspace::{DeleteReason, HashedKey, Keyspace};
-use aikv_config::{ClusterVersion, Config};
-use aikv_search::index::{Index, IndexSettings, Rules};
+use aikv_config::Config;
+use aikv_search::index::{Index, IndexSettings};
 use aikv_search::spelling::Dictionaries;
 use aikv_search::work::QUANTUM;
 use aikv_sys::clock::MonoMs;
@@ -309,7 +309,6 @@ impl Catalog {
             min_stem_len: config.search_min_stem_len,
             min_phonetic_len: config.search_min_phonetic_term_len,
             multi_text_slop: config.search_multi_text_slop,
-            rules: indexing_rules(ks),
         };
         let entry = CatalogEntry::new(self.next_id(), db, name, definition, settings)?;
         ks.changes.subscriptions |= Subscribers::SEARCH;
@@ -542,16 +541,6 @@ impl Catalog {
         self.start_scan(id, ScanReason::Redefined);
     }
 
-    /// Applies the rules of the cluster version, and indexes the keys again that those rules may affect.
-    pub fn follow_cluster_version(&mut self, ks: &Keyspace) {
-        for entry in self.entries.values_mut() {
-            if entry.set_rules(indexing_rules(ks)) {
-                entry.backlog.start_scan(ScanReason::Redefined);
-                self.busy.insert(entry.id);
-            }
-        }
-    }
-
     /// Counts the indexes that lack a valid document, because that document exceeds the limits of indexing.
     pub fn count_incomplete(&mut self, ks: &Keyspace) -> usize {
         self.entries.values_mut().map(|entry| usize::from(entry.has_left_out_key(ks))).sum()
@@ -766,11 +755,6 @@ pub fn delete_keys(ks: &mut Keyspace, db: usize, mut keys: Vec<Vec<u8>>) -> Vec<
         ks.record_write(db, key, event::DEL);
     }
     keys
-}
-
-/// All nodes of a cluster must index the same documents, and find the same ones.
-fn indexing_rules(ks: &Keyspace) -> Rules {
-    if ks.cluster_version >= ClusterVersion::V6 { Rules::V6 } else { Rules::V5 }
 }
 
 fn free_later(ks: &Keyspace, index: Index) {

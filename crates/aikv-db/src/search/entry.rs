@@ -15,8 +15,8 @@ use crate::keyspace::{HashedKey, Keyspace};
 use aikv_search::aggregate;
 use aikv_search::document::{Attribute, Document, Value};
 use aikv_search::expr::Expr;
-use aikv_search::index::{Index, IndexSettings, IndexingError, Rules};
-use aikv_search::schema::{CoordinateSystem, Field, FieldKind, IndexFlags, Schema};
+use aikv_search::index::{Index, IndexSettings, IndexingError};
+use aikv_search::schema::{Field, FieldKind, IndexFlags, Schema};
 use aikv_search::work::{DocumentLimit, Progress};
 use aikv_sys::clock::MonoMs;
 use aikv_sys::crash::{Excerpt, Report, with_activity, with_key};
@@ -154,13 +154,6 @@ impl CatalogEntry {
     pub fn open_view(&self, ks: &mut Keyspace, budget: &Budget) -> KeyView {
         let (value_type, prefixes) = (value_type(self.schema().key_type), Arc::clone(&self.prefixes));
         ks.open_view(self.db, ViewScope::Documents { value_type, prefixes }, budget)
-    }
-
-    /// Applies `rules` from now on. Returns true if existing keys must be indexed again.
-    pub(super) fn set_rules(&mut self, rules: Rules) -> bool {
-        let is_spherical = |field: &Field| field.kind == FieldKind::GeoShape(CoordinateSystem::Spherical);
-        self.index.replace_rules(rules) != rules
-            && (!self.left_out.is_empty() || self.schema().fields.iter().any(is_spherical))
     }
 
     /// Returns true if a key is missing from the index only because of the limits of indexing.

@@ -499,12 +499,12 @@ impl<'a> Planner<'a> {
 
     fn shape(&mut self, id: FieldId, relation: query::ShapeRelation, wkt: &str) -> Planned {
         let FieldKind::GeoShape(system) = self.field(id).kind else { return Ok(nothing()) };
-        let shape = Shape::parse(wkt.as_bytes(), system, self.index.settings().rules)?;
+        let shape = Shape::parse(wkt.as_bytes(), system)?;
         self.shape_points += shape.point_count();
         if self.shape_points > MAX_POINTS {
             return Err(ExecError::TooManyCostlyClauses);
         }
-        self.budget.charge(shape.validation_steps(self.index.settings().rules)?)?;
+        self.budget.charge(shape.validation_steps()?)?;
         shape.validate()?;
         Ok(Node::new(Kind::Shape(Box::new(ShapeLeaf::new(id, relation, shape))), COSTLY_ESTIMATE))
     }

@@ -3,7 +3,6 @@
 use aikv_sys::budget::Budget;
 use roaring::RoaringBitmap;
 
-use super::Rules;
 use super::column::Column;
 use super::postings::FieldMask;
 use super::record::{self, ENTRY_WORK, IndexingError, Text, charge_entry};
@@ -178,10 +177,7 @@ impl FieldIndex {
             ),
             (FieldKind::GeoShape(system), _) => match &strings(values)?[..] {
                 [] => Content::None,
-                [text] => {
-                    let rules = index.settings.rules;
-                    self.read_shape(Shape::parse(text, *system, rules)?, rules, current, limit)?
-                }
+                [text] => self.read_shape(Shape::parse(text, *system)?, current, limit)?,
                 _ => return Err(IndexingError::MultipleShapes),
             },
             (FieldKind::Vector(options), Store::Vectors(store)) => {
@@ -213,12 +209,11 @@ impl FieldIndex {
     fn read_shape(
         &self,
         shape: Shape,
-        rules: Rules,
         current: Option<DocId>,
         limit: &Budget,
     ) -> Result<Content<'static>, IndexingError> {
         // An unchanged shape is charged too, because a node that rebuilds the index must validate it.
-        let steps = shape.validation_steps(rules).inspect_err(|_| limit.spend(MAX_DOCUMENT_STEPS))?;
+        let steps = shape.validation_steps().inspect_err(|_| limit.spend(MAX_DOCUMENT_STEPS))?;
         limit.charge(steps).inspect_err(|_| limit.spend(steps))?;
         charge_entry(limit, shape.memory_bytes())?;
         if current.and_then(|id| self.shapes()?.get(id)) != Some(&shape) {

@@ -52,16 +52,7 @@ impl DocId {
     }
 }
 
-/// The rules of indexing that all nodes of a cluster must share, named after their first cluster version.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Rules {
-    /// SPHERICAL shapes have straight edges, and all documents have the same limit.
-    V5,
-    /// SPHERICAL shapes have great circles as edges, and the limit of a document grows with its size.
-    V6,
-}
-
-/// The server options that affect indexing. Except for `rules`, they are fixed for the life of an index.
+/// The server options that affect indexing. They are fixed for the life of an index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct IndexSettings {
     /// Must be random, so that a client cannot construct colliding keys or fingerprints.
@@ -72,19 +63,11 @@ pub struct IndexSettings {
     pub min_phonetic_len: usize,
     /// The distance in words between the elements of a JSON array.
     pub multi_text_slop: u32,
-    /// See [`Index::replace_rules`].
-    pub rules: Rules,
 }
 
 impl Default for IndexSettings {
     fn default() -> IndexSettings {
-        IndexSettings {
-            seed: 0,
-            min_stem_len: 4,
-            min_phonetic_len: 3,
-            multi_text_slop: 100,
-            rules: Rules::V6,
-        }
+        IndexSettings { seed: 0, min_stem_len: 4, min_phonetic_len: 3, multi_text_slop: 100 }
     }
 }
 
@@ -165,11 +148,6 @@ impl Index {
     /// Returns the settings that come from the server and not from FT.CREATE.
     pub fn settings(&self) -> &IndexSettings {
         &self.settings
-    }
-
-    /// Returns the previous rules. Queries follow `rules` at once, and each document from its next update.
-    pub fn replace_rules(&mut self, rules: Rules) -> Rules {
-        std::mem::replace(&mut self.settings.rules, rules)
     }
 
     /// Returns the schema's stop words, or the default list.

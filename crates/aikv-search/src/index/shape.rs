@@ -7,16 +7,15 @@ use geo::{Coord, Geometry, Intersects, LineString, Point, Polygon, Rect, Relate,
 use rstar::primitives::{GeomWithData, Rectangle};
 use rstar::{AABB, Envelope, RTree, SelectionFunction};
 
+use super::DocId;
 use super::column::Column;
 use super::sphere::Figure;
-use super::{DocId, Rules};
 use crate::query::ShapeRelation;
 use crate::schema::CoordinateSystem;
 use crate::work::MAX_DOCUMENT_STEPS;
 
 /// Validating a polygon cannot be interrupted.
 pub(crate) const MAX_POINTS: usize = 250_000;
-const V5_MAX_POINTS: usize = 4_096;
 /// The work of sorting or indexing one edge.
 pub(super) const EDGE_WORK: usize = 40;
 /// Products of larger coordinates could overflow.
@@ -55,36 +54,26 @@ pub(crate) struct Shape {
 
 impl Shape {
     /// Parses a shape without checking its topology. See [`Shape::validate`].
-    pub(crate) fn parse(text: &[u8], system: CoordinateSystem, rules: Rules) -> Result<Shape, ShapeError> {
-        let max_points = if rules == Rules::V5 { V5_MAX_POINTS } else { MAX_POINTS };
-        if text.split(|byte| *byte == b',').nth(max_points).is_some() {
+    pub(crate) fn parse(text: &[u8], system: CoordinateSystem) -> Result<Shape, ShapeError> {
+        if text.split(|byte| *byte == b',').nth(MAX_POINTS).is_some() {
             return Err(ShapeError::TooLarge);
         }
-        let mut shape = Shape::parse_flat(text, system)?;
+        let mut shape = Shape::parse_points(text, system)?;
         if system == CoordinateSystem::Spherical {
-            // These bounds hold under both rules, so the shape can be found as soon as the rules change.
             shape.bounds = Figure::new(&shape.geometry).widen(shape.bounds, &shape.geometry);
-            if rules == Rules::V6 {
-                shape.system = system;
-            }
         }
         Ok(shape)
     }
 
-    /// Uses `system` only for the range of the coordinates.
-    fn parse_flat(text: &[u8], system: CoordinateSystem) -> Result<Shape, ShapeError> {
+    /// The bounds of the result enclose only its points, and not the arcs between them.
+    fn parse_points(text: &[u8], system: CoordinateSystem) -> Result<Shape, ShapeError> {
         let text = str::from_utf8(text).map_err(|_| ShapeError::Syntax)?.trim();
         let (keyword, body) = text.split_at(text.find('(').ok_or(ShapeError::Syntax)?);
         let body = strip_parentheses(body)?;
         if keyword.trim_end().eq_ignore_ascii_case("POINT") {
             let point = parse_coordinates(body, system)?;
             let bounds = AABB::from_point(point.into());
-            return Ok(Shape {
-                geometry: Point(point).into(),
-                bounds,
-                point_count: 1,
-                system: CoordinateSystem::Flat,
-            });
+            return Ok(Shape { geometry: Point(point).into(), bounds, point_count: 1, system });
         }
         if !keyword.trim_end().eq_ignore_ascii_case("POLYGON") {
             return Err(ShapeError::Syntax);
@@ -100,12 +89,7 @@ impl Shape {
         let exterior = rings.next().ok_or(ShapeError::Syntax)?;
         let corners: Vec<[f64; 2]> = exterior.coords().map(|point| (*point).into()).collect();
         let geometry = Polygon::new(exterior, rings.collect()).into();
-        Ok(Shape {
-            geometry,
-            bounds: AABB::from_points(&corners),
-            point_count,
-            system: CoordinateSystem::Flat,
-        })
+        Ok(Shape { geometry, bounds: AABB::from_points(&corners), point_count, system })
     }
 
     /// Rejects polygons that are degenerate or intersect themselves, for which relations are undefined.
@@ -122,9 +106,9 @@ impl Shape {
 
     /// Estimates the work of [`Shape::validate`], which compares the edges of each ring and relates all pairs
     /// of rings. Fails if the edges alone would take too long under any budget.
-    pub(crate) fn validation_steps(&self, rules: Rules) -> Result<usize, ShapeError> {
+    pub(crate) fn validation_steps(&self) -> Result<usize, ShapeError> {
         let mut edge_steps = self.point_count * (self.point_count / 2);
-        if rules == Rules::V6 && edge_steps > MAX_UNCOUNTED_PAIRS {
+        if edge_steps > MAX_UNCOUNTED_PAIRS {
             let comparisons = match self.system {
                 CoordinateSystem::Flat => self.rings().map(count_swept_pairs).sum(),
                 CoordinateSystem::Spherical => {

@@ -15,7 +15,7 @@ use super::record::{self, IndexingError};
 use super::suffixes::SuffixIndex;
 use super::text::{Analyzer, DocumentTerms, SweepCursor};
 use super::vector::{VectorField, read_blobs};
-use super::{Change, DocId, Index, Rules};
+use super::{Change, DocId, Index};
 use crate::document::{Attribute, Document, DocumentSource};
 use crate::schema::{FieldId, FieldKind};
 use crate::work::{DocumentLimit, Progress};
@@ -86,7 +86,6 @@ impl Index {
         let mut result = self.try_update(key, document, DocumentLimit::BASE, work);
         // Measuring the document takes a pass over it, which an ordinary write must not pay for.
         if let Err(Failure { error: IndexingError::TooMuchWork | IndexingError::TooMuchMemory, .. }) = result
-            && self.settings.rules == Rules::V6
             && let limit = DocumentLimit::for_content(document.content_bytes(work))
             && limit != DocumentLimit::BASE
         {

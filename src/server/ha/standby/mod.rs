@@ -21,8 +21,8 @@ use crate::cluster::ha::standby_link::{StandbyLink, Stop};
 use crate::cluster::private_record::PrivateRecord;
 use crate::cluster::state::ClusterState;
 use crate::server::Server;
-use aikv_config::{ClusterVersion, PrimaryAddress, WriteAcks};
-use aikv_db::command::error::{CmdError, check_cluster_version};
+use aikv_config::{PrimaryAddress, WriteAcks};
+use aikv_db::command::error::CmdError;
 use aikv_persistence::replication::{BacklogUse, PrimaryLink};
 use aikv_sys::log;
 
@@ -46,7 +46,6 @@ impl Server {
         source: PrimaryAddress,
         loss: DataLoss,
     ) -> Result<(), CmdError> {
-        check_cluster_version(self.cluster.version(), ClusterVersion::V6, "REPLICAOF")?;
         if self.config.cluster_write_acks != WriteAcks::Quorum {
             return Err(CmdError::text(format!("ERR REPLICAOF not allowed, because {NEEDS_QUORUM}")));
         }

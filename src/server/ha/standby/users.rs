@@ -5,7 +5,6 @@ use crate::cluster::ha::standby::new_token;
 use crate::cluster::private_record::PrivateRecord;
 use crate::server::Server;
 use aikv_clients::client::Client;
-use aikv_config::ClusterVersion;
 use aikv_db::resp::push_request;
 use aikv_metrics::health::{Warning, WarningKind};
 use aikv_sys::util::digest::hmac_sha256_hex;
@@ -42,7 +41,7 @@ impl Server {
         let can_append = is_primary && lifecycle.current_pause().is_none() && !lifecycle.is_loading();
         let is_standby =
             self.replication.replicas.get(client.id).is_some_and(|it| it.is_standby() && it.is_online());
-        if can_append && is_standby && self.cluster.version() >= ClusterVersion::V6 {
+        if can_append && is_standby {
             let are_equal = self.users_digest(id).as_bytes() == digest;
             self.propagate_record(&PrivateRecord::UsersMatch { id, are_equal });
         }

@@ -26,7 +26,7 @@ use crate::server::Server;
 use crate::server::audit::log_full_copy;
 use crate::server::effects::Effects;
 use aikv_clients::client::{Client, Clients, CloseMode};
-use aikv_config::{ClusterVersion, Config};
+use aikv_config::Config;
 use aikv_db::client_id::ClientId;
 use aikv_db::propagation::{ReplIds, ReplStream, SinkAck};
 use aikv_db::resp::ReplyMark;
@@ -51,7 +51,6 @@ pub(crate) struct Primary<'a> {
     lifecycle: &'a Lifecycle,
     config: &'a Config,
     is_node: bool,
-    cluster_version: ClusterVersion,
     now: MonoMs,
     wall_time: UnixMs,
     effects: &'a mut Effects,
@@ -71,7 +70,6 @@ impl Server {
             lifecycle: &self.lifecycle,
             config: &self.config,
             is_node: self.cluster.is_enabled(),
-            cluster_version: self.cluster.version(),
             now: self.time.now.mono(),
             wall_time: self.time.now.unix(),
             effects: &mut effects,

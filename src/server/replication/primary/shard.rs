@@ -5,7 +5,6 @@
 use super::{Primary, new_repl_id};
 use crate::cluster::private_record::PrivateRecord;
 use aikv_clients::client::CloseMode;
-use aikv_config::ClusterVersion;
 use aikv_db::propagation::{ReplId, ReplIds, ReplOffset};
 use aikv_persistence::replication::BacklogUse;
 
@@ -53,10 +52,7 @@ impl Primary<'_> {
     }
 
     /// Makes the followers keep the same backlog as this leader.
-    pub(crate) fn set_backlog_use(&mut self, mut backlog_use: BacklogUse) {
-        if self.cluster_version < ClusterVersion::V6 {
-            backlog_use = backlog_use.min(BacklogUse::Replicas);
-        }
+    pub(crate) fn set_backlog_use(&mut self, backlog_use: BacklogUse) {
         if std::mem::replace(&mut self.replication.backlog_use, backlog_use) != backlog_use && self.is_node {
             PrivateRecord::Backlog(backlog_use).append_to(self.repl_stream);
         }

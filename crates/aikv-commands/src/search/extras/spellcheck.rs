@@ -2,7 +2,6 @@
 
 use crate::search::options::QueryOptions;
 use crate::search::{OldError, READS_INDEX, UNKNOWN_INDEX, find_index, prepare_index};
-use aikv_config::ClusterVersion;
 use aikv_db::command::args::is_keyword;
 use aikv_db::command::cluster_scope::{ClusterScope, Distributed, INVALID_PART};
 use aikv_db::command::error::{CmdError, CmdResult};
@@ -26,11 +25,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[(
         summary: "Returns corrections for the misspelled words of a query.",
         complexity: "O(N) for each misspelled word, where N is the number of distinct words in the index",
         usage: "index query [DISTANCE distance] [TERMS <INCLUDE | EXCLUDE> dictionary] [DIALECT dialect]",
-        cluster_scope: ClusterScope::Shards(&Distributed {
-            part: |ctx| spellcheck(ctx, write_part),
-            merge,
-            since: ClusterVersion::V6,
-        }),
+        cluster_scope: ClusterScope::Shards(&Distributed::new(|ctx| spellcheck(ctx, write_part), merge)),
         ..READS_INDEX
     },
     |ctx| spellcheck(ctx, write_reply),

@@ -5,7 +5,6 @@ use crate::search::rows::EncodedRows;
 use crate::search::{
     OldError, READ_ACL, READS_INDEX, UNKNOWN_INDEX, WRITES_INDEX, find_index, index_entry, prepare_index,
 };
-use aikv_config::ClusterVersion;
 use aikv_db::budget::{BYTES_PER_STEP, Estimate};
 use aikv_db::command::cluster_scope::{ClusterScope, Distributed};
 use aikv_db::command::error::{CmdError, CmdResult};
@@ -31,11 +30,10 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
             summary: "Returns the distinct values of a tag field.",
             complexity: "O(N) where N is the number of distinct values",
             usage: "index field",
-            cluster_scope: ClusterScope::Shards(&Distributed {
-                part: |ctx| tagvals(ctx, Recipient::Coordinator),
-                merge: merge_tags,
-                since: ClusterVersion::V6,
-            }),
+            cluster_scope: ClusterScope::Shards(&Distributed::new(
+                |ctx| tagvals(ctx, Recipient::Coordinator),
+                merge_tags,
+            )),
             ..READS_INDEX
         },
         |ctx| tagvals(ctx, Recipient::Client),

@@ -26,9 +26,6 @@ const PASSES_PER_SEGMENT: usize = 3;
 pub struct JsonPath {
     pub(super) steps: Vec<Selector>,
     pub(super) has_newer_operator: bool,
-    pub(super) is_too_long_for_v5: bool,
-    /// The regular expressions that are written in the path.
-    pub(super) patterns: Vec<JsonString>,
 }
 
 /// One selector of a JSONPath, which maps a node to zero or more nodes.
@@ -215,19 +212,6 @@ impl JsonPath {
     /// Returns true if Redis 8.10 could read a name in this path as an expression, as in `[?(@.x+1==2)]`.
     pub fn has_newer_operator(&self) -> bool {
         self.has_newer_operator
-    }
-
-    /// Returns true if a node of cluster version 5 would refuse this path, or ignore a regular expression.
-    ///
-    /// # Errors
-    /// Fails if compiling the expressions exceeds the budget.
-    pub fn exceeds_v5_limits(&self, budget: &Budget) -> Result<bool, Exceeded> {
-        for pattern in &self.patterns {
-            if FilterRegex::compile(pattern.bytes(), budget)?.is_too_large() {
-                return Ok(true);
-            }
-        }
-        Ok(self.is_too_long_for_v5)
     }
 
     /// Returns the matching nodes.

@@ -12,9 +12,6 @@ const NESTED_MAX: usize = 256;
 const FILTERS_MAX: usize = 8;
 /// Maximum number of selectors that lead to one value. The operands of a filter count separately.
 const STEPS_MAX: usize = 256;
-/// The limits of cluster version 5, which counts the selectors of all operands together.
-const V5_NESTED_MAX: usize = 8;
-const V5_ALL_STEPS_MAX: usize = 256;
 
 const TOO_LONG: JsonError = JsonError::new("ERR the path has too many steps or nested filters");
 
@@ -100,13 +97,7 @@ pub(super) fn parse(text: &str) -> Result<JsonPath, JsonError> {
         return Err(TOO_LONG);
     }
     let steps = steps.ok_or_else(|| parser.syntax_error(text))?;
-    let is_too_long_for_v5 = parser.max_nested > V5_NESTED_MAX || parser.all_steps > V5_ALL_STEPS_MAX;
-    Ok(JsonPath {
-        steps,
-        has_newer_operator: parser.has_newer_operator,
-        is_too_long_for_v5,
-        patterns: parser.patterns,
-    })
+    Ok(JsonPath { steps, has_newer_operator: parser.has_newer_operator })
 }
 
 /// Returns true if an unquoted name, such as `x+1`, could be an expression of Redis 8.10. A hyphen does not
@@ -124,13 +115,10 @@ struct PathParser<'t> {
     farthest: usize,
     tried: Vec<Rule>,
     nested: usize,
-    max_nested: usize,
     filters: usize,
     /// The selectors that lead to the current position.
     steps: usize,
-    all_steps: usize,
     is_too_long: bool,
-    patterns: Vec<JsonString>,
     has_newer_operator: bool,
 }
 
@@ -283,7 +271,6 @@ impl<'t> PathParser<'t> {
 
     fn count_step(&mut self) {
         self.steps += 1;
-        self.all_steps += 1;
         self.is_too_long |= self.steps > STEPS_MAX;
     }
 
@@ -447,7 +434,6 @@ impl<'t> PathParser<'t> {
             return None;
         }
         self.nested += 1;
-        self.max_nested = self.max_nested.max(self.nested);
         let filter = self.rule(Rule::Filter, |r| {
             let mut any = vec![vec![r.condition()?]];
             loop {
@@ -480,9 +466,6 @@ impl<'t> PathParser<'t> {
                 r.skip_spaces();
                 Some((operator, r.term()?))
             });
-            if let Some((Operator::Matches, Operand::Text(pattern, _))) = &compared {
-                r.patterns.push(pattern.clone());
-            }
             Some(match compared {
                 Some((operator, right)) => Condition::Comparison(left, operator, right),
                 None => Condition::Exists(left),

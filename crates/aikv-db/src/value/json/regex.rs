@@ -9,7 +9,7 @@ use regex_automata::nfa::thompson;
 use regex_automata::{Input, util::syntax};
 use std::cell::RefCell;
 
-/// Size limit of the first attempt to compile an expression, and the only one of cluster version 5.
+/// Size limit of the first attempt to compile an expression.
 const SMALL_BYTES_MAX: usize = 1 << 18;
 /// Size limit of a compiled literal, as in Redis.
 const LARGE_BYTES_MAX: usize = 10 << 20;
@@ -85,7 +85,7 @@ impl FilterRegex {
     /// Compiles a pattern that is written in the path. Only a large one pays for the larger limit.
     pub(super) fn compile_literal(pattern: &[u8], budget: &Budget) -> Result<FilterRegex, Exceeded> {
         let small = FilterRegex::compile(pattern, budget)?;
-        if small.is_too_large() {
+        if matches!(small.regex, Err(Failure::TooLarge)) {
             FilterRegex::compile_within(pattern, LARGE_BYTES_MAX, budget)
         } else {
             Ok(small)
@@ -111,10 +111,6 @@ impl FilterRegex {
             (2 * positions, LazyDfa::Unbuilt { charged_steps: 0 })
         };
         Ok(FilterRegex { regex, active_states, dfa: RefCell::new(dfa) })
-    }
-
-    pub(super) fn is_too_large(&self) -> bool {
-        matches!(self.regex, Err(Failure::TooLarge))
     }
 
     pub(super) fn is_match(&self, text: &[u8], budget: &Budget) -> Result<bool, Exceeded> {

@@ -3,7 +3,7 @@
 use aikv_sys::util::rng::{Rng, test_seed};
 
 use super::*;
-use crate::index::{CorruptGraph, IndexingError, Rules, SavedGraph};
+use crate::index::{CorruptGraph, SavedGraph};
 
 const VECTORS: FieldId = FieldId(0);
 
@@ -324,12 +324,9 @@ fn float64_neighbors_and_distances_have_double_precision() {
 }
 
 #[test]
-fn limit_of_a_document_grows_with_its_size_from_version_6() {
+fn limit_of_a_document_grows_with_its_size() {
     let words = Vec::from_iter((0..260_000).map(|number| format!("id{number:09}"))).join(" ");
     let (mut db, doc) = (Db::new(vec![text("t")]), Doc::new(&[("t", &words)]));
-    db.index.replace_rules(Rules::V5);
-    assert_eq!(db.index.update(b"a", &&doc, &Budget::unlimited()), Err(IndexingError::TooMuchWork));
-    db.index.replace_rules(Rules::V6);
     db.put("a", doc);
-    assert_eq!((db.find("id000259999").as_str(), db.index.failures().count), ("a", 1));
+    assert_eq!((db.find("id000259999").as_str(), db.index.failures().count), ("a", 0));
 }

@@ -3,8 +3,8 @@
 use aikv_sys::util::rng::{Rng, test_seed};
 
 use super::*;
+use crate::index::ShapeError;
 use crate::index::shape::Shape;
-use crate::index::{Rules, ShapeError};
 use crate::query::ShapeRelation::{Contains, Disjoint, Intersects, Within};
 
 const SHAPES: [(&str, &str); 6] = [
@@ -16,10 +16,9 @@ const SHAPES: [(&str, &str); 6] = [
     ("dateline", "POINT(-180 40)"),
 ];
 
-fn world(rules: Rules) -> Db {
+fn world() -> Db {
     let mut db = Db::new(vec![Field::new(b"s", FieldKind::GeoShape(CoordinateSystem::Spherical))]);
-    db.index.replace_rules(rules);
-    for (key, shape) in SHAPES.iter().filter(|(key, _)| rules == Rules::V6 || *key != "arctic") {
+    for (key, shape) in SHAPES {
         db.set(key, &[("s", shape)]);
     }
     db
@@ -31,7 +30,7 @@ fn request(db: &Db, relation: &str, shape: &str) -> Request {
 
 #[test]
 fn edges_are_great_circles_and_enclose_the_smaller_side() {
-    let db = world(Rules::V6);
+    let db = world();
     for (relation, shape, expected) in [
         ("CONTAINS", "POINT(178 -18)", "fiji"),
         ("CONTAINS", "POINT(-179 -18)", "fiji"),
@@ -61,17 +60,8 @@ fn edges_are_great_circles_and_enclose_the_smaller_side() {
 }
 
 #[test]
-fn edges_are_straight_until_version_6() {
-    let mut db = world(Rules::V5);
-    let found = |db: &Db| ["POINT(31 -18)", "POINT(-96 52)"].map(|it| db.ranked(request(db, "CONTAINS", it)));
-    assert_eq!(found(&db), ["fiji", ""]);
-    db.index.replace_rules(Rules::V6);
-    assert_eq!(found(&db), ["", "usa"]);
-}
-
-#[test]
 fn polygon_without_a_definite_inside_is_invalid() {
-    let db = world(Rules::V6);
+    let db = world();
     for shape in [
         "POLYGON((-180 -90, 180 -90, 180 90, -180 90))",
         "POLYGON((0 0, 180 0, 90 45))",
@@ -96,7 +86,7 @@ fn relations_agree_with_those_in_a_tangent_plane() {
             let text = Vec::from_iter(texts).join(",");
             let text =
                 if points.len() == 1 { format!("POINT({text})") } else { format!("POLYGON(({text}))") };
-            Shape::parse(text.as_bytes(), system, Rules::V6).unwrap()
+            Shape::parse(text.as_bytes(), system).unwrap()
         };
         // The plane touches the sphere at the north pole, which is a point of the grid.
         let onto_sphere = |[x, y]: [f64; 2]| {

@@ -10,7 +10,7 @@ use aikv_cluster::message::StreamPosition;
 use aikv_cluster::multi_raft::{ClusterEvent, ClusterRequest};
 use aikv_cluster::raft_group::{ApplyResult, ApplyTask};
 use aikv_cluster::topology::TopologyError;
-use aikv_config::{ClusterVersion, YesNoLocal};
+use aikv_config::YesNoLocal;
 use aikv_sys::util::hash_slot::SLOTS;
 use std::sync::atomic::Ordering;
 
@@ -324,10 +324,9 @@ fn keys_expire_again_after_a_term_that_has_ended_in_a_cutover() {
     assert_eq!(leader.server.keyspace.total_keys(), 0);
 }
 
-/// In this version, no record of the undo follows, for whose commit the message would wait.
 #[test]
 fn busy_script_that_is_undone_ends_the_term_and_sends_no_message() {
-    let mut leader = Leader::of_release("ha", ClusterVersion(5));
+    let mut leader = Leader::new("ha");
     leader.server.config.busy_reply_threshold = 20;
     leader.server.config.enable_debug_command = YesNoLocal::Yes;
     let script = "redis.call('incr', 'a') redis.call('publish', 'news', 'half') \

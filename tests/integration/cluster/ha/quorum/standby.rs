@@ -2,7 +2,7 @@
 
 use super::Leader;
 use aikv_clients::client::ClientRole;
-use aikv_config::ClusterVersion;
+use aikv_cluster::version::FIRST_VERSION;
 use aikv_sys::alloc::limit;
 
 const CONTAINER_BYTES: usize = 64 << 30;
@@ -40,10 +40,12 @@ fn standby_without_memory_makes_room_for_a_requested_copy() {
     assert_eq!(leader.keys_with_free_memory(8 << 30), 1);
 }
 
+/// A cluster that has skipped a release keeps its version for as long as a node is down.
 #[test]
-fn cluster_of_an_older_version_cannot_become_a_standby() {
-    let mut leader = Leader::of_release("ha", ClusterVersion(5));
-    let reply = leader.ask("REPLICAOF 127.0.0.1 1");
-    assert!(reply.starts_with('-') && reply.contains("version"), "{reply}");
-    assert!(leader.ask("INFO replication").contains("role:master"));
+fn cluster_of_the_first_version_has_the_features_of_the_oldest_peer() {
+    let mut leader = Leader::of_release("ha", FIRST_VERSION);
+    leader.send("CONFIG SET expected-replicas 1\r\nREPLICAOF 127.0.0.1 1");
+    leader.commit();
+    assert_eq!(leader.server.config.expected_replicas, 1);
+    assert!(leader.ask("INFO replication").contains("standby_source:127.0.0.1:1\r"));
 }
