@@ -4,7 +4,7 @@ use super::FIRST_LISTENER_TOKEN;
 use super::stream::Stream;
 use aikv_clients::client::{ConnInfo, PortKind};
 use aikv_config::Config;
-use aikv_sys::file::{Capability, error_at};
+use aikv_sys::file::{Capability, error_at, socket_mode};
 use aikv_sys::process;
 use mio::net::{TcpListener, UnixListener};
 use mio::{Interest, Registry, Token};
@@ -311,9 +311,8 @@ fn create_socket_file(path: &Path, config: &Config) -> io::Result<Socket> {
     let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
     socket.bind(&SockAddr::unix(path)?)?;
     process::set_file_group(path, &config.unixsocketgroup)?;
-    if config.unixsocketperm != 0
-        && let Err(error) =
-            std::fs::set_permissions(path, std::fs::Permissions::from_mode(config.unixsocketperm))
+    if let Some(mode) = Some(config.unixsocketperm).filter(|mode| *mode != 0).or_else(socket_mode)
+        && let Err(error) = std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode))
     {
         Capability::Modes.warn_missing(error_at("chmod", path)(error));
     }

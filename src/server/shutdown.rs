@@ -277,7 +277,7 @@ impl Server {
             signals::set_mode(SignalMode::Normal);
             return ShutdownResult::Failed;
         }
-        self.with_persistence(Persistence::record_aof_closed);
+        self.with_persistence(|persistence, ctx| persistence.record_clean_stop(ctx, should_save && saved));
         aikv_sys::logging::rate_limit::flush();
         log::warn!("AiKv is now ready to exit, bye bye...");
         // Pause all clients. Otherwise, commands later in this iteration would be acknowledged but not

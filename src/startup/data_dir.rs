@@ -1,11 +1,12 @@
 //! Makes the data directory the working directory and locks the data files. Used at server startup and by
 //! `aikv restore`.
 
-use super::{StartupError, detect_aof, shared_dir};
+use super::{StartupError, shared_dir};
 use crate::net::probe_listeners;
 use aikv_config::{Config, KEPT_DIR_PREFIX, LOCK_FILE};
 use aikv_persistence::manager::aof_dir_in;
 use aikv_persistence::manager::data_dir::{DataLocks, LockHolder, check_writable, is_dir_locked};
+use aikv_persistence::manager::start::Start;
 use aikv_sys::util::text::error_with_hint;
 use aikv_sys::{file, log, process};
 use std::fmt::Display;
@@ -37,19 +38,13 @@ pub(super) fn dir_error(config: &Config, error: &io::Error) -> StartupError {
     format!("data_dir {}: {}", config.dir.display(), error_with_hint(error))
 }
 
-/// Locks the files of the server, chooses its dataset, and checks that it can save. May change `dbfilename`,
-/// `appenddirname` and `appendonly`.
+/// Locks the files of the server, and checks that it can save. In a shared directory, this selects another
+/// `dbfilename` or `appenddirname`.
 pub(super) fn lock_for_server(config: &mut Config) -> Result<DataLocks, StartupError> {
     let mut locks = DataLocks::default();
     // If locking failed and the port is also in use, report the port error instead of the lock error. The
     // same server was probably started twice, and operators know the port error better than the lock error.
     lock_files(&mut locks, config).map_err(|error| check_port(config).err().unwrap_or(error))?;
-    if detect_aof::applies(config)? {
-        detect_aof::choose_dataset(config)?;
-    }
-    if !config.appendonly {
-        locks.unlock_aof();
-    }
     check_can_save(config)?;
     Ok(locks)
 }
@@ -84,7 +79,7 @@ fn lock_files(locks: &mut DataLocks, config: &mut Config) -> Result<(), StartupE
         check_port(config)?;
         shared_dir::switch_to_own_rdb(config)?;
     }
-    let needs_aof = |config: &Config| detect_aof::applies(config).map(|applies| applies || config.appendonly);
+    let needs_aof = |config: &Config| Start::may_load_aof(config).map_err(|error| dir_error(config, &error));
     if config.is_aof_unset()
         && needs_aof(config)?
         && holder_of(|| locks.try_lock_aof(config)) == LockHolder::OtherServer

@@ -1,7 +1,6 @@
 //! Starts the server: loads the configuration, prepares the process and runs the event loop.
 
 pub mod data_dir;
-mod detect_aof;
 mod shared_dir;
 
 use crate::net::Reactor;

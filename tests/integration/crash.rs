@@ -378,7 +378,7 @@ fn truncated_aof_is_repaired_and_corrupt_aof_is_reported() {
     for i in 0..200 {
         client.line(&format!("SET key:{i} {}", "v".repeat(60)));
     }
-    server.shut_down(b"NOSAVE");
+    server.kill();
     let path = dir.path().join("appendonlydir/appendonly.aof.1.incr.aof");
     let original = std::fs::read(&path).expect("read the incr file");
     // With a truncated tail, the server logs the repair and starts.

@@ -56,6 +56,11 @@ fn dir_for_port(port: u16) -> PathBuf {
     PathBuf::from(format!("{DEFAULT_DIR}-{port}"))
 }
 
+/// Returns the port in the name of a node directory, or `None` for any other name.
+pub fn port_of(dir: &Path) -> Option<u16> {
+    dir.file_name()?.to_str()?.strip_prefix(DEFAULT_DIR)?.strip_prefix('-')?.parse().ok()
+}
+
 /// Returns true if the port-specific directory has a node file or members. A server can become a cluster node
 /// at run time, without `cluster-enabled yes`. When such a server restarts, it uses this check to find out
 /// that it is a cluster node.
@@ -91,10 +96,7 @@ pub struct FoundNodeDir {
 pub fn find_node_dirs() -> io::Result<Vec<FoundNodeDir>> {
     let inspect = |path: &PathBuf| {
         let path = PathBuf::from(path.file_name()?);
-        let port = match path.to_str()?.strip_prefix(DEFAULT_DIR)? {
-            "" => None,
-            suffix => Some(suffix.strip_prefix('-')?.parse().ok()?),
-        };
+        let port = if path == Path::new(DEFAULT_DIR) { None } else { Some(port_of(&path)?) };
         may_have_members(&path).then_some(FoundNodeDir { path, port })
     };
     let paths = match file::list(Path::new(".")) {

@@ -207,8 +207,9 @@ options_with_ignored! {
         /// A cluster node always has a log. There, only an explicit `no` hides it from INFO and WAITAOF.
         "appendonly" appendonly: bool = false, YesNo, MODIFIABLE | DENY_LOADING, apply: ApplyHook::Appendonly;
         /// If `appendonly` is not set, continue an AOF that AiKv has written.
-        /// If the RDB file is from another server or a backup, load that instead, and move the AOF aside.
-        /// A server whose AOF is on by default refuses to start instead, if both have keys.
+        /// Redis' defaults move that AOF aside for an RDB file from another server or a backup.
+        /// With `engine memory` or `save ""`, the AOF stays unchanged if the RDB file has all its writes.
+        /// If it lacks some, AiKv's own defaults refuse to start.
         "aof-autodetect" aof_autodetect: bool = true, YesNo, IMMUTABLE | ALLOW_SAME_VALUE;
         /// Base name of the AOF files.
         "appendfilename" appendfilename: String = "appendonly.aof".to_owned(),

@@ -2,7 +2,6 @@
 //! runs in steps, and the event loop serves clients between them. AOF commands execute
 //! through the normal `call` path, on behalf of a client without a connection.
 
-use super::startup::{DatasetSource, discard_loaded_aof};
 use super::state::{LoadInput, LoadJob, LoadRequester};
 use crate::environment::NetOp;
 use crate::lifecycle::{LoadSource, STARTUP_WAIT_INPUT_BYTES};
@@ -22,7 +21,7 @@ use aikv_db::resp::{Args, OwnedArgs, ReplyMark};
 use aikv_persistence::manager::aof::load::{AofLoadStep, AofLoader, AofSource};
 use aikv_persistence::manager::error::LoadError;
 use aikv_persistence::manager::rdb::load::{DuplicateKeyPolicy, RdbLoad, StepLimit};
-use aikv_persistence::manager::{Persistence, StartupAof, StoredReplPosition, child};
+use aikv_persistence::manager::{Persistence, StoredReplPosition, child};
 use aikv_persistence::rdb::RdbLoadStatus;
 use aikv_sys::clock::Now;
 use aikv_sys::log;
@@ -57,19 +56,8 @@ impl Server {
         self.waits().wake_if(WaitCause::Loading, must_retry);
     }
 
-    pub(in crate::server) fn start_first_load(&mut self, requester: LoadRequester) {
-        if self.config.appendonly {
-            match self.with_persistence(Persistence::find_aof_at_startup) {
-                Ok(StartupAof::Files(sources)) => return self.start_aof_load(requester, sources),
-                Ok(StartupAof::NotFound) => {}
-                Err(failure) => return self.exit_with_error(failure.to_string()),
-            }
-        }
-        self.start_rdb_load(requester);
-    }
-
     /// Starts loading the RDB file at startup. Without one, the server starts empty.
-    fn start_rdb_load(&mut self, requester: LoadRequester) {
+    pub(in crate::server) fn start_rdb_load(&mut self, requester: LoadRequester) {
         let path = self.config.dbfilename.clone();
         match self.with_persistence(|_, ctx| RdbLoad::open(Path::new(&path), ctx)) {
             Ok(rdb_load) => {
@@ -275,29 +263,11 @@ impl Server {
                 let LoadInput::Rdb(snapshot) = &input else { unreachable!("a Raft snapshot is an RDB file") };
                 self.on_raft_snapshot_loaded(snapshot)
             }
-            LoadRequester::Startup(ready) => {
-                if !self.persistence.aof.files().manifest().is_empty() {
-                    match self.startup_checks().choose_dataset_source() {
-                        Ok(DatasetSource::Aof) => {}
-                        Ok(DatasetSource::Rdb) => {
-                            return match self.with_persistence(discard_loaded_aof) {
-                                Ok(()) => self.start_rdb_load(LoadRequester::Startup(ready)),
-                                Err(error) => self.exit_with_error(error),
-                            };
-                        }
-                        Err(failure) => return self.exit_with_error(failure),
-                    }
+            LoadRequester::Startup(start) => {
+                if let Some(on_ready) = self.continue_start(start) {
+                    self.restore_repl_ids(repl_position, db, expired_keys);
+                    self.finish_start(on_ready);
                 }
-                self.restore_repl_ids(repl_position, db, expired_keys);
-                self.connect_to_configured_primary();
-                if let Err(failure) = self.with_persistence(Persistence::open_aof) {
-                    return self.exit_with_error(failure.to_string());
-                }
-                self.refresh_derived_state();
-                self.persistence.record_start_without_aof(&self.config);
-                self.startup_checks().log_unloaded_data();
-                self.startup_checks().log_durability();
-                ready();
             }
             LoadRequester::Client(id) => {
                 self.refresh_derived_state();

@@ -1,22 +1,17 @@
-//! The checks and log lines that follow the load at startup. The server logs every data file that it did not
-//! load. If there are two datasets and the server cannot determine which one the operator wants, it refuses
-//! to start.
+//! The log lines that follow the load at startup. The server names every data file that it did not load.
 
 use super::durability::describe_durability;
-use super::load::LoadFailure;
 use crate::server::Server;
 use aikv_config::Config;
 use aikv_db::keyspace::Keyspace;
 use aikv_db::value::EncodingLimits;
-use aikv_persistence::aof::manifest::Manifest;
 use aikv_persistence::history::HISTORY_DIR;
-use aikv_persistence::manager::choice::{Candidates, Choice, InDoubt, LoadedAof, Purpose, RdbKind};
+use aikv_persistence::manager::aof_dir_in;
 use aikv_persistence::manager::data_dir::has_data_files;
-use aikv_persistence::manager::kept::{KeptDir, restore_command, shell_word};
-use aikv_persistence::manager::{PersistCtx, Persistence, aof_dir_in};
+use aikv_persistence::manager::kept::restore_command;
+use aikv_persistence::manager::start::survey::{entries, other_manifests, subdirectories};
 use aikv_persistence::rdb::check::has_live_key;
 use aikv_sys::log;
-use aikv_sys::util::text::io_error_text;
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, VecDeque};
 use std::fs::File;
@@ -24,39 +19,25 @@ use std::path::{Path, PathBuf};
 
 /// Limits the search for data files that the server did not load. The limit is needed because the data
 /// directory can be large, for example if it is a home directory.
-const MAX_SEARCHED_ENTRIES: usize = 1000;
 const MAX_SEARCHED_DIRS: usize = 100;
 /// Maximum number of other data directories that the server log names.
 const MAX_REPORTED_DIRS: usize = 5;
 const BACKUP_SUFFIXES: [&str; 5] = [".rdb", ".rdb.gz", ".tar", ".tar.gz", ".tgz"];
 
-/// The file that provides the dataset.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum DatasetSource {
-    Aof,
-    /// The AOF was empty. The caller must discard it, and load the RDB file.
-    Rdb,
-}
-
 /// The parts of the server that the checks after a load can access.
-pub struct StartupChecks<'a> {
-    persistence: &'a mut Persistence,
+pub(in crate::server) struct StartupChecks<'a> {
     keyspace: &'a Keyspace,
     config: &'a Config,
-    /// The result of [`Server::is_dataset_empty`].
-    is_empty: bool,
     is_node: bool,
     now_ms: i64,
 }
 
 impl Server {
     /// Returns the server view for the checks that follow a load.
-    pub fn startup_checks(&mut self) -> StartupChecks<'_> {
+    pub(in crate::server) fn startup_checks(&self) -> StartupChecks<'_> {
         StartupChecks {
-            is_empty: self.is_dataset_empty(),
             is_node: self.cluster.is_enabled(),
             now_ms: self.time.now.wall_ms,
-            persistence: &mut self.persistence,
             keyspace: &self.keyspace,
             config: &self.config,
         }
@@ -70,119 +51,9 @@ impl Server {
     }
 }
 
-impl<'a> StartupChecks<'a> {
-    /// Describes the dataset after an AOF has been loaded.
-    pub fn loaded_aof(&self) -> LoadedAof<'a> {
-        LoadedAof { keyspace: self.keyspace, is_empty: self.is_empty }
-    }
-
-    /// Decides between the AOF that was just loaded and the other data files in the directory.
-    pub(super) fn choose_dataset_source(&mut self) -> Result<DatasetSource, LoadFailure> {
-        let (name, in_doubt) = (self.config.dbfilename.clone(), InDoubt::of(self.config));
-        let candidates = Candidates {
-            aof: &self.persistence.aof.files().dir().manifest_path(),
-            rdb: Path::new(&name),
-            limits: EncodingLimits::from_config(self.config),
-            now_ms: self.now_ms,
-        };
-        let choice = candidates.choose(Purpose::Start(in_doubt, self.loaded_aof()));
-        // This check precedes all changes, because a start that is refused must change nothing.
-        let legacy_aof = &self.config.appendfilename;
-        if matches!(choice, Choice::Aof(_)) && aikv_sys::file::is_file(Path::new(legacy_aof)).unwrap_or(true)
-        {
-            if in_doubt == InDoubt::Refuse {
-                return Err(self.two_datasets_error(legacy_aof, RdbKind::Foreign));
-            }
-            self.log_foreign_file(legacy_aof, RdbKind::Foreign, &self.config.dir.join(legacy_aof));
-        }
-        match choice {
-            Choice::Aof(RdbKind::Missing) => {}
-            Choice::Aof(RdbKind::Own | RdbKind::CopiedLater) => {
-                self.persistence.rdb.own_files.adopt(&name);
-                log::info!("Not loading {}, because the AOF is newer", self.config.dir.join(&name).display());
-                if candidates.has_keys_only_in_rdb(self.keyspace) {
-                    self.keep_only_copy(&name);
-                }
-            }
-            Choice::Aof(RdbKind::Superseded) => self.keep_superseded_rdb(Path::new(&name))?,
-            Choice::Aof(kind) => {
-                let kept = self.persistence.decline_rdb(self.config);
-                self.log_foreign_file(&name, kind, &kept);
-            }
-            Choice::Neither(kind) => return Err(self.two_datasets_error(&name, kind)),
-            Choice::Rdb => return Ok(DatasetSource::Rdb),
-        }
-        Ok(DatasetSource::Aof)
-    }
-
-    /// Moves the server's own RDB file aside, which has keys while the newer AOF has none. After an
-    /// accidental FLUSHDB, the operator may have restored the RDB file from a backup. If the file stayed in
-    /// place, the next save would overwrite it.
-    fn keep_only_copy(&self, name: &str) {
-        let mut kept = KeptDir::new(&self.config.dir, self.now_ms / 1000);
-        match kept.keep_file(Path::new(name)) {
-            Ok(()) => log::warn!("The keys in {name} were deleted after it was saved. Moved the file aside."),
-            Err(error) => log::warn!("Failed to move {name} aside: {}", io_error_text(&error)),
-        }
-    }
-
-    /// Moves another server's RDB file aside. At the next start, the AOF is this server's own, and the RDB
-    /// file would look like a restored backup.
-    fn keep_superseded_rdb(&self, name: &Path) -> Result<(), LoadFailure> {
-        let mut kept = KeptDir::new(&self.config.dir, self.now_ms / 1000);
-        let path = self.config.dir.join(name);
-        kept.keep_file(name).map_err(|error| {
-            format!(
-                "Failed to move {} aside: {}. The AOF supersedes that file, so move it away and start again",
-                path.display(),
-                io_error_text(&error)
-            )
-        })?;
-        log::warn!(
-            "Loaded the AOF of another server, which supersedes {}. Moved that file to {}, which you can \
-             delete or pass to aikv restore.",
-            path.display(),
-            kept.path().unwrap_or(name).display()
-        );
-        Ok(())
-    }
-
-    /// Warns about a data file that competes with the loaded AOF, and that is at `kept` after a shutdown.
-    fn log_foreign_file(&self, name: &str, kind: RdbKind, kept: &Path) {
-        let (path, aof) = (self.config.dir.join(name), self.persistence.aof.files().dir().manifest_path());
-        let mut text = format!(
-            "Not loading {}, {}, because the AOF {} takes precedence. The file will not be overwritten.",
-            path.display(),
-            kind.describe(),
-            aof.display()
-        );
-        if kind.is_worth_restoring() {
-            text += &format!(" To load it, stop the server and run: {}", restore_command(self.config, kept));
-        }
-        log::warn!("{text}");
-    }
-
-    fn two_datasets_error(&self, name: &str, kind: RdbKind) -> LoadFailure {
-        let (path, aof) = (self.config.dir.join(name), self.persistence.aof.files().dir().manifest_path());
-        let (file, aof, keys) = (path.display(), aof.display(), self.keyspace.total_keys());
-        let unused = format!("{file}.unused-{}", self.now_ms / 1000);
-        let mut text = format!(
-            "The data directory has two datasets: {file}, {}, and the AOF {aof} with {keys} keys. Choose \
-             one, then start the server again.\n\
-             To use the AOF:\n    mv {} {}",
-            kind.describe(),
-            shell_word(&path),
-            shell_word(Path::new(&unused))
-        );
-        if kind.is_worth_restoring() {
-            let restore = restore_command(self.config, &path);
-            text += &format!("\nTo use {name} and move the AOF aside:\n    {restore}");
-        }
-        text
-    }
-
+impl StartupChecks<'_> {
     /// Warns about the data that an operator may have expected the server to load.
-    pub(super) fn log_unloaded_data(&self) {
+    pub(in crate::server) fn log_unloaded_data(&self) {
         let config = self.config;
         let aof_dir = aof_dir_in(config.dir.clone(), config);
         for path in [aof_dir.manifest_path(), aof_dir.legacy_file()] {
@@ -245,28 +116,6 @@ pub(crate) fn log_standalone_data_of_other_ports(config: &Config) {
     }
 }
 
-/// Moves an AOF without keys aside, and drops its definitions. A flush would save an empty RDB file.
-pub(super) fn discard_loaded_aof(
-    persistence: &mut Persistence,
-    ctx: &mut PersistCtx<'_>,
-) -> Result<(), LoadFailure> {
-    persistence.discard_loaded_aof(ctx).map_err(|error| error.to_string())?;
-    ctx.functions.clear();
-    for id in ctx.search.iter().map(|entry| entry.id()).collect::<Vec<_>>() {
-        ctx.search.remove(ctx.keyspace, id);
-    }
-    Ok(())
-}
-
-fn entries(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
-    let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
-    entries.take(MAX_SEARCHED_ENTRIES).map(|entry| entry.path())
-}
-
-fn subdirectories(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
-    entries(dir).filter(|path| path.symlink_metadata().is_ok_and(|metadata| metadata.is_dir()))
-}
-
 /// If `dir` contains `{port}`, returns the parent and the grandparent of the data directory. For
 /// `./data/{port}`, these are `./data` and `.`. A server with another configuration may have stored its files
 /// there.
@@ -292,20 +141,6 @@ fn other_ports_with_data(config: &Config) -> BTreeSet<u16> {
 /// Only warnings depend on the result, so a failed read can count as false.
 fn is_known_dir(path: &Path) -> bool {
     aikv_sys::file::is_dir(path).unwrap_or(false)
-}
-
-/// Returns the unused AOF manifests in the data directory. Such manifests come from an extracted backup, or
-/// from an earlier value of `appendfilename` or `appenddirname`.
-fn other_manifests(config: &Config) -> Vec<PathBuf> {
-    let own = aof_dir_in(config.dir.clone(), config).manifest_path();
-    let dirs = subdirectories(&config.dir).filter(|dir| !dir.ends_with(&config.backupdirname));
-    let paths = std::iter::once(config.dir.clone()).chain(dirs).flat_map(|dir| entries(&dir));
-    let is_manifest = |path: &Path| {
-        path.extension() == Some("manifest".as_ref())
-            && aikv_sys::file::is_file(path).unwrap_or(false)
-            && Manifest::load(path).is_ok()
-    };
-    paths.take(MAX_SEARCHED_ENTRIES).filter(|path| *path != own && is_manifest(path)).collect()
 }
 
 /// Returns the data directories and AOF directories below the data directory, except the server's own.
@@ -357,7 +192,7 @@ fn best_backups(mut backups: Vec<PathBuf>, config: &Config, now_ms: i64) -> Vec<
 /// Returns the files and directories whose data an operator may have expected the server to load. An operator
 /// may store backups in the data directory on purpose, so backups are listed only if the server is empty.
 fn unloaded_data(config: &Config, is_empty: bool, now_ms: i64) -> Vec<PathBuf> {
-    let mut found = other_manifests(config);
+    let mut found = other_manifests(&config.dir, config);
     let is_other_data = |dir: &PathBuf| {
         dir.canonicalize().ok() != config.dir.canonicalize().ok() && has_data_files(dir, config)
     };

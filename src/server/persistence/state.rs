@@ -6,11 +6,12 @@ use aikv_db::client_id::ClientId;
 use aikv_db::keyspace::Keyspace;
 use aikv_persistence::manager::aof::load::AofLoader;
 use aikv_persistence::manager::rdb::load::RdbLoad;
+use aikv_persistence::manager::start::Start;
 
 /// The reason for a load, which determines the action taken when it completes.
 pub enum LoadRequester {
-    /// Server startup. Holds the callback to run when the server is ready.
-    Startup(Box<dyn FnOnce() + Send>),
+    /// Server startup.
+    Startup(PendingStart),
     /// A client blocked in `DEBUG LOADAOF`.
     Client(ClientId),
     /// The undo of a transaction or script.
@@ -19,6 +20,14 @@ pub enum LoadRequester {
     FullResync,
     /// The shard's Raft group, which is restoring a Raft snapshot.
     RaftGroup,
+}
+
+/// A start that waits for a load.
+pub struct PendingStart {
+    /// The decision that needs the contents of the AOF. `None` once its plan has been carried out.
+    pub decision: Option<Box<Start>>,
+    /// Runs when the server is ready.
+    pub on_ready: Box<dyn FnOnce() + Send>,
 }
 
 /// The input of a load.

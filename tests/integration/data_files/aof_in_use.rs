@@ -2,8 +2,6 @@
 
 use super::*;
 
-const AUTODETECT: &[&str] = &["--engine", "memory"];
-
 /// Starts a server without save points, and runs `commands`.
 fn server_after(dir: &TempDir, args: &[&str], commands: &[&str]) -> ServerProcess {
     let server =
@@ -26,7 +24,7 @@ fn write_redis_rdb(dir: &TempDir) {
 #[test]
 fn dump_that_is_copied_in_after_a_kill_needs_the_printed_command() {
     let backup = data_dir_with(MEMORY, "backup", 10);
-    for args in [AIDB, MEMORY_WITH_AOF, AUTODETECT] {
+    for args in [AIDB, MEMORY_WITH_AOF] {
         let dir = TempDir::new().unwrap();
         server_after(&dir, MEMORY, &["CONFIG SET appendonly yes", "MSET a 1 b 2"]).kill();
         copy_rdb(&backup, &dir);
@@ -100,7 +98,7 @@ fn dump_of_redis_is_refused_after_a_kill_and_the_refusal_changes_nothing() {
 #[test]
 fn dump_is_loaded_in_an_empty_directory_and_beside_an_aof_that_never_held_a_key() {
     let backup = data_dir_with(MEMORY, "backup", 10);
-    for args in [AIDB, MEMORY_WITH_AOF, AUTODETECT] {
+    for args in [AIDB, MEMORY_WITH_AOF, &["--engine", "memory"]] {
         let [empty, killed, stopped] = [(); 3].map(|()| TempDir::new().unwrap());
         copy_rdb(&backup, &empty);
         server_after(&killed, AIDB, &["FLUSHALL", "BGREWRITEAOF"]).kill();
@@ -138,4 +136,21 @@ fn start_without_the_aof_leaves_the_mark_of_a_running_server() {
     owner.kill();
     copy_rdb(&backup, &dir);
     assert_eq!(keys_at_start(dir.path(), AIDB), 1);
+}
+
+#[test]
+fn aof_that_was_turned_off_counts_only_after_it_was_used_again() {
+    let dir = TempDir::new().unwrap();
+    server_after(&dir, MEMORY_WITH_AOF, &["SET a 1", "CONFIG SET appendonly no"]).kill();
+    assert_eq!([&[][..], &[], MEMORY_WITH_AOF].map(|args| keys_at_start(dir.path(), args)), [0, 0, 1]);
+    assert_contains(&failure_of(dir.path(), &["--engine", "memory"]), "--appendonly yes");
+}
+
+#[test]
+fn own_dump_that_is_copied_back_is_kept_if_the_aof_is_requested() {
+    let dir = TempDir::new().unwrap();
+    server_after(&dir, MEMORY_WITH_AOF, &["SET a 1", "SAVE", "SET b 2"]).kill();
+    shell(dir.path(), "touch -d '1 minute' dump.rdb");
+    assert_eq!(key_count(&server_after(&dir, MEMORY_WITH_AOF, &["SAVE"])), 2);
+    assert_eq!(kept_keys(dir.path()), 1);
 }

@@ -110,6 +110,13 @@ fn dump_becomes_the_first_aof_and_a_kill_loses_nothing() {
 }
 
 #[test]
+fn redis_defaults_move_the_aof_aside_for_a_dump_from_elsewhere() {
+    let (dir, backup) = (data_dir_with(AIDB, "old", 3), data_dir_with(MEMORY, "backup", 10));
+    copy_rdb(&backup, &dir);
+    assert_eq!((key_count(&start_as_redis(dir.path())), kept_keys(dir.path())), (10, 3));
+}
+
+#[test]
 fn directory_that_cannot_be_written_names_the_memory_engine() {
     assert_contains(&failure_of(Path::new("/proc"), &[]), "--engine memory");
 }
@@ -249,7 +256,7 @@ fn write_for_the_aof_alone_stays_there_after_a_replica_has_connected() {
 }
 
 #[test]
-fn own_defaults_make_new_and_continued_files_private_under_the_usual_umask() {
+fn own_defaults_make_new_and_continued_files_private_unless_the_umask_excludes_others() {
     let modes_after = |dir: &TempDir, umask: &str, args: &[&str]| {
         let mut command = Command::new("sh");
         command.args(["-c", &format!("umask {umask} && exec \"$@\""), "sh", AIKV]).args(args);
@@ -261,8 +268,14 @@ fn own_defaults_make_new_and_continued_files_private_under_the_usual_umask() {
         ["dump.rdb", "appendonlydir", "appendonlydir/appendonly.aof.1.incr.aof"]
             .map(|name| fs::metadata(dir.path().join(name)).unwrap().permissions().mode() & 0o777)
     };
-    let [new, for_group, old] = [(); 3].map(|()| TempDir::new().unwrap());
-    assert_eq!(modes_after(&new, "022", &[]), [0o600, 0o700, 0o600]);
+    let [for_group, old] = [(); 2].map(|()| TempDir::new().unwrap());
+    for (umask, socket_mode) in [("022", 0o700), ("002", 0o775), ("000", 0o777), ("007", 0o770)] {
+        let dir = TempDir::new().unwrap();
+        let expected = if umask == "007" { [0o660, 0o770, 0o660] } else { [0o600, 0o700, 0o600] };
+        assert_eq!(modes_after(&dir, umask, &["--unixsocket", "socket"]), expected, "{umask}");
+        let socket = fs::metadata(dir.path().join("socket")).unwrap();
+        assert_eq!(socket.permissions().mode() & 0o777, socket_mode, "{umask}");
+    }
     for _ in 0..2 {
         assert_eq!(modes_after(&for_group, "027", &[]), [0o640, 0o750, 0o640]);
     }

@@ -155,11 +155,24 @@ fn diagnostic_commands_work_in_the_checkout() {
 
 #[test]
 #[ignore = "needs redis-cli"]
-fn three_node_cluster_works_in_the_checkout() {
+fn servers_without_a_configuration_file_share_the_checkout_and_form_a_cluster() {
     let checkout = Checkout::new();
+    fs::remove_file(checkout.dir.path().join("config.toml")).unwrap();
     let start =
         |index: usize| checkout.start(&format!("aikv --host 127.0.0.1 --port {}", PORTS[index]), index);
-    let mut nodes = [0, 1, 2].map(start);
+    let servers = [0, 1].map(start);
+    checkout.expect("redis-cli SET mykey first; redis-cli -p 6380 SET mykey second", "OK\nOK");
+    drop(servers);
+    let servers = [1, 0].map(start);
+    checkout.expect("redis-cli GETDEL mykey; redis-cli -p 6380 GETDEL mykey", "first\nsecond");
+    drop(servers);
+    drop(form_cluster(&checkout));
+}
+
+fn form_cluster(checkout: &Checkout) -> [ServerProcess; 3] {
+    let start =
+        |index: usize| checkout.start(&format!("aikv --host 127.0.0.1 --port {}", PORTS[index]), index);
+    let nodes = [0, 1, 2].map(start);
     checkout.expect("redis-cli -p 6379 CLUSTER MEET 127.0.0.1 6380", "OK");
     checkout.expect("redis-cli -p 6379 CLUSTER MEET 127.0.0.1 6381", "OK");
     checkout.expect("redis-cli -p 6380 CLUSTER MEET 127.0.0.1 6379", "OK");
@@ -178,14 +191,21 @@ fn three_node_cluster_works_in_the_checkout() {
     checkout.expect("redis-cli -p 6379 CLUSTER SETSLOT 5000 STABLE", "OK");
     wait_for("redis-cli -c -h 127.0.0.1 -p 6379 SET mykey hello", "OK");
     checkout.expect("redis-cli GET mykey", "MOVED 14687 127.0.0.1:6381");
+    nodes
+}
 
+#[test]
+#[ignore = "needs redis-cli"]
+fn three_node_cluster_works_in_the_checkout() {
+    let checkout = Checkout::new();
+    let mut nodes = form_cluster(&checkout);
     assert_eq!(nodes[2].connect().inline("CONFIG REWRITE"), "+OK");
     nodes[2].kill();
     let log_start = nodes[2].log().len();
     // CONFIG REWRITE has stored the node's options, so its next start needs none.
     let mut command = checkout.command("exec ./aikv");
     let node = ServerProcess::spawn(&mut command, checkout.dir.path(), checkout.ports[2]);
-    wait_for("redis-cli -c GET mykey", "hello");
+    wait_until("the key", || run(&mut checkout.command("redis-cli -c GET mykey")).text.contains("hello"));
     let log = node.log();
     assert_contains(&log[log_start..], "Running mode=cluster");
     assert!(!log[log_start..].contains("mode=standalone") && !log.contains("Flushing old data"), "{log}");

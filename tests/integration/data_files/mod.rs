@@ -3,7 +3,6 @@
 
 mod aof_in_use;
 mod defaults;
-mod detect_aof;
 mod directory;
 mod foreign;
 mod guide;
@@ -11,6 +10,7 @@ mod last_backup;
 mod overlap;
 mod restore;
 mod resync;
+mod start;
 #[cfg(target_os = "linux")]
 mod volumes;
 

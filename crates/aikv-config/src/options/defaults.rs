@@ -78,6 +78,11 @@ impl Config {
         self.defaults == Defaults::Aikv && self.auto_aof_rewrite_percentage > 0
     }
 
+    /// Returns true if `engine memory` or `save ""` is set. Only `appendonly yes` then asks for an AOF.
+    pub fn is_set_to_memory(&self) -> bool {
+        self.save.is_empty() || (self.storage_engine == Engine::Memory && !self.sources.is_engine_derived)
+    }
+
     /// Returns true if no setting turns the AOF on or off.
     pub fn is_aof_unset(&self) -> bool {
         !self.sources.is_appendonly_explicit && !self.has_explicit_aidb()

@@ -398,7 +398,10 @@ impl<'a> AofChecker<'a> {
 
 /// If `path` is a directory, returns the manifest in that directory or in its `appendonlydir` subdirectory.
 /// Any other path is returned unchanged.
-fn resolve_path(path: &Path) -> io::Result<PathBuf> {
+///
+/// # Errors
+/// Fails unless a directory has exactly one manifest.
+pub fn resolve_path(path: &Path) -> io::Result<PathBuf> {
     if !file::is_dir(path)? {
         return Ok(path.to_owned());
     }

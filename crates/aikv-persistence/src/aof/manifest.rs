@@ -362,6 +362,11 @@ fn lock_path_of(path: &Path) -> PathBuf {
     path.with_file_name(stem.unwrap_or(&name)).with_extension("lock")
 }
 
+/// Returns the manifest of the AOF to which the manifest, base or incr file `path` belongs.
+pub fn manifest_path_of(path: &Path) -> PathBuf {
+    lock_path_of(path).with_extension("manifest")
+}
+
 /// Keeps servers from opening the AOF of the manifest or incr file `path`, until the result is dropped.
 ///
 /// # Errors
@@ -462,6 +467,13 @@ impl AofDir {
     /// Returns the path of a pre-Redis 7 AOF, which is a single file in the data directory.
     pub fn legacy_file(&self) -> PathBuf {
         self.data_dir.join(&self.aof_name)
+    }
+
+    /// Returns true if `manifest` lists the single-file AOF, which has not been moved into the directory yet.
+    pub(crate) fn is_upgrade_unfinished(&self, manifest: &Manifest) -> io::Result<bool> {
+        Ok(manifest.base.as_ref().is_some_and(|base| base.name == self.aof_name)
+            && !file::exists(&self.file(&self.aof_name))?
+            && file::is_file(&self.legacy_file())?)
     }
 
     /// Returns the path of the incr file that is used while the AOF's first base file is being written.

@@ -117,11 +117,16 @@ fn mark_temp_aof(aof_dir: &AofDir) -> io::Result<()> {
     file::create(&aof_dir.path().join(TEMP_AOF_MARKER)).map(drop)
 }
 
+/// Returns true if the AOF in `aof_dir` exists only for a `BACKUP`.
+pub(super) fn is_temp_aof(aof_dir: &AofDir) -> io::Result<bool> {
+    file::exists(&aof_dir.file(TEMP_AOF_MARKER))
+}
+
 /// Empties the directory of a temporary AOF that was left behind by a crash. The AOF files are first moved
 /// aside instead of being deleted, because an operator may have restored a backup into that directory since
 /// the crash.
 pub(super) fn remove_stale_temp_aof(aof_dir: &AofDir, ctx: &PersistCtx<'_>) -> io::Result<()> {
-    if file::exists(&aof_dir.file(TEMP_AOF_MARKER))? {
+    if is_temp_aof(aof_dir)? {
         keep_aof(aof_dir, ctx, "An interrupted BACKUP left a temporary AOF")?;
     }
     remove_temp_aof(aof_dir)
@@ -129,7 +134,7 @@ pub(super) fn remove_stale_temp_aof(aof_dir: &AofDir, ctx: &PersistCtx<'_>) -> i
 
 /// Deletes the AOF, except for its lock file, if its directory is marked as temporary.
 fn remove_temp_aof(aof_dir: &AofDir) -> io::Result<()> {
-    if !file::exists(&aof_dir.file(TEMP_AOF_MARKER))? {
+    if !is_temp_aof(aof_dir)? {
         return Ok(());
     }
     // Delete the marker last, so that after a crash the remaining files are still recognized as a temporary

@@ -10,17 +10,16 @@
 //! - `snapshot_thread`: running the background job in a thread.
 //! - `spool`: buffering the output of that thread for slow replicas.
 //! - `backup`: the `BACKUP` command.
-//! - `choice`: deciding between an AOF and an RDB file.
 //! - `data_dir`: locks, and changes of the data directory.
 //! - `error`: the errors of these operations.
 //! - `kept`: moving files aside instead of overwriting them.
 //! - `last_backup`: the time of the last successful backup.
 //! - `resync_copy`: keeping the data of a former primary before a full resync.
+//! - `start`: deciding which file a start loads.
 
 pub mod aof;
 pub mod backup;
 pub mod child;
-pub mod choice;
 pub mod data_dir;
 pub mod error;
 pub mod kept;
@@ -30,6 +29,7 @@ mod resync_copy;
 mod snapshot_file;
 mod snapshot_thread;
 mod spool;
+pub mod start;
 
 use self::rdb::load::DuplicateKeyPolicy;
 use self::rdb::save::RdbState;
@@ -46,7 +46,7 @@ use aikv_sys::background::Background;
 use aikv_sys::clock::{Clock, Now};
 use aikv_sys::{file, log};
 pub use aof::failure::AofFailure;
-pub use aof::open::{StartupAof, aof_dir_in};
+pub use aof::open::aof_dir_in;
 pub use aof::rewrite::RewriteStatus;
 pub use aof::{Aof, AofState};
 use backup::Backup;

@@ -11,6 +11,7 @@ use std::fs::{self, File, Permissions};
 use std::io::{self, Write};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU8, Ordering};
 
 /// The mode of a file that only its owner can use.
@@ -69,15 +70,26 @@ pub fn set_mode(file: &File, mode: u32) {
     }
 }
 
-/// Makes the files that this process creates private, unless its umask differs from the usual 022 and so is
-/// the operator's choice. Returns false in that case. No other thread may be creating a file.
+static SOCKET_MODE: OnceLock<u32> = OnceLock::new();
+
+/// Makes the files that this process creates private. Returns false, and changes nothing, if the umask
+/// already keeps all other users from reading. No other thread may be creating a file.
 pub fn make_umask_private() -> bool {
     let old = umask(Mode::RWXG | Mode::RWXO);
-    let is_usual = old == Mode::WGRP | Mode::WOTH;
-    if !is_usual {
+    let is_public = !old.contains(Mode::ROTH);
+    if !is_public {
         umask(old);
+    } else if old != Mode::WGRP | Mode::WOTH {
+        // The width of a mode depends on the platform.
+        SOCKET_MODE.get_or_init(|| (0o777 & !old.bits()) as _);
     }
-    is_usual
+    is_public
+}
+
+/// Returns the mode of a Unix socket under a umask that [`make_umask_private`] has replaced. Connecting takes
+/// write access, so the usual 022 admits only the owner anyway, and gives `None`.
+pub fn socket_mode() -> Option<u32> {
+    SOCKET_MODE.get().copied()
 }
 
 /// Takes all access to a file or directory from everyone but its owner, or warns. Ignores a missing file.

@@ -6,13 +6,16 @@ use crate::command_line::{flag, option, path, path_arg};
 use crate::{CommandResult, Failure, dump, report, server_options};
 use aikv_config::Config;
 use aikv_db::value::EncodingLimits;
-use aikv_persistence::aof::check::{AofChecker, CheckMode, CheckResult};
+use aikv_persistence::aof::check::{AofChecker, CheckMode, CheckResult, resolve_path};
+use aikv_persistence::aof::manifest::manifest_path_of;
+use aikv_persistence::manager::start::survey::AofSurvey;
 use aikv_persistence::progress_bar::{ProgressReader, ProgressStdout};
 use aikv_persistence::rdb;
 use aikv_sys::clock::Clock;
 use aikv_sys::util::text::io_error_text as plain;
 use clap::{ArgMatches, Command, value_parser};
 use std::io;
+use std::path::Path;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -109,9 +112,32 @@ pub(crate) fn aof(matches: &ArgMatches) -> CommandResult {
     };
     let mut out = ProgressStdout::new();
     let mut check = AofChecker::new(mode, &mut out, &mut confirm);
-    match check.run(path) {
+    let result = match check.run(path) {
+        Ok(CheckResult::Valid) => check_length(path, mode),
+        other => other,
+    };
+    match result {
         Ok(CheckResult::Valid) => Ok(()),
         Ok(CheckResult::Invalid) => Err(Failure::Reported),
         Err(error) => Err(format!("Cannot check {}: {}", path.display(), plain(&error)).into()),
     }
+}
+
+/// Reports an AOF that is shorter than at its last clean stop. A repair makes the next start accept it.
+fn check_length(path: &Path, mode: CheckMode) -> io::Result<CheckResult> {
+    let aof = AofSurvey::of(&manifest_path_of(&resolve_path(path)?))?;
+    let bytes = aof.lost_bytes();
+    if bytes > 0 && mode == CheckMode::ReadOnly {
+        report(&format!(
+            "The AOF has lost {bytes} bytes since the server stopped. To accept that, use --fix."
+        ));
+        return Ok(CheckResult::Invalid);
+    }
+    if bytes > 0 {
+        aof.accept_length()?;
+        report(&format!(
+            "The next start accepts that the AOF is {bytes} bytes shorter than at the last stop"
+        ));
+    }
+    Ok(CheckResult::Valid)
 }

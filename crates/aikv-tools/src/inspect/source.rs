@@ -7,15 +7,14 @@ use crate::backup::catalog::{Backup, StoredFile};
 use crate::loss::Loss;
 use crate::replay::datasets::{self, Dataset, Found};
 use crate::replay::generation::{Generation, Record};
-use crate::replay::{describe_module_data, load_copy};
+use crate::replay::{describe_module_data, load_copy, plan};
 use crate::scratch::Scratch;
 use crate::transfer::selection::Selection;
 use crate::transfer::snapshot::read_rdb;
 use crate::{ToolResult, count, progress};
 use aikv::Server;
 use aikv_config::Config;
-use aikv_db::value::EncodingLimits;
-use aikv_persistence::manager::choice::{Candidates, Choice, InDoubt, Purpose};
+use aikv_persistence::manager::start::{Plan, Purpose, Refusal};
 use aikv_persistence::progress_bar::ProgressReader;
 use aikv_persistence::rdb::items::Item;
 use aikv_sys::clock::UnixMs;
@@ -204,24 +203,24 @@ impl<'a> Reader<'a> {
         }
         let time = time_of_log(log, &self.config);
         let mut server = self.replay(log, scratch)?;
-        if let Some(dump) = dump {
-            let (limits, now_ms) = (EncodingLimits::from_config(&self.config), server.time.now.wall_ms);
-            let candidates = Candidates { aof: log.path(), rdb: dump, limits, now_ms };
-            let (log_name, dump_name) = (log.path().display(), dump.display());
-            match candidates
-                .choose(Purpose::Start(InDoubt::of(&self.config), server.startup_checks().loaded_aof()))
-            {
-                Choice::Aof(kind) => progress(&format!("Not reading {dump_name}, {}", kind.describe())),
-                Choice::Rdb => {
-                    progress(&format!("Not using {log_name}, because the AOF has no keys"));
-                    return self.read_dump(dump, census);
-                }
-                Choice::Neither(kind) => {
-                    let relation = kind.describe();
-                    return Err(format!(
-                        "it has both {log_name} and {dump_name}, {relation}. Name one of them"
-                    ));
-                }
+        let name = log.path().display();
+        match (plan(&self.config, log, dump, &server, Purpose::Start)?, dump) {
+            (Plan::Refuse(Refusal::ShortLog(bytes)), _) => {
+                return Err(format!("{name} has lost {bytes} bytes since its server stopped"));
+            }
+            (_, None) => {}
+            (Plan::Aof(kind), Some(dump)) => {
+                progress(&format!("Not reading {}, {}", dump.display(), kind.describe()));
+            }
+            (Plan::Rdb(_), Some(dump)) => {
+                progress(&format!("Not using {name}, because the AOF has no keys"));
+                return self.read_dump(dump, census);
+            }
+            (Plan::Refuse(_), Some(dump)) => {
+                let dump = dump.display();
+                return Err(format!(
+                    "it has both {name} and {dump}, and either may be newer. Name one of them"
+                ));
             }
         }
         // The census decides what has expired.

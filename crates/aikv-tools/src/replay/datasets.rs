@@ -3,12 +3,17 @@
 
 use crate::backup::catalog::Backup;
 use crate::{dump, progress, report, warn};
+use aikv_cluster::node_file::{self, RDB_LIST_FILE};
 use aikv_cluster::raft_group::MemberKind;
 use aikv_cluster::wal::{OpenedMember, member_kind};
 use aikv_config::{Config, KEPT_DIR_PREFIX};
-use aikv_persistence::aof::manifest::Manifest;
+use aikv_db::value::EncodingLimits;
+use aikv_persistence::aof::manifest::{Manifest, manifest_path_of};
 use aikv_persistence::history::{HISTORY_DIR, KeptGeneration};
 use aikv_persistence::manager::data_dir::has_data_files;
+use aikv_persistence::manager::rdb::ownership::OwnRdbFiles;
+use aikv_persistence::manager::start::survey::AofSurvey;
+use aikv_persistence::rdb::check::has_live_key;
 use aikv_persistence::rdb::format::has_rdb_signature;
 use aikv_sys::file;
 use aikv_sys::util::text::io_error_text;
@@ -146,6 +151,11 @@ pub(crate) fn find_logs(source: &Path, config: &Config) -> io::Result<Vec<PathBu
     } else {
         has_suffix(&source, ".manifest").then(|| source.clone())
     };
+    if let Some(path) = &live
+        && let bytes @ 1.. = AofSurvey::of(path)?.lost_bytes()
+    {
+        warn(&format!("{} has lost {bytes} bytes since its server stopped", path.display()));
+    }
     let mut kept = match &live {
         Some(live) => history_of(live)?,
         None if file::is_dir(&source)? => Listing::new(&source, config)?.history(&source)?,
@@ -303,6 +313,10 @@ impl Listing {
         } else {
             listing.add_dir(root, MAX_DEPTH)?;
         }
+        let node_dirs = listing.members.iter().map(|member| file::directory_of(member));
+        for node_dir in node_dirs.filter(|dir| is_node_dir(dir)) {
+            listing.files.retain(|path| !is_superseded_by_node(path, node_dir, config));
+        }
         listing.files.sort();
         listing.members.sort();
         Ok(listing)
@@ -393,6 +407,24 @@ impl Listing {
         }
         Ok(self.generations)
     }
+}
+
+/// Returns true if `path` is left from the time before the node in `node_dir`, or is a snapshot of that node.
+/// The files of another server in the same directory, and a backup that was copied there, are neither.
+fn is_superseded_by_node(path: &Path, node_dir: &Path, config: &Config) -> bool {
+    let (data_dir, name) = (file::directory_of(node_dir), &config.dbfilename);
+    if path == data_dir.join(name) {
+        // Expired keys count too.
+        let has_keys = |file| has_live_key(file, EncodingLimits::from_config(config), i64::MIN);
+        return OwnRdbFiles::load(&node_dir.join(RDB_LIST_FILE)).is_own_at(path, name)
+            || file::open(path).is_ok_and(|file| !has_keys(file));
+    }
+    // A standalone server can share its directory only with a node whose directory names a port.
+    let port = node_file::port_of(node_dir);
+    let is_unused = |aof: AofSurvey| port.is_none() || aof.port() == port || !aof.may_have_data();
+    (has_suffix(path, ".manifest") || is_aof_part(path))
+        && file::directory_of(file::directory_of(path)) == data_dir
+        && AofSurvey::of(&manifest_path_of(path)).is_ok_and(is_unused)
 }
 
 /// Outside a history, an unreadable directory such as `lost+found` is not taken for a generation.

@@ -12,11 +12,11 @@ use crate::{ToolResult, count, dump, progress, warn};
 use aikv::{NetOp, Server, check_tier_dir};
 use aikv_config::{Config, Engine, LogLevel};
 use aikv_db::search::saved::redisearch;
-use aikv_db::value::{self, EncodingLimits, Entry, hash};
+use aikv_db::value::{self, Entry, hash};
 use aikv_persistence::aof::manifest::{AofDir, Manifest};
 use aikv_persistence::aof::opened::OpenedAof;
 use aikv_persistence::manager::aof_dir_in;
-use aikv_persistence::manager::choice::{Candidates, Choice, InDoubt, Purpose};
+use aikv_persistence::manager::start::{Plan, Purpose, Refusal, Start};
 use aikv_persistence::progress_bar::ProgressBar;
 use aikv_sys::alloc::headroom;
 use aikv_sys::background::Background;
@@ -145,27 +145,41 @@ pub(crate) fn verify(
         progress(&format!("Verifying {}", name(&datasets[index])));
         load_copy(config, &datasets[index], &scratch.join(index.to_string()), loss)
     };
-    let mut server = load(0)?;
-    let [aof, rdb] = &datasets[..] else { return save(server) };
-    let (limits, now_ms) = (EncodingLimits::from_config(config), server.time.now.wall_ms);
-    let candidates = Candidates { aof: aof.path(), rdb: rdb.path(), limits, now_ms };
-    match candidates.choose(Purpose::Restore(InDoubt::of(config), server.startup_checks().loaded_aof())) {
-        Choice::Aof(kind) => {
+    let server = load(0)?;
+    let (aof, rdb) = (name(&datasets[0]), datasets.get(1));
+    match (plan(config, &datasets[0], rdb.map(Dataset::path), &server, Purpose::Restore)?, rdb) {
+        (Plan::Refuse(Refusal::ShortLog(bytes)), _) => Err(format!(
+            "{aof} has lost {bytes} bytes since its server stopped. Pass an RDB file instead, or add \
+             --aof-load-truncated yes to restore the rest"
+        )),
+        (_, None) => save(server),
+        (Plan::Aof(kind), Some(rdb)) => {
             crate::report(&format!("Not using {}, {}", name(rdb), kind.describe()));
             save(server)
         }
-        Choice::Rdb => {
-            crate::report(&format!("Not using {}, because the AOF has no keys", name(aof)));
+        (Plan::Rdb(_), Some(_)) => {
+            crate::report(&format!("Not using {aof}, because the AOF has no keys"));
             drop(server);
             save(load(1)?)
         }
-        Choice::Neither(_) => Err(format!(
-            "the backup has two datasets, {} and {}, and either may be the newer one; pass one of these \
+        (Plan::Refuse(_), Some(rdb)) => Err(format!(
+            "the backup has two datasets, {aof} and {}, and either may be the newer one; pass one of these \
              files, after extracting it if the backup is an archive",
-            name(aof),
             name(rdb)
         )),
     }
+}
+
+/// Decides between `log`, which `server` has loaded, and the RDB file beside it.
+pub(crate) fn plan(
+    config: &Config,
+    log: &Dataset,
+    rdb: Option<&Path>,
+    server: &Server,
+    purpose: Purpose,
+) -> ToolResult<Plan> {
+    Start::plan_for_tool(log.path(), rdb, &server.loaded_aof(), config, purpose)
+        .map_err(|e| io_error_text(&e))
 }
 
 /// Saves the dataset as an RDB file in the directory in which `server` has loaded it.

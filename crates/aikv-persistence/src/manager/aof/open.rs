@@ -1,17 +1,14 @@
 //! Opens the AOF at startup and for `DEBUG LOADAOF`: reads the manifest, upgrades a single-file AOF, creates
 //! the first base if needed and opens the last incr file for appending.
 
-use super::AofFiles;
-use super::foreign::{StoredManifest, keep_aof};
+use super::foreign::StoredManifest;
 use super::load::{AofSource, sources};
-use super::lost_manifest;
 use super::record::AofRecord;
 use crate::aof::manifest::{AofDir, BaseFormat, Manifest, ManifestLoadError, archived_path};
 use crate::aof::reader::ReplAnnotation;
 use crate::aof::rewrite::RewriteOptions;
 use crate::manager::backup::remove_stale_temp_aof;
 use crate::manager::error::LoadError;
-use crate::manager::rdb::ownership::OwnRdbFiles;
 use crate::manager::rdb::save::{rdb_options, repl_aux_fields};
 use crate::manager::snapshot_file::{SnapshotFile, SnapshotFormat};
 use crate::manager::{AofFailure, AofState, PersistCtx, Persistence};
@@ -23,43 +20,26 @@ use aikv_sys::log;
 use aikv_sys::util::text::io_error_text;
 use std::path::{Path, PathBuf};
 
-/// The result of looking for an AOF at startup.
-#[derive(Debug)]
-pub enum StartupAof {
-    /// An AOF exists, and these files must be loaded.
-    Files(Vec<AofSource>),
-    /// There is no AOF. The server loads the RDB file, if any, and creates an AOF from the result.
-    NotFound,
-}
-
 /// Returns the configured AOF location within `data_dir`.
 pub fn aof_dir_in(data_dir: PathBuf, config: &Config) -> AofDir {
     AofDir { data_dir, dir_name: config.appenddirname.clone(), aof_name: config.appendfilename.clone() }
 }
 
 impl Persistence {
-    /// Reads the manifest and returns the files to load. Called once at startup if `appendonly` is set.
-    ///
-    /// # Errors
-    /// Fails if the manifest is unusable or lost, a listed file is missing, or an old AOF cannot be upgraded.
-    pub fn find_aof_at_startup(&mut self, ctx: &mut PersistCtx<'_>) -> Result<StartupAof, LoadError> {
+    /// Selects the configured AOF at startup, and reads its manifest.
+    pub(in crate::manager) fn enter_aof_dir(&mut self, ctx: &PersistCtx<'_>) -> Result<(), LoadError> {
         self.aof.files.set_dir(self.configured_aof_dir(ctx)?);
-        self.aof.state = AofState::On;
+        if ctx.config.appendonly {
+            self.aof.state = AofState::On;
+        }
         remove_stale_temp_aof(self.aof.files.dir(), ctx).map_err(LoadError::StaleBackup)?;
-        if self.read_manifest()?.is_none() {
-            lost_manifest::check_no_data(self.aof.files.dir(), ctx.config, ctx.now.wall_ms)?;
-        }
         self.aof.files.set_manifest(self.load_or_init_manifest(ctx)?);
-        if self.aof.files.manifest().is_empty() {
-            self.upgrade_legacy_aof()?;
-        }
-        self.finish_upgrade()?;
-        if self.aof.files.manifest().is_empty() {
-            return Ok(StartupAof::NotFound);
-        }
-        self.check_base_not_emptied()?;
-        self.rdb.own_files = OwnRdbFiles::load(&self.aof.files.dir().rdb_list_path());
-        Ok(StartupAof::Files(self.aof_sources()?))
+        Ok(())
+    }
+
+    /// Forgets the AOF at startup, so that its files count as foreign. Returns true if it was loaded.
+    pub(in crate::manager) fn leave_aof_dir(&mut self) -> bool {
+        !std::mem::take(&mut self.aof.files).manifest().is_empty()
     }
 
     /// Returns the path of the base file if its length is zero.
@@ -72,7 +52,7 @@ impl Persistence {
     /// format. When AiKv first opens such an AOF, [`Persistence::open_aof`] drops the empty base from the
     /// manifest. An empty base is therefore corrupt if it is in RDB format or if AiKv has used the AOF
     /// before.
-    fn check_base_not_emptied(&self) -> Result<(), LoadError> {
+    pub(in crate::manager) fn check_base_not_emptied(&self) -> Result<(), LoadError> {
         let aof_dir = self.aof.files.dir();
         match self.empty_base() {
             Some(path)
@@ -88,21 +68,6 @@ impl Persistence {
             }
             _ => Ok(()),
         }
-    }
-
-    /// Moves aside an AOF that turned out to have no keys when it was loaded. A new AOF is then created from
-    /// the RDB file.
-    ///
-    /// # Errors
-    /// Fails if a file cannot be moved.
-    pub fn discard_loaded_aof(&mut self, ctx: &mut PersistCtx<'_>) -> Result<(), LoadError> {
-        let reason = format!("The AOF has no keys and this server did not write {}", ctx.config.dbfilename);
-        let kept = keep_aof(self.aof.files.dir(), ctx, &reason);
-        kept.map_err(|e| LoadError::Io("moving the empty AOF aside".into(), e))?;
-        let aof_dir = self.aof.files.dir().clone();
-        self.aof.files = AofFiles::default();
-        self.aof.files.set_dir(aof_dir);
-        Ok(())
     }
 
     /// Returns the configured AOF location within the current working directory.
@@ -129,6 +94,8 @@ impl Persistence {
         if let Some(manifest) = self.read_manifest()? {
             return Ok(manifest);
         }
+        // The files of the next AOF get the same names. A start replaces the whole record anyway.
+        let _best_effort = AofRecord::forget_clean_stop(&self.aof.files.dir().rdb_list_path());
         let archived = self.aof.files.dir().archive_orphans(ctx.now.wall_ms / 1000);
         archived.map_err(|e| LoadError::Io("renaming AOF files that have no manifest".into(), e))?;
         Ok(Manifest::default())
@@ -152,7 +119,7 @@ impl Persistence {
 
     /// Starts the upgrade of a pre-Redis 7 single-file AOF by writing a manifest that lists it as the base.
     /// The manifest is written first, so that `finish_upgrade` can resume after a crash.
-    fn upgrade_legacy_aof(&mut self) -> Result<(), LoadError> {
+    pub(in crate::manager) fn upgrade_legacy_aof(&mut self) -> Result<(), LoadError> {
         let aof_dir = self.aof.files.dir();
         let failed = |e| LoadError::Io(format!("upgrading {}", aof_dir.aof_name), e);
         if !file::is_file(&aof_dir.legacy_file()).map_err(failed)? {
@@ -166,15 +133,11 @@ impl Persistence {
     }
 
     /// Moves a single-file AOF into the AOF directory, if the manifest already lists it.
-    fn finish_upgrade(&mut self) -> Result<(), LoadError> {
+    pub(in crate::manager) fn finish_upgrade(&mut self) -> Result<(), LoadError> {
         let aof_dir = self.aof.files.dir();
-        let is_legacy = |entry: &crate::aof::manifest::AofFile| entry.name == aof_dir.aof_name;
         let (old, new) = (aof_dir.legacy_file(), aof_dir.file(&aof_dir.aof_name));
         let failed = |e| LoadError::Io(format!("moving {} to {}", old.display(), new.display()), e);
-        if !self.aof.files.manifest().base.as_ref().is_some_and(is_legacy)
-            || file::exists(&new).map_err(failed)?
-            || !file::is_file(&old).map_err(failed)?
-        {
+        if !aof_dir.is_upgrade_unfinished(self.aof.files.manifest()).map_err(failed)? {
             return Ok(());
         }
         file::rename_durably(&old, &new).map_err(failed)?;
@@ -187,7 +150,7 @@ impl Persistence {
         Ok(())
     }
 
-    fn aof_sources(&self) -> Result<Vec<AofSource>, LoadError> {
+    pub(in crate::manager) fn aof_sources(&self) -> Result<Vec<AofSource>, LoadError> {
         let sources = sources(self.aof.files.manifest().files(), |name| self.aof.files.dir().file(name))?;
         if sources.iter().all(|source| source.length == 0) {
             return Ok(Vec::new());
@@ -201,9 +164,10 @@ impl Persistence {
     /// # Errors
     /// Fails if the base, the incr file or the manifest cannot be written.
     pub fn open_aof(&mut self, ctx: &mut PersistCtx<'_>) -> Result<(), LoadError> {
-        if self.aof.state != AofState::On {
+        if !ctx.config.appendonly {
             return Ok(());
         }
+        self.aof.state = AofState::On;
         let path = self.aof.files.dir().path();
         let failed =
             |e| LoadError::Io(format!("Failed to persist data: opening the AOF in {}", path.display()), e);

@@ -98,17 +98,20 @@ pub(in crate::manager) fn may_have_content(path: &Path) -> bool {
 impl OwnRdbFiles {
     /// Reads the list that was stored with an AOF. Without a readable list, every RDB file is foreign.
     pub fn load(path: &Path) -> OwnRdbFiles {
-        let text = fs::read_to_string(path).unwrap_or_default();
+        OwnRdbFiles::parse(&fs::read_to_string(path).unwrap_or_default())
+    }
+
+    pub(crate) fn parse(text: &str) -> OwnRdbFiles {
         OwnRdbFiles { files: text.lines().filter_map(OwnFile::parse).collect() }
     }
 
     /// Stores the list, and preserves the stored record, which can change while a child saves.
     fn store(&self, path: &Path) -> io::Result<()> {
-        self.store_with(AofRecord::load(path), path)
+        self.store_with(&AofRecord::load(path), path)
     }
 
     /// Stores the list and `record`, unless they are unchanged or the AOF directory is gone.
-    pub(crate) fn store_with(&self, record: AofRecord, path: &Path) -> io::Result<()> {
+    pub(crate) fn store_with(&self, record: &AofRecord, path: &Path) -> io::Result<()> {
         let line = |file: &OwnFile| format!("{} {}\n", file.fingerprint, file.name);
         let text: String = self.files.iter().map(line).chain([record.to_string()]).collect();
         if !file::is_dir(file::directory_of(path))? || fs::read_to_string(path).is_ok_and(|old| old == text) {
@@ -122,7 +125,8 @@ impl OwnRdbFiles {
         self.is_own_at(Path::new(name), name)
     }
 
-    pub(crate) fn is_own_at(&self, path: &Path, name: &str) -> bool {
+    /// Like [`OwnRdbFiles::is_own`], for the file at `path`.
+    pub fn is_own_at(&self, path: &Path, name: &str) -> bool {
         let is_listed = |found| self.files.contains(&OwnFile::new(name, found));
         file::is_file(path).unwrap_or(false) && Fingerprint::of(path).is_ok_and(is_listed)
     }
@@ -142,7 +146,7 @@ impl OwnRdbFiles {
         !self.has_name(name) && self.files.iter().any(is_moved)
     }
 
-    fn has_name(&self, name: &str) -> bool {
+    pub(crate) fn has_name(&self, name: &str) -> bool {
         let escaped = name.escape_debug().to_string();
         self.files.iter().any(|file| file.name == escaped)
     }
@@ -175,6 +179,11 @@ impl OwnRdbFiles {
         let new = OwnFile::new(name, fingerprint);
         self.files.retain(|file| file.name != new.name);
         self.files.push(new);
+    }
+
+    /// Makes the file `name` foreign, even if it is listed.
+    pub(crate) fn disown(&mut self, name: &str) {
+        self.set(name, Fingerprint::UNSAVED);
     }
 
     /// Records the file `name` as the server's own. Called when the server loads either that file or an AOF
