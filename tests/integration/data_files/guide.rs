@@ -166,7 +166,13 @@ fn servers_without_a_configuration_file_share_the_checkout_and_form_a_cluster() 
     let servers = [1, 0].map(start);
     checkout.expect("redis-cli GETDEL mykey; redis-cli -p 6380 GETDEL mykey", "first\nsecond");
     drop(servers);
-    drop(form_cluster(&checkout));
+    let mut nodes = form_cluster(&checkout);
+    for index in [0, 2] {
+        nodes[index].kill();
+        nodes[index] = start(index);
+        let get = "redis-cli -c GET mykey";
+        wait_until(get, || run(&mut checkout.command(get)).text.contains("hello"));
+    }
 }
 
 fn form_cluster(checkout: &Checkout) -> [ServerProcess; 3] {

@@ -158,10 +158,9 @@ fn checksums(dir: &Path) -> String {
     shell(dir, "find . -type f ! -name server.log ! -name '*.lock' | sort | xargs -r cksum")
 }
 
-#[test]
-fn each_state_of_a_directory_has_its_result_and_a_refusal_changes_nothing() {
+fn differences_from(rows: &[(&[&str], &str)]) -> String {
     let (port, mut differences) = (free_port(), String::new());
-    for (steps, expected) in TABLE {
+    for (steps, expected) in rows {
         let original = prepare(port, steps);
         assert_eq!(expected.split(' ').count(), STARTS.len());
         for (line, expected) in STARTS.iter().zip(expected.split(' ')) {
@@ -182,6 +181,16 @@ fn each_state_of_a_directory_has_its_result_and_a_refusal_changes_nothing() {
             }
         }
     }
+    differences
+}
+
+#[test]
+fn each_state_of_a_directory_has_its_result_and_a_refusal_changes_nothing() {
+    // A start mostly waits for fsyncs.
+    let differences: String = std::thread::scope(|scope| {
+        let threads = Vec::from_iter(TABLE.chunks(10).map(|rows| scope.spawn(|| differences_from(rows))));
+        threads.into_iter().map(|thread| thread.join().unwrap()).collect()
+    });
     assert!(differences.is_empty(), "{differences}");
 }
 

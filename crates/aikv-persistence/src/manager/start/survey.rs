@@ -1,5 +1,5 @@
 //! The first stage of a start: collects facts about a directory, and changes nothing. The facts that need the
-//! contents of a large file are found only when the decision asks a [`Question`].
+//! contents of a large file are found only when the decision asks for them.
 
 use super::compare::{LoadedAof, has_same_data};
 use super::decide::RdbKind;
