@@ -51,6 +51,8 @@ pub enum PauseReason {
     MovingSessions,
     /// A snapshot or large reads keep so much memory alive that the process is about to run out.
     RetainedMemory,
+    /// More writes would take the disk space that an AOF rewrite needs.
+    DiskRoom,
 }
 
 /// The scope and duration of a client pause.
@@ -101,7 +103,7 @@ pub struct Lifecycle {
     /// Until this time, requests wait for the load at startup instead of failing. `None` afterward.
     startup_wait_end: Option<MonoMs>,
     /// Indexed by `PauseReason`.
-    pauses: [Option<Pause>; 7],
+    pauses: [Option<Pause>; 8],
     /// Whether a new dataset is loading while the old one is still served (`repl-diskless-load swapdb`).
     async_loading: bool,
     /// Whether this server is a replica.

@@ -146,8 +146,8 @@ impl Server {
 
     pub(super) fn measure_resources(&mut self) {
         let history = history(&self.cluster, &self.persistence, &self.config, self.time.now.unix());
-        let offset = self.repl_stream.end_offset();
-        self.resources.measure(&self.config, history, self.memory.guard.limit(), offset);
+        let (offset, aof_bytes) = (self.repl_stream.end_offset(), self.persistence.aof_bytes_at_rest());
+        self.resources.measure(&self.config, history, self.memory.guard.limit(), offset, aof_bytes);
     }
 
     /// Sets the time after which the Raft thread considers this thread stuck. Work in time slices, such as

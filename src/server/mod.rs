@@ -200,7 +200,8 @@ impl Server {
             self.call_stats().update_hot_key_sampling();
         }
         self.resources.watch_resident_memory(&mut self.stats, &self.config, &self.time.now);
-        if self.config.has_history() && self.resources.poll_disk_check(self.repl_stream.end_offset()) {
+        let needs_disk_checks = self.config.has_history() || self.config.writes_aof();
+        if needs_disk_checks && self.resources.poll_disk_check(self.repl_stream.end_offset()) {
             self.measure_resources();
         }
         if cfg!(debug_assertions) {

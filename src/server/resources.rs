@@ -7,7 +7,7 @@ use aikv_config::Config;
 use aikv_db::propagation::ReplOffset;
 use aikv_db::stats::Stats;
 use aikv_persistence::history::{DiskLimits, History, HistoryStatus};
-use aikv_sys::alloc::headroom::measurement_interval_ms;
+use aikv_sys::alloc::headroom::{self, measurement_interval_ms};
 use aikv_sys::alloc::ledger::{
     self, BacklogMemory, BufferMemory, InputMemory, OutputMemory, RetainedMemory, TemporaryMemory,
 };
@@ -22,8 +22,8 @@ use std::fs::File;
 use std::path::Path;
 
 const WARNING_INTERVAL_MS: u64 = 60_000;
-/// The history is also pruned after writes of this fraction of the disk, because a small disk can fill
-/// within a second.
+/// The disk is also checked after writes of this fraction of its size or of the memory, because a small disk
+/// or a tmpfs can fill within a second.
 const DISK_CHECK_DIVISOR: u64 = 100;
 
 pub(crate) struct Resources {
@@ -40,6 +40,8 @@ pub(crate) struct Resources {
 struct DiskReport {
     space: Option<DiskSpace>,
     history: HistoryStatus,
+    /// The free space plus the size of the AOF, until the server has taken it.
+    aof_capacity_bytes: Option<u64>,
 }
 
 /// A part of the resident memory that does not count toward `maxmemory`.
@@ -84,6 +86,11 @@ impl Resources {
         self.disk.history
     }
 
+    #[inline]
+    pub(super) fn take_aof_capacity(&mut self) -> Option<u64> {
+        self.disk.aof_capacity_bytes.take()
+    }
+
     pub(super) fn collect_disk_space(&mut self) {
         if let Some(report) = self.disk_worker.try_take() {
             self.disk = report;
@@ -101,7 +108,8 @@ impl Resources {
     /// ended.
     pub(super) fn poll_disk_check(&mut self, offset: ReplOffset) -> bool {
         let written_bytes = offset.0.abs_diff(self.disk_check_offset.0);
-        if self.disk.space.is_none_or(|space| written_bytes <= space.total_bytes / DISK_CHECK_DIVISOR) {
+        let size_bytes = self.disk.space.map(|space| space.total_bytes.min(self.memory_limit_bytes));
+        if size_bytes.is_none_or(|bytes| written_bytes <= bytes / DISK_CHECK_DIVISOR) {
             return false;
         }
         self.collect_disk_space();
@@ -114,6 +122,7 @@ impl Resources {
         history: History,
         limit: &MemoryLimit,
         offset: ReplOffset,
+        aof_bytes: Option<u64>,
     ) {
         self.memory_limit_bytes = limit.bytes() as u64;
         if !self.disk_worker.is_idle() {
@@ -122,6 +131,7 @@ impl Resources {
         self.disk_check_offset = offset;
         let (dir, mut reserve_bytes) = (config.dir.clone(), config.cluster_disk_reserve);
         let (is_node, is_in_container) = (config.cluster_enabled, limit.source() != Source::Machine);
+        let memory_bytes = aof_bytes.filter(|_| is_in_container).map(|_| spare_memory_bytes());
         self.disk_worker.submit(move || {
             let space = disk_space(&dir);
             if is_node {
@@ -131,7 +141,11 @@ impl Resources {
             let limits = DiskLimits { reserve_bytes, is_charged_as_memory };
             let history =
                 if file::take_space_error(&dir) { history.halve(limits) } else { history.prune(limits) };
-            DiskReport { space, history }
+            let free_bytes = space.map_or(u64::MAX, |space| space.available_bytes);
+            let room_bytes =
+                free_bytes.min(memory_bytes.filter(|_| is_charged_as_memory).unwrap_or(u64::MAX));
+            let aof_capacity_bytes = aof_bytes.map(|bytes| bytes.saturating_add(room_bytes));
+            DiskReport { space, history, aof_capacity_bytes }
         });
     }
 
@@ -163,6 +177,12 @@ impl Resources {
             human_bytes(largest.bytes)
         )
     }
+}
+
+/// Returns the memory that files on tmpfs can take before the memory guard starts to reclaim.
+fn spare_memory_bytes() -> u64 {
+    headroom::expire();
+    headroom::for_buffers().saturating_sub(headroom::margin().bytes()) as u64
 }
 
 fn disk_space(dir: &Path) -> Option<DiskSpace> {

@@ -67,14 +67,8 @@ fn shipped_configs_change_only_the_listed_defaults() {
         let options = config.get(b"*").into_iter().filter(|option| !defaults.contains(option));
         options.map(|(name, _)| name).collect::<Vec<_>>()
     };
-    assert_eq!(
-        changed(SHIPPED),
-        ["bind", "dir", "aof-timestamp-enabled", "history-max-size", "metrics-port"]
-    );
-    assert_eq!(
-        changed(PACKAGED),
-        ["bind", "dir", "aof-timestamp-enabled", "history-max-size", "logfile", "metrics-port"]
-    );
+    assert_eq!(changed(SHIPPED), ["bind", "dir", "aof-timestamp-enabled", "metrics-port"]);
+    assert_eq!(changed(PACKAGED), ["bind", "dir", "aof-timestamp-enabled", "logfile", "metrics-port"]);
 }
 
 #[test]

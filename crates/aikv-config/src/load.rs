@@ -86,6 +86,8 @@ pub struct OptionSources {
     pub is_consistent_reads_explicit: bool,
     /// True if `repl-backlog-size` was given for this node, at startup or by CONFIG SET.
     pub is_backlog_size_explicit: bool,
+    /// True if `stop-writes-on-bgsave-error` was given, at startup or by CONFIG SET.
+    pub(super) is_stop_writes_explicit: bool,
     /// True if `appendonly` was given, at startup or by CONFIG SET.
     pub is_appendonly_explicit: bool,
     /// True if the engine was not given at startup.
@@ -97,6 +99,7 @@ impl OptionSources {
         self.is_history_size_explicit |= option.name == "history-max-size";
         self.is_consistent_reads_explicit |= option.name == "cluster-consistent-reads";
         self.is_backlog_size_explicit |= option.name == "repl-backlog-size";
+        self.is_stop_writes_explicit |= option.name == "stop-writes-on-bgsave-error";
         self.is_appendonly_explicit |= option.name == "appendonly";
     }
 }

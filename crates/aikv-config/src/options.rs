@@ -185,6 +185,7 @@ options_with_ignored! {
         /// With a fixed version, saving fails if the data needs a newer one.
         "rdb-version" rdb_version: u16 = 0, ZeroOr(int(10, 14)), MODIFIABLE;
         /// Reject writes while the most recent RDB snapshot has failed.
+        /// With AiKv's own defaults and a working AOF, this applies only if you set the option.
         "stop-writes-on-bgsave-error" stop_writes_on_bgsave_error: bool = true, YesNo, MODIFIABLE,
             apply: ApplyHook::Save;
         /// How BGSAVE, AOF rewrites, full resyncs and Raft snapshots read the dataset.
@@ -230,9 +231,11 @@ options_with_ignored! {
         /// Skip fsync of the AOF while a background save or AOF rewrite is in progress.
         "no-appendfsync-on-rewrite" no_appendfsync_on_rewrite: bool = false, YesNo, MODIFIABLE;
         /// Rewrite the AOF when it has grown by this percentage since the last rewrite.
-        /// 0 disables automatic rewrites, including the rewrites and Raft snapshots by `history-max-age`.
+        /// 0 disables automatic rewrites, including the rewrites and Raft snapshots by `history-max-age`, and
+        /// the rewrites for lack of space.
         "auto-aof-rewrite-percentage" auto_aof_rewrite_percentage: u32 = 100, int(0, INT_MAX), MODIFIABLE;
         /// Minimum AOF size for an automatic rewrite.
+        /// With AiKv's own defaults, a smaller AOF is rewritten too if it would fill its volume.
         "auto-aof-rewrite-min-size" auto_aof_rewrite_min_size: u64 = 64 << 20,
             Memory { min: 0, max: SIGNED_MAX }, MODIFIABLE;
         /// Start even if the AOF has a truncated tail, and discard the incomplete part.
@@ -249,8 +252,7 @@ options_with_ignored! {
         /// Disk space for replaced AOFs or Raft logs, from which `aikv restore --until` recovers data.
         /// They are kept in `history/`, and deleted earlier if the disk runs low. Two logs may exceed this
         /// size: the one with the latest flush (or else the newest), and the largest one with a flush or a
-        /// full resync. An explicit 0 deletes the history. Without the option, only the logs that
-        /// `history-max-age` replaces are kept. In a cluster, set this on every node.
+        /// full resync. An explicit 0 deletes the history. In a cluster, each node has its own history.
         "history-max-size" history_max_size: u64 = 0, Memory { min: 0, max: SIGNED_MAX }, MODIFIABLE,
             scope: Scope::Node;
         /// Time for which the history keeps an AOF or Raft log after its replacement.

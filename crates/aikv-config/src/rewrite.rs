@@ -419,6 +419,14 @@ include other.conf
     }
 
     #[test]
+    fn explicit_stop_of_writes_stays_explicit() {
+        let mut config = read("", ConfigSyntax::Toml);
+        config.set(&[(b"stop-writes-on-bgsave-error", b"yes")]).unwrap();
+        let toml = config.rewrite_text("", ConfigSyntax::Toml, RewriteScope::Changed).unwrap();
+        assert!(read(&toml, ConfigSyntax::Toml).sources.is_stop_writes_explicit, "{toml}");
+    }
+
+    #[test]
     fn toml_rewrite_preserves_comments() {
         let old = "# Mine\n[server]\nport = 7000 # the port\n# and\nbind = [\"::1\"]\n\n[memory]\n\
                    max-memory-samples = 5\n";

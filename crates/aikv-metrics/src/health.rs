@@ -67,6 +67,10 @@ pub enum WarningKind {
     ClientsNearLimit,
     /// The fsyncs of the AOF or the Raft log are slow.
     SlowFsync,
+    /// The last AOF rewrite has failed, or the next one has no room.
+    AofRewriteFailing,
+    /// The last dump has failed or had no room, although the server has save points.
+    DumpFailing,
     /// The last Raft snapshot of this node has failed, so its log cannot be compacted.
     RaftSnapshotFailing,
     /// A TLS certificate expires soon, or has expired.
@@ -110,7 +114,7 @@ pub enum WarningKind {
 }
 
 impl WarningKind {
-    pub(crate) const ALL: [WarningKind; 28] = [
+    pub(crate) const ALL: [WarningKind; 30] = [
         Self::WritesRefused,
         Self::ClientsPaused,
         Self::ImportMode,
@@ -119,6 +123,8 @@ impl WarningKind {
         Self::MaxmemoryNearLimit,
         Self::ClientsNearLimit,
         Self::SlowFsync,
+        Self::AofRewriteFailing,
+        Self::DumpFailing,
         Self::RaftSnapshotFailing,
         Self::CertificateExpiring,
         Self::BackupOverdue,
@@ -152,6 +158,8 @@ impl WarningKind {
             WarningKind::MaxmemoryNearLimit => "maxmemory_near_limit",
             WarningKind::ClientsNearLimit => "clients_near_limit",
             WarningKind::SlowFsync => "slow_fsync",
+            WarningKind::AofRewriteFailing => "aof_rewrite_failing",
+            WarningKind::DumpFailing => "dump_failing",
             WarningKind::RaftSnapshotFailing => "raft_snapshot_failing",
             WarningKind::CertificateExpiring => "certificate_expiring",
             WarningKind::BackupOverdue => "backup_overdue",

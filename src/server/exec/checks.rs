@@ -395,10 +395,10 @@ fn check_disk(
     }
 }
 
-/// While the shard is out of disk space, rejects the writes that `maxmemory` would reject.
+/// While the shard or the AOF is out of disk space, rejects the writes that `maxmemory` would reject.
 fn check_disk_space(server: &Server, client: &Client, command: &Command) -> Result<(), Rejection> {
     let adds_data = |command: &Command| command.has_flag(Flags::WRITE) && command.has_flag(Flags::DENYOOM);
-    if server.cluster.is_out_of_space() && (adds_data(command) || any_queued(client, command, adds_data)) {
+    if server.is_out_of_space() && (adds_data(command) || any_queued(client, command, adds_data)) {
         return Err(Rejection::Error(NO_SPACE));
     }
     Ok(())

@@ -19,5 +19,6 @@ impl Server {
         if self.persistence.aof.has_work(&self.repl_stream) {
             self.with_persistence(Persistence::flush_aof_before_sleep);
         }
+        self.follow_aof_room();
     }
 }

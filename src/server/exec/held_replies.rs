@@ -21,6 +21,7 @@ use aikv_db::client_id::ClientIndex;
 use aikv_db::command::key_specs::{KeyRef, find_keys};
 use aikv_db::command::spec::{Flags, Scope};
 use aikv_db::command::table::Command;
+use aikv_db::keyspace::change_log::{ChangeKind, KeyspaceChange};
 use aikv_db::keyspace::reads::{KeyDigest, ReadSet};
 use aikv_db::propagation::{ReplOffset, ReplStream};
 use aikv_db::resp::Args;
@@ -36,6 +37,14 @@ impl Server {
     #[inline]
     pub(in crate::server) fn holds(&mut self) -> Holds<'_> {
         Holds { clients: &mut self.clients, unit: &mut self.unit, repl_stream: &self.repl_stream }
+    }
+
+    /// Reads do not wait for such a change, because a restart repeats it. Otherwise, expiry would make ever
+    /// more reads wait for the end of the failure.
+    #[inline]
+    pub(super) fn is_expiry_during_aof_failure(&self, change: &KeyspaceChange) -> bool {
+        self.persistence.aof.failure().is_some()
+            && matches!(change, KeyspaceChange::Key { kind: ChangeKind::Expired, .. })
     }
 }
 

@@ -306,7 +306,7 @@ impl Server {
         client: &mut Client,
         command: &Command,
         args: Option<&Args<'_>>,
-        call_start: CallStart,
+        mut call_start: CallStart,
     ) -> bool {
         // Find the writes that this command has seen before leaving the unit. Leaving it can run the commands
         // of blocked clients, which overwrite the record of the keys that were read.
@@ -327,6 +327,10 @@ impl Server {
             _ => self.leave_unit(),
         }
         self.unit.client_id = call_start.outer_client_id;
+        if self.persistence.aof.failure().is_some() && command.has_flag(Flags::READONLY) {
+            // A read that has expired a key does not wait for the end of the failure.
+            call_start.repl_offset = self.repl_stream.end_offset();
+        }
         if has_written(&self.repl_stream, command, &call_start) {
             self.persistence.count_writer(&self.repl_stream, client.write_offset);
             client.write_offset = self.repl_stream.end_offset();

@@ -133,7 +133,7 @@ impl Server {
             return;
         }
         for (i, change) in changes.enumerate() {
-            if self.repl_stream.is_holding_replies() {
+            if self.repl_stream.is_holding_replies() && !self.is_expiry_during_aof_failure(&change) {
                 self.repl_stream.record_change(&change);
             }
             if i >= notified {

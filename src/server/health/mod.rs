@@ -49,8 +49,9 @@ impl Server {
         if self.memory.guard.growth() == Growth::Refused {
             return Some("the container has no memory for new data");
         }
-        let node = self.cluster.node()?;
-        (node.is_out_of_space || node.is_disk_full()).then_some("not enough disk space for new data")
+        let is_disk_full =
+            self.is_out_of_space() || self.cluster.node().is_some_and(|node| node.is_disk_full());
+        is_disk_full.then_some("not enough disk space for new data")
     }
 
     /// Returns why this server rejects requests that it normally serves, or `None` if it is ready.

@@ -20,6 +20,7 @@ use aikv_db::stats::ErrorStats;
 use aikv_db::stats::histogram::Durations;
 use aikv_metrics::dashboard::busiest_hosts;
 use aikv_metrics::health::{Warning, WarningKind};
+use aikv_persistence::manager::{Persistence, RoomState};
 use aikv_sys::alloc::thresholds::WARNING_PERCENT;
 use aikv_sys::clock::{MonoMs, UnixMs};
 use aikv_sys::file::DiskSpace;
@@ -115,6 +116,7 @@ impl Server {
         found.extend(self.has_long_pause().then(|| WarningKind::ClientsPaused.warn(PAUSED.to_owned())));
         found.extend(self.config.import_mode.then(|| WarningKind::ImportMode.warn(IMPORTING.to_owned())));
         found.extend(self.resources.disk_space().and_then(|space| check_disk(space, &self.config)));
+        found.extend(check_saves(&self.persistence, &self.config).into_iter().flatten());
         found.extend(check_resident_memory(self.stats.memory.rss, self.resources.memory_limit_bytes()));
         found.extend(self.warnings.check_maxmemory(&mut self.keyspace, &self.config, now.mono()));
         let limit = client_limit(self.max_clients(), &self.config, &ConnInfo::default());
@@ -272,6 +274,19 @@ fn check_disk(DiskSpace { available_bytes, total_bytes }: DiskSpace, config: &Co
         WarningKind::DiskFilling
             .warn(format!("the disk has {free} of {total} free; free some space, or enlarge the disk"))
     })
+}
+
+fn check_saves(persistence: &Persistence, config: &Config) -> [Option<Warning>; 2] {
+    const REWRITE: &str = "the AOF rewrite has failed or has no room, so the AOF keeps growing and keeps \
+        deleted data; check the free space and the server log";
+    const DUMP: &str = "the last dump has failed or had no room; check the free space and the server log";
+    let lacks_room = matches!(persistence.room_state(), RoomState::NoRewrite | RoomState::Full);
+    let is_rewrite_failing = config.writes_aof() && (lacks_room || !persistence.aof.rewrite.last_ok);
+    let is_dump_failing = persistence.rdb.failures > 0 && persistence.has_save_points(config);
+    [
+        is_rewrite_failing.then(|| WarningKind::AofRewriteFailing.warn(REWRITE.to_owned())),
+        is_dump_failing.then(|| WarningKind::DumpFailing.warn(DUMP.to_owned())),
+    ]
 }
 
 fn check_resident_memory(rss_bytes: u64, limit_bytes: u64) -> Option<Warning> {

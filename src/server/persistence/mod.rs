@@ -12,11 +12,13 @@ pub(super) mod startup;
 pub(super) mod state;
 
 use super::Server;
+use crate::lifecycle::{Pause, PauseReason};
 use crate::server::replication::primary::change_repl_id;
 use aikv_clients::client::{AdmissionFlags, BlockReason, CloseMode};
 use aikv_db::command::error::CmdError;
 use aikv_db::propagation::{ReplOffset, ReplStream};
-use aikv_persistence::manager::{PersistCtx, PersistEvent, Persistence, RewriteStatus};
+use aikv_persistence::manager::{PersistCtx, PersistEvent, Persistence, RewriteStatus, RoomState};
+use aikv_sys::clock::MonoMs;
 
 /// The properties of the replication stream that are compared before and after a persistence operation.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -138,6 +140,29 @@ impl Server {
                 self.if_node(|node, ctx| node.on_raft_snapshot_saved(success, ctx.time.now.mono()))
             }
         }
+    }
+
+    /// Passes on a new measurement of the volume, and pauses writes during [`RoomState::Claimed`].
+    pub(super) fn follow_aof_room(&mut self) {
+        if let Some(bytes) = self.resources.take_aof_capacity() {
+            self.persistence.set_aof_capacity(bytes);
+        }
+        let must_pause = self.persistence.room_state() == RoomState::Claimed;
+        // A pause changes how expired keys are treated, which must stay the same within a script.
+        if must_pause == self.lifecycle.is_paused_for(PauseReason::DiskRoom) || self.scripting.is_suspended()
+        {
+            return;
+        }
+        if must_pause {
+            self.begin_pause(PauseReason::DiskRoom, Pause { all: false, until: MonoMs::MAX });
+        } else {
+            self.end_pause(PauseReason::DiskRoom);
+        }
+    }
+
+    /// Returns true if the disks of the shard, or the volume of the AOF, take no new data.
+    pub(super) fn is_out_of_space(&self) -> bool {
+        self.cluster.is_out_of_space() || self.persistence.room_state() == RoomState::Full
     }
 
     /// Saves the RDB file on this thread.

@@ -427,12 +427,13 @@ fn full_disk_rejects_writes_until_retry_succeeds() {
         env.send(reader, &["SET k 3", "GET k"]);
         let replies = text(env.take_output(reader));
         assert!(replies.starts_with("-MISCONF Errors writing to the AOF file: No space"), "{replies}");
-        assert!(replies.ends_with("$1\r\n2\r\n"), "reads must continue: {replies}");
+        assert_eq!(replies.ends_with("$1\r\n2\r\n"), policy != "always", "{policy}: {replies}");
         env.advance_time(1100);
         assert!(env.server.persistence.aof.failure().is_some(), "the disk is still full");
         DiskFault::inject(None);
         env.advance_time(1100);
         assert!(env.server.persistence.aof.failure().is_none(), "{policy}");
+        assert_eq!(text(env.take_output(reader)) == "$1\r\n2\r\n", policy == "always");
         env.send(reader, &["SET k 4"]);
         env.drain_background();
         assert_eq!(text(env.take_output(reader)), "+OK\r\n");
@@ -481,7 +482,8 @@ fn failed_fsync_rejects_writes_until_rewrite() {
         assert_eq!(synced(&env), before, "a later fsync must not advance the durable offset");
         env.send(reader, &["SET k 3", "GET k"]);
         let replies = text(env.take_output(reader));
-        assert!(replies.starts_with("-MISCONF") && replies.ends_with("$1\r\n2\r\n"), "{replies}");
+        assert!(replies.starts_with("-MISCONF"), "{replies}");
+        assert_eq!(replies.ends_with("$1\r\n2\r\n"), policy != "always", "{policy}: {replies}");
         DiskFault::inject(None);
         // Automatic rewrites have failed and are backing off. A manual rewrite starts immediately.
         env.send(reader, &["BGREWRITEAOF"]);

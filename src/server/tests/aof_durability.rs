@@ -48,7 +48,7 @@ impl TestEnv {
         self.server.before_sleep();
     }
 
-    fn take_text(&mut self, client: ClientIndex) -> String {
+    pub(super) fn take_text(&mut self, client: ClientIndex) -> String {
         String::from_utf8_lossy(&self.take_output(client)).into_owned()
     }
 }

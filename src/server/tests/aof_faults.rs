@@ -628,3 +628,42 @@ fn successful_write_retry_is_followed_by_an_fsync() {
     env.drain_background();
     assert!(matches!(env.server.persistence.aof.failure(), Some(AofFailure::Broken(_))));
 }
+
+#[test]
+fn failed_write_is_revealed_only_once_it_is_durable_and_other_reads_continue() {
+    let mut env = TestEnv::new(&[("appendfsync", "always"), ("notify-keyspace-events", "E$")]);
+    let [writer, early, late, other, subscriber] = [(); 5].map(|()| env.client());
+    env.send(writer, &["SET k 1", "SET other 1", "SET brief 1 PX 500"]);
+    env.drain_background();
+    env.send(subscriber, &["SUBSCRIBE __keyevent@0__:set"]);
+    env.take_output(subscriber);
+    inject_fault(FileOperation::Write, libc::ENOSPC);
+    env.server.send(writer, "SET k 2");
+    env.send(early, &["GET k"]);
+    for _ in 0..3 {
+        env.advance_time(1100);
+    }
+    env.send(late, &["GET k"]);
+    for (request, reply) in [("GET other", "$1\r\n1\r\n"), ("GET brief", "$-1\r\n"), ("TTL brief", ":-2\r\n")]
+    {
+        env.send(other, &[request]);
+        assert_eq!(env.take_text(other), reply, "{request}");
+    }
+    assert_eq!([early, late, subscriber].map(|client| env.take_text(client)), [""; 3]);
+    DiskFault::inject(None);
+    env.advance_time(1100);
+    assert_eq!([early, late].map(|client| env.take_text(client)), ["$1\r\n2\r\n"; 2]);
+    assert!(env.take_text(subscriber).ends_with("\r\nk\r\n"));
+    assert_eq!(env.after_power_cut(|| query(&mut restarted(), "GET k")), "$1\r\n2\r\n");
+}
+
+#[test]
+fn switch_to_always_during_a_failure_holds_no_earlier_write() {
+    let mut env = TestEnv::new(&[("appendfsync", "no")]);
+    let (writer, operator) = (env.client(), env.client());
+    inject_fault(FileOperation::Write, libc::ENOSPC);
+    env.send(writer, &["SET k 1"]);
+    env.send(operator, &["CONFIG SET appendfsync always", "GET k"]);
+    assert_eq!(env.take_text(operator), "+OK\r\n$1\r\n1\r\n");
+    DiskFault::inject(None);
+}

@@ -4,6 +4,7 @@
 //! - `aof_durability`: blocked fsyncs, and restarts from the fsynced bytes alone.
 //! - `aof_expiry`: loading an AOF after the TTLs in it have passed.
 //! - `aof_faults`: crashes, leftover files and deleted directories.
+//! - `aof_room`: rewrites, dumps and writes on a volume that is short of space.
 //! - `cutover`: expiry, eviction and blocked commands in paused slots.
 //! - `defrag`: active defragmentation must not change any reply.
 //! - `health`: warnings, waits and the metrics for alerts.
@@ -18,6 +19,7 @@ mod aof;
 mod aof_durability;
 mod aof_expiry;
 mod aof_faults;
+mod aof_room;
 mod cutover;
 mod defrag;
 mod health;

@@ -183,7 +183,7 @@ fn generation_with_a_flush_outlasts_rewrites_and_restarts_but_not_its_age() {
     let start_with = |options: &[&str]| {
         ServerProcess::aikv(shell.dir.path(), &[&["--appendonly", "yes"], options].concat())
     };
-    let mut server = start_with(&[]);
+    let mut server = start_with(&["--history-max-size", "0"]);
     run_all(&mut server.connect(), "SET a 1,FLUSHALL,WAITAOF 1 0 0");
     assert!(number(&server, "last_flush_time") > 0);
     server.kill();
@@ -196,11 +196,23 @@ fn generation_with_a_flush_outlasts_rewrites_and_restarts_but_not_its_age() {
     server.kill();
     let server = start_with(&[]);
     rewrite(&server);
-    wait_until("a check of the history", || number(&server, "history_generations") == 1);
+    wait_until("a check of the history", || number(&server, "history_generations") == 2);
     let restore = format!("aikv restore {} --until flush --data-dir new", shell.dir.path().display());
     assert!(Shell::new().run(&restore).contains("Restored 1 key "));
     send(&server, "CONFIG SET history-max-age 1");
     wait_until("the age limit", || shell.run("ls history").is_empty());
+}
+
+#[test]
+fn server_without_settings_keeps_the_log_with_a_flush() {
+    let (shell, port) = (Shell::new(), free_port());
+    let command = &mut shell.command(&format!("exec aikv --port {port} --bind 127.0.0.1"));
+    let server = ServerProcess::spawn(command, shell.dir.path(), port);
+    wait_until("the server", || server.log().contains("Ready to accept"));
+    run_all(&mut server.connect(), "SET a 1,FLUSHALL");
+    rewrite(&server);
+    let undo = format!("aikv undo 127.0.0.1:{port} --yes --work-dir .");
+    assert!(Shell::new().run(&undo).contains("Restored 1 key"));
 }
 
 #[test]
@@ -264,17 +276,22 @@ fn node_keeps_the_generation_with_a_flush() {
     assert!(Shell::new().run(&restore).contains("Restored 1 key "));
 }
 
-/// Fills a small disk after some rewrites, and returns the number of accepted writes.
-fn count_writes_on_small_disk(history_bytes: u64) -> usize {
-    const DISK_BYTES: u64 = 64 << 20;
+fn start_on_small_disk(disk_bytes: u64, options: &str) -> (Shell, ServerProcess) {
     let (shell, port) = (Shell::new(), free_port());
     let line = format!(
-        "mkdir disk; exec unshare -rm sh -c 'mount -t tmpfs -o size={DISK_BYTES} none disk && exec aikv \
-         --port {port} --dir disk --engine aidb --auto-aof-rewrite-percentage 0 \
-         --history-max-size {history_bytes}'"
+        "mkdir disk; exec unshare -rm sh -c 'mount -t tmpfs -o size={disk_bytes} none disk && exec aikv \
+         --port {port} --dir disk {options}'"
     );
     let server = ServerProcess::spawn(&mut shell.command(&line), shell.dir.path(), port);
     wait_until("the server", || server.log().contains("Ready to accept"));
+    (shell, server)
+}
+
+/// Fills a small disk after some rewrites, and returns the number of accepted writes.
+fn count_writes_on_small_disk(history_bytes: u64) -> usize {
+    const DISK_BYTES: u64 = 64 << 20;
+    let options = format!("--engine aidb --auto-aof-rewrite-percentage 0 --history-max-size {history_bytes}");
+    let (_shell, server) = start_on_small_disk(DISK_BYTES, &options);
     let write =
         || matches!(server.connect().try_call(&[b"SET", b"k", &vec![0; 3 << 20]]), Some(Reply::Text(_)));
     for _ in 0..30 {
@@ -293,11 +310,34 @@ fn count_writes_on_small_disk(history_bytes: u64) -> usize {
     count
 }
 
+fn can_mount() -> bool {
+    let can_mount = Shell::new().command("unshare -rm mount -t tmpfs none .").status().unwrap().success();
+    if !can_mount {
+        eprintln!("Skipped: this machine allows no mounts in a user namespace");
+    }
+    can_mount
+}
+
+#[test]
+#[ignore = "needs unshare"]
+fn default_aof_and_history_take_many_times_the_size_of_their_disk() {
+    if !can_mount() {
+        return;
+    }
+    let (_shell, server) = start_on_small_disk(16 << 20, "");
+    let (client, value) = (&mut server.connect(), vec![b'x'; 100_000]);
+    for key in (0..20).cycle().take(1000) {
+        let reply = client.call(&[b"SET", key.to_string().as_bytes(), &value]);
+        assert!(matches!(reply, Reply::Text(_)), "{reply:?}");
+    }
+    assert!(!server.log().contains("Failed to persist"), "{}", server.log());
+}
+
 #[test]
 #[ignore = "needs unshare"]
 fn small_disk_accepts_as_many_writes_with_a_history() {
-    if !Shell::new().command("unshare -rm mount -t tmpfs none .").status().unwrap().success() {
-        return eprintln!("Skipped: this machine allows no mounts in a user namespace");
+    if !can_mount() {
+        return;
     }
     assert_eq!(count_writes_on_small_disk(1 << 30), count_writes_on_small_disk(0));
 }

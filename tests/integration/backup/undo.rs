@@ -567,7 +567,7 @@ fn time_that_occurs_twice_is_an_error() {
 
 #[test]
 fn until_never_guesses_and_explains_its_result() {
-    let (shell, server) = (Shell::new(), start("--appendonly yes"));
+    let (shell, server) = (Shell::new(), start("--appendonly yes --history-max-size 0"));
     let dir = server.dir().display();
     let restore = |rest: &str| format!("aikv restore {dir} --until {rest}");
     run_all(&mut server.connect(), "DEBUG SET-ACTIVE-EXPIRE 0,SET a 1,SELECT 2,MSET b 1 c 1,SET gone 1 PX 1");

@@ -13,6 +13,7 @@ const AIKV_DEFAULTS: &[(&str, &str)] = &[
     ("appendfsync", "always"),
     ("cluster-wide-settings", "yes"),
     ("hide-user-data-from-log", "yes"),
+    ("history-max-size", "1gb"),
     ("search-on-timeout", "fail"),
 ];
 
@@ -73,14 +74,20 @@ impl Config {
         self.defaults == Defaults::Aikv
     }
 
-    /// Returns true if a log is rewritten once its oldest write has reached `history-max-age`.
-    pub fn has_rewrite_by_age(&self) -> bool {
+    /// Returns true if a log is rewritten once its oldest write has reached `history-max-age`, and if the
+    /// AOF is kept within its volume.
+    pub fn has_own_rewrites(&self) -> bool {
         self.defaults == Defaults::Aikv && self.auto_aof_rewrite_percentage > 0
     }
 
     /// Returns true if `engine memory` or `save ""` is set. Only `appendonly yes` then asks for an AOF.
     pub fn is_set_to_memory(&self) -> bool {
         self.save.is_empty() || (self.storage_engine == Engine::Memory && !self.sources.is_engine_derived)
+    }
+
+    /// Returns true if `stop-writes-on-bgsave-error` does not apply while the AOF has every write.
+    pub fn can_aof_excuse_failed_dump(&self) -> bool {
+        self.defaults == Defaults::Aikv && !self.sources.is_stop_writes_explicit
     }
 
     /// Returns true if no setting turns the AOF on or off.
@@ -96,6 +103,7 @@ impl Config {
             }
             "cluster-consistent-reads" if self.sources.is_consistent_reads_explicit => false,
             "repl-backlog-size" if self.sources.is_backlog_size_explicit => false,
+            "stop-writes-on-bgsave-error" if self.sources.is_stop_writes_explicit => false,
             "storage-engine" if self.defaults == Defaults::Aikv => self.sources.is_engine_derived,
             _ => (option.is_equal)(self, &self.without_settings()),
         }

@@ -20,7 +20,7 @@ impl AgeLimit {
     pub fn of(config: &Config, run_id: &str) -> Option<AgeLimit> {
         let random = run_id.get(..4).and_then(|hex| i64::from_str_radix(hex, 16).ok()).unwrap_or(0);
         let permille = 1000 - random % (MAX_LEAD_PERMILLE + 1);
-        config.has_rewrite_by_age().then(|| AgeLimit { ms: i64::from(config.history_max_age) * permille })
+        config.has_own_rewrites().then(|| AgeLimit { ms: i64::from(config.history_max_age) * permille })
     }
 
     /// Returns true if the limit has passed between `since` and `now`.

@@ -188,7 +188,7 @@ impl HistoryStatus {
 struct Settings {
     data_dir: PathBuf,
     owner: PathBuf,
-    /// `None` without the option. A generation is then added only if it is replaced for its age.
+    /// `None` for the 0 of Redis' defaults, which adds no generation and deletes none for its size.
     max_bytes: Option<u64>,
     max_age_ms: i64,
     now: UnixMs,
@@ -259,10 +259,11 @@ impl History {
             Some(LiveLog::Raft(dir)) => dir.file_name().unwrap_or_default().into(),
             None => return,
         };
+        let has_size = config.has_history() || config.sources.is_history_size_explicit;
         *settings = Some(Settings {
             data_dir: config.dir.clone(),
             owner,
-            max_bytes: config.sources.is_history_size_explicit.then_some(config.history_max_size),
+            max_bytes: has_size.then_some(config.history_max_size),
             max_age_ms: i64::from(config.history_max_age) * 1000,
             now,
             timed_since: has_times.then_some(timed_since),
@@ -293,8 +294,8 @@ impl History {
         flushes.before_base |= std::mem::take(&mut flushes.after_base);
     }
 
-    /// Records that the live log is being replaced for its age. Such a log is kept even without
-    /// `history-max-size`, because an undo could have used it for longer.
+    /// Records that the live log is being replaced for its age. Such a log displaces no other
+    /// generation, because an undo could have used it for longer.
     pub fn record_old_age(&self) {
         self.is_live_log_old.store(true, Relaxed);
     }
@@ -309,8 +310,7 @@ impl History {
         // The live generation ends even if it is not kept, so these steps precede any return.
         let has_flush = std::mem::take(&mut lock(&self.flushes).before_base);
         let is_old = self.is_live_log_old.swap(false, Relaxed);
-        let is_wanted = |settings: &Settings| settings.max_bytes.map_or(is_old, |bytes| bytes > 0);
-        let Some(settings) = self.end_live_generation().filter(is_wanted) else { return };
+        let Some(settings) = self.end_live_generation().filter(Settings::is_enabled) else { return };
         let mut disk = lock(&self.disk);
         if disk.limits.is_charged_as_memory {
             return;

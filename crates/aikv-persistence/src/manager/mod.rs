@@ -48,6 +48,7 @@ use aikv_sys::{file, log};
 pub use aof::failure::AofFailure;
 pub use aof::open::aof_dir_in;
 pub use aof::rewrite::RewriteStatus;
+pub use aof::room::RoomState;
 pub use aof::{Aof, AofState};
 use backup::Backup;
 use child::Child;
@@ -199,10 +200,11 @@ impl Persistence {
         self.child.is_some()
     }
 
-    /// Returns true if a persistence error requires rejecting writes with `MISCONF`.
+    /// Returns true if a persistence error or a full volume requires rejecting writes with `MISCONF`.
     #[inline]
     pub fn should_reject_writes(&self, config: &Config) -> bool {
-        self.is_stopped_by_bgsave_error(config) || self.aof.failure().is_some() || self.is_aof_missing(config)
+        let has_aof_error = self.aof.failure().is_some() || self.is_aof_missing(config);
+        has_aof_error || self.is_stopped_by_bgsave_error(config) || self.room_state() == RoomState::Full
     }
 
     /// Returns the `MISCONF` error for rejected writes, or `None` if there is no persistence error.

@@ -5,6 +5,7 @@ use crate::aof::writer::AofWriter;
 use crate::manager::AofState;
 use crate::manager::{PersistCtx, PersistEvent, Persistence};
 use aikv_config::Config;
+use aikv_db::propagation::Durability;
 use aikv_sys::log;
 use std::io;
 
@@ -41,6 +42,7 @@ impl AofFailure {
 impl Persistence {
     /// Records an AOF failure. The server then rejects writes, but still serves reads. Clients with an
     /// unacknowledged write are disconnected, because the server cannot know whether that write will persist.
+    /// Under `always`, the replies and messages that reveal such a write stay held.
     pub(crate) fn on_aof_failure(&mut self, ctx: &mut PersistCtx<'_>, failure: AofFailure) {
         let text = aikv_sys::util::text::io_error_text(failure.error());
         match &failure {
@@ -76,7 +78,9 @@ impl Persistence {
             let (durable, written) = (ctx.repl_stream.durable_offset(), ctx.repl_stream.written_offset(sink));
             self.events.push(PersistEvent::AofFailed { durable, written });
         }
-        ctx.repl_stream.abandon_pending_writes();
+        if self.required_durability(ctx) == Durability::Memory {
+            ctx.repl_stream.abandon_pending_writes();
+        }
         self.update_durability(ctx);
     }
 

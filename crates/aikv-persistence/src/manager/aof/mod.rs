@@ -15,8 +15,8 @@
 //!   acknowledged write. Under `everysec` the fsync thread fsyncs once per second. Unlike in Redis, a running
 //!   fsync postpones no write.
 //!
-//! After an error, the server rejects writes with `MISCONF`, but still serves reads. There are two kinds of
-//! error:
+//! After an error, the server rejects writes with `MISCONF`, but still serves reads. Under `always`, a read
+//! of a write that is not durable waits for the recovery. There are two kinds of error:
 //!
 //! - [`AofFailure::Write`]: the file is unchanged, and the write is retried every second.
 //! - [`AofFailure::Broken`]: an fsync failed, so the disk may be missing written data. Repeating the fsync
@@ -34,6 +34,7 @@ pub mod lost_manifest;
 pub mod open;
 pub mod record;
 pub mod rewrite;
+pub mod room;
 pub(crate) mod toggle;
 mod write_queue;
 
@@ -46,6 +47,7 @@ use foreign::Conflict;
 use fsync_state::FsyncState;
 use record::{AofRecord, PendingRecord};
 use rewrite::AofRewrite;
+use room::AofRoom;
 use write_queue::WriteQueue;
 
 /// Under `appendfsync no`, the idle time after which a checksum is appended to cover the latest commands.
@@ -92,6 +94,7 @@ pub struct Aof {
     files: AofFiles,
     queue: WriteQueue,
     fsync: FsyncState,
+    room: AofRoom,
     conflict: Conflict,
     /// The record of the AOF in `files`.
     record: AofRecord,
@@ -244,7 +247,8 @@ impl Persistence {
 
     /// Recomputes the durability policy for new writes from the configuration and the AOF state.
     pub fn update_durability(&mut self, ctx: &mut PersistCtx<'_>) {
-        if self.required_durability(ctx) == Durability::Fsynced && !ctx.repl_stream.is_holding_replies() {
+        let will_hold = self.required_durability(ctx) == Durability::Fsynced;
+        if will_hold && !ctx.repl_stream.is_holding_replies() && self.aof.failure.is_none() {
             // Replies are about to be held. The replies that are already queued in this iteration will still
             // be sent without waiting, so write the commands that they acknowledge to the file now.
             self.fill_aof_buffer(ctx);
@@ -253,11 +257,15 @@ impl Persistence {
         ctx.repl_stream.set_local_durability(self.required_durability(ctx));
     }
 
-    /// Returns the durability that a write must currently reach before it is acknowledged.
+    /// Returns the durability that a write must currently reach before it is acknowledged. A failure does
+    /// not relax `always`, except on a replica, whose primary has the writes.
     fn required_durability(&self, ctx: &PersistCtx<'_>) -> Durability {
+        let has_failed = self.aof.failure.is_some();
         match ctx.config.appendfsync {
-            _ if self.aof.state != AofState::On || self.aof.failure.is_some() => Durability::Memory,
+            _ if self.aof.state != AofState::On => Durability::Memory,
+            _ if has_failed && ctx.config.replicaof.is_some() => Durability::Memory,
             Appendfsync::Always if !self.is_fsync_suspended(ctx) => Durability::Fsynced,
+            _ if has_failed => Durability::Memory,
             _ => Durability::Written,
         }
     }
@@ -289,6 +297,11 @@ impl Persistence {
             self.flush_aof(ctx);
             self.events.push(PersistEvent::BackgroundJobsDone);
         }
+        // Writes can fill a small volume between two runs of the cron.
+        if self.aof.failure.is_none() && !ctx.in_execution_unit && self.is_rewrite_due_for_room(ctx) {
+            self.maybe_start_rewrite(ctx);
+        }
+        self.update_room_state(ctx);
     }
 
     fn flush_aof_buffer(&mut self, ctx: &mut PersistCtx<'_>) {
@@ -359,6 +372,7 @@ impl Persistence {
         self.maybe_check_aof_path(ctx);
         self.maybe_retry_write(ctx);
         self.maybe_start_rewrite(ctx);
+        self.update_room_state(ctx);
         self.expire_backup(ctx);
         self.stop_temp_aof_if_unused(ctx);
         self.unlock_aof_if_unused(ctx);

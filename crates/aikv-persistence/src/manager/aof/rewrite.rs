@@ -21,7 +21,7 @@ use crate::history::LogAge;
 use crate::manager::backup::remove_stale_temp_aof;
 use crate::manager::child::{self, ChildKind, ChildWork};
 use crate::manager::error::RewriteError;
-use crate::manager::{AofFailure, AofState, PersistCtx, PersistEvent, Persistence};
+use crate::manager::{AofFailure, AofState, PersistCtx, PersistEvent, Persistence, RoomState};
 use aikv_config::Appendfsync;
 use aikv_db::client_id::ClientId;
 use aikv_db::propagation::{ReplOffset, SinkAck};
@@ -256,9 +256,14 @@ impl Persistence {
         self.aof.rewrite.captures_unlogged_writes |= std::mem::take(&mut self.aof.has_unlogged_writes);
         self.aof.rewrite.started_at = ctx.now.unix();
         prepared.map_err(|error| self.rewrite_failed(ctx, &error))?;
-        let aof = &mut self.aof;
-        let started = match aof.state {
-            AofState::On => self.require_successful_write(ctx).map(|()| self.prepare_incr(ctx)),
+        let started = match self.aof.state {
+            AofState::On => match self.require_successful_write(ctx) {
+                Err(error) if !self.is_rewrite_due_for_room(ctx) => Err(error),
+                _ => {
+                    self.prepare_incr(ctx);
+                    Ok(())
+                }
+            },
             AofState::Off => self.prepare_aof_dir(ctx).and_then(|()| self.fork_rewrite(ctx)),
             AofState::WaitRewrite => self.open_temporary_incr(ctx).and_then(|()| self.fork_rewrite(ctx)),
         };
@@ -267,7 +272,7 @@ impl Persistence {
 
     /// Retries a failed write before switching to a new incr file, and returns an error if the write still
     /// fails. Switching despite the failure would discard the unwritten commands, and only a new base could
-    /// then save their effects. If the disk is too full for the write, writing that base would fail too.
+    /// then save their effects. That is worth the risk only if a measurement shows that the base fits.
     fn require_successful_write(&mut self, ctx: &mut PersistCtx<'_>) -> Result<(), String> {
         self.retry_write(ctx);
         match &self.aof.failure {
@@ -463,6 +468,7 @@ impl Persistence {
         let temp_path = child.temp_file.clone();
         let fork_offset = ctx.repl_stream.end_offset();
         self.history.record_base_start();
+        self.aof.room.record_base_start(ctx);
         self.aof.rewrite.log_age.record_base_start(ctx.keyspace, ctx.now.unix());
         self.aof.rewrite.phase = RewritePhase::Running(PendingBase { temp_path, format, fork_offset });
         self.notify_rewrite_clients();
@@ -564,6 +570,7 @@ impl Persistence {
     ) {
         let aof = &mut self.aof;
         aof.files.on_rewrite_installed(manifest, size);
+        aof.room.record_base_stored(size);
         let rewrite = &mut aof.rewrite;
         rewrite.failures = 0;
         rewrite.captures_unlogged_writes = false;
@@ -592,6 +599,7 @@ impl Persistence {
             }
         }
         self.link_backup_base(ctx);
+        self.update_room_state(ctx);
         self.update_durability(ctx);
         self.flush_aof(ctx);
     }
@@ -652,15 +660,14 @@ impl Persistence {
         must_wait
     }
 
-    /// Starts a rewrite if one is scheduled, or if the AOF has grown by `auto-aof-rewrite-percentage` or
-    /// reached `history-max-age`. Also retries enabling an AOF that failed to start.
+    /// Starts a rewrite if one is scheduled. If there is room, also starts one if the AOF has grown by
+    /// `auto-aof-rewrite-percentage`, has reached `history-max-age` or is filling its volume.
+    /// Also retries enabling an AOF that failed to start.
     pub(crate) fn maybe_start_rewrite(&mut self, ctx: &mut PersistCtx<'_>) {
         self.aof.rewrite.log_age.record_changes(ctx.keyspace, ctx.now.unix());
-        let (write_failed, urgent) = match &self.aof.failure {
-            Some(AofFailure::Write(_)) => (true, false),
-            failure => (false, failure.is_some() || self.aof.start_failed),
-        };
-        if write_failed || self.has_child() || self.aof.rewrite.is_running() || ctx.loading {
+        let is_filling = self.is_rewrite_due_for_room(ctx);
+        let awaits_retry = matches!(self.aof.failure, Some(AofFailure::Write(_))) && !is_filling;
+        if awaits_retry || self.has_child() || self.aof.rewrite.is_running() || ctx.loading {
             return;
         }
         let now_s = ctx.now.wall_ms / 1000;
@@ -671,11 +678,18 @@ impl Persistence {
             }
             return;
         }
-        let is_old = self.is_aof_old(ctx);
-        if !(self.aof.rewrite.scheduled || is_old || self.has_aof_outgrown_limit(ctx)) {
+        let has_room = self.has_room_for_rewrite(ctx);
+        let is_old = has_room && self.is_aof_old(ctx);
+        let is_due = self.aof.rewrite.scheduled || is_old || is_filling;
+        if !(is_due || (has_room && self.has_aof_outgrown_limit(ctx))) {
             return;
         }
+        let is_full = self.room_state() == RoomState::Full;
+        let urgent = self.aof.failure.is_some() || self.aof.start_failed || is_full;
         if !self.aof.rewrite.is_backing_off(now_s, urgent) {
+            if is_filling {
+                log::info!("Starting automatic rewriting of AOF, while its volume has room for that");
+            }
             if is_old {
                 log::info!(
                     "Starting automatic rewriting of AOF, whose oldest write has reached history-max-age"

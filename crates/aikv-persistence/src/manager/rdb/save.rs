@@ -7,7 +7,7 @@ use crate::manager::resync_copy::PrimaryIds;
 use crate::manager::snapshot_file::{SnapshotFile, SnapshotFormat};
 use crate::manager::snapshot_thread::WatchedWriter;
 use crate::manager::spool::Spool;
-use crate::manager::{PersistCtx, PersistEvent, Persistence};
+use crate::manager::{AofState, PersistCtx, PersistEvent, Persistence};
 use crate::rdb::format::{
     VERSION_ACTIVE_CONSUMERS, VERSION_ARRAYS, VERSION_DEFAULT, VERSION_FIELD_EXPIRY, VERSION_XNACK,
 };
@@ -51,7 +51,7 @@ pub struct RdbState {
     pub scheduled: bool,
     /// Unix time of the last successful save, or of the server start.
     pub last_save_s: i64,
-    /// Number of background saves that have failed since the last successful save.
+    /// Number of background saves that have failed, or had no room, since the last successful save.
     pub failures: u64,
     /// Duration of the last background save.
     pub last_duration_s: Option<u64>,
@@ -477,6 +477,11 @@ impl Persistence {
             |point: &&aikv_config::SavePoint| changes >= point.changes && age_s > point.seconds as i64;
         let due = ctx.config.save.iter().find(reached).filter(|_| self.rdb.automatic && changes > 0);
         if let Some(point) = due {
+            if !self.rdb.scheduled && !self.must_dumps_succeed(ctx.config) && !self.has_room_for_dump(ctx) {
+                self.rdb.failures += 1;
+                self.rdb.last_try_s = now_s;
+                return;
+            }
             log::info!("{changes} changes in {} seconds. Saving...", point.seconds);
         }
         // If writes are rejected because a save failed, retry even if no save point is due. Without new
@@ -494,7 +499,14 @@ impl Persistence {
 
     /// Returns true if `stop-writes-on-bgsave-error` currently rejects writes.
     pub(crate) fn is_stopped_by_bgsave_error(&self, config: &Config) -> bool {
-        self.rdb.failures > 0 && config.stop_writes_on_bgsave_error && self.has_save_points(config)
+        self.rdb.failures > 0 && self.has_save_points(config) && self.must_dumps_succeed(config)
+    }
+
+    /// Returns true if a failed dump rejects writes. A failure of the AOF does that by itself.
+    fn must_dumps_succeed(&self, config: &Config) -> bool {
+        let has_all_writes =
+            config.writes_aof() && self.aof.state() == AofState::On && !self.aof.is_incomplete();
+        config.stop_writes_on_bgsave_error && !(has_all_writes && config.can_aof_excuse_failed_dump())
     }
 
     /// Handles `FLUSHALL`: kills any child that is saving the old dataset. If there are save points, also
