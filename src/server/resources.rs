@@ -141,7 +141,9 @@ impl Resources {
             let limits = DiskLimits { reserve_bytes, is_charged_as_memory };
             let history =
                 if file::take_space_error(&dir) { history.halve(limits) } else { history.prune(limits) };
+            // Root's reserve counts, because the AOF must not reject a write that the disk would take.
             let free_bytes = space.map_or(u64::MAX, |space| space.available_bytes);
+            let free_bytes = free_bytes.saturating_add(file::privileged_free_bytes(&dir));
             let room_bytes =
                 free_bytes.min(memory_bytes.filter(|_| is_charged_as_memory).unwrap_or(u64::MAX));
             let aof_capacity_bytes = aof_bytes.map(|bytes| bytes.saturating_add(room_bytes));

@@ -255,8 +255,10 @@ impl Server {
         let aof_incomplete = self.config.writes_aof() && self.persistence.aof.is_incomplete();
         // The next start loads the AOF if it is enabled, and the RDB file otherwise.
         let has_aof = self.config.writes_aof() && self.persistence.aof.state() == AofState::On;
+        let has_room =
+            !aof_flushed || !self.with_persistence(|persistence, ctx| persistence.should_skip_dump(ctx));
         let wants_save = !flags.contains(ShutdownFlags::NOSAVE)
-            && (self.persistence.has_save_points(&self.config) || aof_incomplete);
+            && ((self.persistence.has_save_points(&self.config) && has_room) || aof_incomplete);
         // A node that is still waiting to create or join a cluster must not save. It has not loaded the
         // existing RDB file, and a save would overwrite that file. A halted node may hold a part of a write.
         let has_dataset =

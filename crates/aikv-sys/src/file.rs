@@ -13,7 +13,7 @@ mod user_text;
 pub use crate::platform::is_on_tmpfs;
 pub use capability::{
     Capability, DiskSpace, PRIVATE_MODE, copy_durably, disk_space, hard_link, is_at_path, link_or_copy,
-    make_private, make_umask_private, set_mode, socket_mode,
+    make_private, make_umask_private, privileged_free_bytes, set_mode, socket_mode,
 };
 pub use error::{cause_of, error_at, error_in, is_space_error, record_space_error, take_space_error};
 pub use inspect::{exists, if_present, is_dir, is_file, list, metadata, oldest_time, read_text};

@@ -189,6 +189,24 @@ fn periodic_dump_without_room_is_skipped_and_refuses_no_write() {
 }
 
 #[test]
+fn volume_without_slack_gets_neither_a_rewrite_for_each_write_nor_a_final_dump() {
+    let mut volume = SmallVolume::new(MIB);
+    volume.expect_base(false);
+    volume.request("CONFIG SET save \"3600 1\"");
+    volume.set("k", 100_000);
+    volume.request("BGREWRITEAOF");
+    volume.finish_rewrites();
+    // The next base fits, with less than the reserve to spare.
+    volume.env.server.persistence.set_aof_capacity(203_000);
+    for _ in 0..5 {
+        assert_eq!((volume.request("SET j 1").as_str(), volume.is_rewriting()), ("+OK\r\n", false));
+    }
+    volume.request("SHUTDOWN");
+    assert!(!Path::new("dump.rdb").exists());
+    assert_eq!(volume.query_after_power_cut("EXISTS k j"), ":2\r\n");
+}
+
+#[test]
 fn failed_dump_refuses_writes_only_by_the_rule_of_redis_or_without_an_aof() {
     for (defaults, option, is_refused) in [
         (Defaults::Aikv, "hz 10", false),

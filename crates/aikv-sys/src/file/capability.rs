@@ -176,6 +176,13 @@ pub struct DiskSpace {
     pub total_bytes: u64,
 }
 
+/// Returns the free space beyond [`DiskSpace::available_bytes`] that this process can use, because it runs as
+/// root.
+pub fn privileged_free_bytes(dir: &Path) -> u64 {
+    let stats = rustix::fs::statvfs(dir).ok().filter(|_| rustix::process::geteuid().is_root());
+    stats.map_or(0, |stats| stats.f_bfree.saturating_sub(stats.f_bavail).saturating_mul(stats.f_frsize))
+}
+
 /// Measures the file system of `file`. Returns `None` if the file system does not report its size.
 pub fn disk_space(file: &File) -> Option<DiskSpace> {
     let error = match rustix::fs::fstatvfs(file) {

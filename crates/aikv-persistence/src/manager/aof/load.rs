@@ -268,6 +268,7 @@ impl Persistence {
             Ok(RdbLoadStatus::More) => Ok(()),
             Ok(RdbLoadStatus::Done) => {
                 self.record_load_stats(rdb_load);
+                self.aof.room.record_current_base(ctx, rdb_load.position());
                 Ok(())
             }
             Err(error) => {

@@ -9,6 +9,8 @@ use aikv_sys::alloc::ledger;
 
 /// This fraction of the capacity covers one iteration's writes, and the deletions in [`RoomState::Full`].
 const RESERVE_DIVISOR: u64 = 32;
+/// A rewrite for room waits until the log has grown by this fraction of the reserve.
+const MIN_GROWTH_DIVISOR: u64 = 4;
 const MAX_RESERVE_BYTES: u64 = 16 << 20;
 
 /// What the free space of the volume allows.
@@ -61,6 +63,13 @@ impl AofRoom {
 
     pub(super) fn record_base_stored(&mut self, file_bytes: u64) {
         self.last_base = BaseSize { file_bytes, dataset_bytes: self.child_dataset_bytes };
+    }
+
+    /// Learns how well the data compresses from a base that a start has just loaded or written.
+    pub(super) fn record_current_base(&mut self, ctx: &PersistCtx<'_>, file_bytes: u64) {
+        if ctx.keyspace.has_keys() {
+            self.last_base = BaseSize { file_bytes, dataset_bytes: dataset_bytes(ctx) };
+        }
     }
 }
 
@@ -143,8 +152,9 @@ impl Persistence {
         let Some(room) = self.room(ctx) else { return false };
         let aof_bytes = self.aof.files.current_size();
         let growth_bytes = aof_bytes.saturating_sub(self.aof.files.rewrite_base_size());
-        // A start counts the whole loaded log as the base.
-        let can_shrink = growth_bytes > 0 || aof_bytes > room.base_bytes + room.reserve_bytes;
+        // Without slack, each write would otherwise cause a rewrite. A start counts the whole loaded log as the base.
+        let can_shrink = growth_bytes > room.reserve_bytes / MIN_GROWTH_DIVISOR
+            || aof_bytes > room.base_bytes + room.reserve_bytes;
         growth_bytes >= room.slack_bytes() && can_shrink && room.fits_base() && !self.backup.blocks_rewrite()
     }
 

@@ -477,7 +477,7 @@ impl Persistence {
             |point: &&aikv_config::SavePoint| changes >= point.changes && age_s > point.seconds as i64;
         let due = ctx.config.save.iter().find(reached).filter(|_| self.rdb.automatic && changes > 0);
         if let Some(point) = due {
-            if !self.rdb.scheduled && !self.must_dumps_succeed(ctx.config) && !self.has_room_for_dump(ctx) {
+            if !self.rdb.scheduled && self.should_skip_dump(ctx) {
                 self.rdb.failures += 1;
                 self.rdb.last_try_s = now_s;
                 return;
@@ -500,6 +500,11 @@ impl Persistence {
     /// Returns true if `stop-writes-on-bgsave-error` currently rejects writes.
     pub(crate) fn is_stopped_by_bgsave_error(&self, config: &Config) -> bool {
         self.rdb.failures > 0 && self.has_save_points(config) && self.must_dumps_succeed(config)
+    }
+
+    /// Returns true if a dump that nobody has asked for would take the room that the AOF needs.
+    pub fn should_skip_dump(&self, ctx: &PersistCtx<'_>) -> bool {
+        !self.must_dumps_succeed(ctx.config) && !self.has_room_for_dump(ctx)
     }
 
     /// Returns true if a failed dump rejects writes. A failure of the AOF does that by itself.
