@@ -6,6 +6,7 @@ use super::encode::{rdb_type_for, write_value};
 use super::format::{RdbFlavor, RdbFormat, RdbType, VERSION_DEFAULT, kind, opcode};
 use super::input::RdbInput;
 use super::output::{Compression, RdbOutput};
+use super::stream::{ConsumerTimes, write_stream};
 use super::template::{self, Templates};
 use super::{RdbError, RdbErrorKind};
 use aikv_db::budget::Budget;
@@ -53,6 +54,14 @@ pub fn dump_without_field_ttls(hash: HashView<'_>) -> Vec<u8> {
         out.value(item.value);
     }
     finish_payload(out, kind::HASH)
+}
+
+/// Serializes a stream without the times at which its consumers were last seen, which a replay resets.
+pub(crate) fn dump_without_consumer_times(entry: &Entry) -> Vec<u8> {
+    let mut out = RdbOutput::new(Vec::new(), Compression::from_enabled(false));
+    let rdb_type = rdb_type_for(entry, VERSION_DEFAULT);
+    write_stream(&mut out, aikv_db::value::stream::view(entry), rdb_type, ConsumerTimes::Omitted);
+    finish_payload(out, rdb_type)
 }
 
 fn finish_payload<W: Write>(mut out: RdbOutput<W>, rdb_type: u8) -> W {

@@ -5,6 +5,7 @@ use super::format::{
     VERSION_ACTIVE_CONSUMERS, VERSION_DEFAULT, VERSION_FIELD_EXPIRY, container, kind as types,
 };
 use super::output::RdbOutput;
+use super::stream::{ConsumerTimes, write_stream};
 use aikv_collections::entry::Payload;
 use aikv_collections::listpack;
 use aikv_collections::quicklist::{Quicklist, QuicklistNode};
@@ -50,7 +51,7 @@ pub(super) fn write_value<W: Write>(out: &mut RdbOutput<W>, entry: &Entry, rdb_t
         ValueType::Set => write_set(out, set::view(entry), rdb_type),
         ValueType::Zset => write_zset(out, zset::view(entry), rdb_type),
         ValueType::Hash => write_hash(out, hash::view_with_expired(entry)),
-        ValueType::Stream => super::stream::write_stream(out, stream::view(entry), rdb_type),
+        ValueType::Stream => write_stream(out, stream::view(entry), rdb_type, ConsumerTimes::Stored),
         ValueType::Array => super::array::write_array(out, array::view(entry)),
         _ => super::module_value::write_value(out, entry),
     }

@@ -57,7 +57,12 @@ fn decode_id(bytes: &[u8; 16]) -> StreamId {
 }
 
 /// Writes a stream as `rdb_type`.
-pub(super) fn write_stream<W: Write>(out: &mut RdbOutput<W>, stream: &Stream, rdb_type: u8) {
+pub(super) fn write_stream<W: Write>(
+    out: &mut RdbOutput<W>,
+    stream: &Stream,
+    rdb_type: u8,
+    times: ConsumerTimes,
+) {
     out.length(stream.nodes_len() as u64);
     for (master, listpack) in stream.nodes() {
         out.string(&encode_id(master));
@@ -71,11 +76,18 @@ pub(super) fn write_stream<W: Write>(out: &mut RdbOutput<W>, stream: &Stream, rd
     out.length(meta.entries_added);
     out.length(stream.groups_len() as u64);
     for group in stream.groups() {
-        write_group(out, group, rdb_type);
+        write_group(out, group, rdb_type, times);
     }
     if rdb_type >= types::STREAM_LISTPACKS_4 {
         write_idmp(out, stream);
     }
+}
+
+/// Whether a serialized stream has the times of its consumers. Without them, it only serves for a comparison.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum ConsumerTimes {
+    Stored,
+    Omitted,
 }
 
 fn write_idmp<W: Write>(out: &mut RdbOutput<W>, stream: &Stream) {
@@ -101,7 +113,7 @@ fn write_id<W: Write>(out: &mut RdbOutput<W>, id: StreamId) {
     out.length(id.seq);
 }
 
-fn write_group<W: Write>(out: &mut RdbOutput<W>, group: &ConsumerGroup, rdb_type: u8) {
+fn write_group<W: Write>(out: &mut RdbOutput<W>, group: &ConsumerGroup, rdb_type: u8, times: ConsumerTimes) {
     out.string(group.name());
     write_id(out, group.last_id);
     out.length(group.entries_read.unwrap_or(UNKNOWN_ENTRIES_READ));
@@ -130,9 +142,11 @@ fn write_group<W: Write>(out: &mut RdbOutput<W>, group: &ConsumerGroup, rdb_type
     }
     for consumer in group.consumers() {
         out.string(consumer.name());
-        out.fixed64(consumer.seen_ms as u64);
-        if rdb_type >= types::STREAM_LISTPACKS_3 {
-            out.fixed64(consumer.active_ms.unwrap_or(NEVER_ACTIVE) as u64);
+        if times == ConsumerTimes::Stored {
+            out.fixed64(consumer.seen_ms as u64);
+            if rdb_type >= types::STREAM_LISTPACKS_3 {
+                out.fixed64(consumer.active_ms.unwrap_or(NEVER_ACTIVE) as u64);
+            }
         }
         out.length((consumer.pending_len() + unassigned.len()) as u64);
         for id in consumer.pending(StreamId::MIN).chain(unassigned.iter().copied()) {

@@ -2,7 +2,7 @@
 
 use crate::manager::FunctionStore;
 use crate::rdb::Compression;
-use crate::rdb::dump::dump;
+use crate::rdb::dump::{dump, dump_without_consumer_times};
 use crate::rdb::items::{Item, ItemReader};
 use crate::rdb::read::ChecksumMode;
 use aikv_collections::listpack::DigitBuffer;
@@ -66,7 +66,8 @@ fn is_same_entry(a: &Entry, b: &Entry) -> bool {
     a.expiry() == b.expiry()
         && value_digest(a) == value_digest(b)
         && match entry_type(a) {
-            ValueType::Stream | ValueType::Array => serialize(a) == serialize(b),
+            ValueType::Stream => dump_without_consumer_times(a) == dump_without_consumer_times(b),
+            ValueType::Array => serialize(a) == serialize(b),
             ValueType::Hash => field_expiries(a) == field_expiries(b),
             _ => true,
         }
