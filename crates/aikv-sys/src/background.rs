@@ -133,7 +133,9 @@ impl Worker {
             if std::thread::available_parallelism().is_ok_and(|cores| cores.get() == 1) {
                 throttle::enable_throttling();
             }
-            while let Some(job) = next_job(&receiver) {
+            let mut has_freed_values = false;
+            while let Some(job) = next_job(&receiver, &mut has_freed_values) {
+                has_freed_values |= matches!(job, Job::Free { .. });
                 shared.run(job);
                 alloc::publish();
             }
@@ -155,12 +157,14 @@ impl Worker {
 }
 
 /// Waits for the next job. Returns `None` when the queue is closed. Before blocking, flushes the allocator's
-/// thread cache. The flush is needed because this thread never reuses the blocks that it frees. Without the
-/// flush, those blocks would stay in the cache and keep their slabs from being released.
-fn next_job(queue: &Receiver<Job>) -> Option<Job> {
+/// thread cache if values were freed. This thread never reuses their blocks, which would otherwise stay in the
+/// cache and keep their slabs from being released. A flush after each commit would only slow the commits.
+fn next_job(queue: &Receiver<Job>, has_freed_values: &mut bool) -> Option<Job> {
     match queue.try_recv() {
         Err(TryRecvError::Empty) => {
-            alloc::flush_thread_cache();
+            if std::mem::take(has_freed_values) {
+                alloc::flush_thread_cache();
+            }
             queue.recv().ok()
         }
         job => job.ok(),

@@ -19,6 +19,7 @@ pub mod defrag;
 pub mod file;
 pub mod fork;
 pub mod interfaces;
+pub mod journal;
 pub mod locale;
 pub mod logging;
 pub mod longdouble;

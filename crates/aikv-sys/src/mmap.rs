@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, IoSlice};
 use std::ops::Range;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
@@ -106,6 +106,14 @@ impl AppendOnlyFile {
     /// See [`file::append_vectored`].
     pub fn append(&self, file_len: u64, slices: &mut [IoSlice<'_>]) -> (usize, io::Result<()>) {
         file::append_vectored(&self.file, file_len, slices)
+    }
+
+    /// Reads exactly the bytes of `out` from `offset`.
+    ///
+    /// # Errors
+    /// Returns the OS error.
+    pub fn read_at(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+        self.file.read_exact_at(out, offset).map_err(file::error_in("read", &self.file))
     }
 
     /// Flushes the data and the size to disk.

@@ -1,7 +1,7 @@
 //! Process-level queries and settings for INFO and startup: memory, CPU time, resource limits, the process
 //! title and daemonizing.
 
-pub use crate::platform::{POLLER_NAME, boot_id, disable_thp, rss_bytes, set_oom_score_adj};
+pub use crate::platform::{POLLER_NAME, boot_id, disable_thp, rss_bytes, set_oom_score_adj, wait_readable};
 
 use crate::platform;
 use std::ffi::CString;

@@ -2,6 +2,7 @@
 //! [`fdatasync`](super::fdatasync) is observed, with which the logs become durable.
 
 use super::error::path_of;
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -13,6 +14,8 @@ struct Observed {
     /// The length of each file at the start of its last successful fsync. The handles keep the inode
     /// numbers from being reused.
     synced: Vec<(File, u64)>,
+    /// The contents of each journal at the start of its last successful fsync.
+    rings: BTreeMap<PathBuf, Vec<u8>>,
     is_blocked: bool,
 }
 
@@ -38,7 +41,7 @@ impl SyncProbe {
     /// Panics if `dir` does not exist.
     pub fn start(dir: &Path) -> SyncProbe {
         let dir = dir.canonicalize().expect("the directory exists");
-        *observed() = Some(Observed { dir, synced: Vec::new(), is_blocked: false });
+        *observed() = Some(Observed { dir, synced: Vec::new(), rings: BTreeMap::new(), is_blocked: false });
         SyncProbe(())
     }
 
@@ -50,6 +53,12 @@ impl SyncProbe {
         let (wanted, observed) = (fs::metadata(path).expect("the file exists"), observed());
         let mut synced = observed.iter().flat_map(|observed| &observed.synced);
         synced.find(|(file, _)| is_same_file(file, &wanted)).map_or(0, |(_, length)| *length)
+    }
+
+    /// Returns what a journal had at its last fsync, or nothing if it has had none since its creation.
+    pub fn synced_ring(&self, path: &Path) -> Vec<u8> {
+        let path = path.canonicalize().unwrap_or_default();
+        observed().as_ref().and_then(|observed| observed.rings.get(&path).cloned()).unwrap_or_default()
     }
 
     /// Makes each new fsync wait for [`SyncProbe::unblock`].
@@ -82,12 +91,14 @@ pub(super) fn observe(file: &File, sync: impl FnOnce() -> io::Result<()>) -> io:
     if !observed().as_ref().is_some_and(|observed| path_of(file).starts_with(&observed.dir)) {
         return sync();
     }
-    let before = file.metadata()?;
+    let (before, path) = (file.metadata()?, path_of(file));
+    let ring = path.extension().filter(|end| *end == "journal").and_then(|_| fs::read(&path).ok());
     drop(UNBLOCKED.wait_while(observed(), |observed| observed.as_ref().is_some_and(|it| it.is_blocked)));
     sync()?;
     if let Some(observed) = &mut *observed() {
         observed.synced.retain(|(other, _)| !is_same_file(other, &before));
         observed.synced.push((file.try_clone()?, before.len()));
+        observed.rings.extend(ring.map(|ring| (path, ring)));
     }
     Ok(())
 }

@@ -10,7 +10,7 @@ use std::fs::{File, TryLockError};
 use std::io;
 use std::mem::MaybeUninit;
 use std::ops::Range;
-use std::os::fd::BorrowedFd;
+use std::os::fd::{BorrowedFd, RawFd};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::Path;
 use std::time::Duration;
@@ -32,6 +32,17 @@ pub(crate) fn read_kernel_file(_: &Path) -> Option<String> {
 
 pub fn is_on_tmpfs(_: &Path) -> bool {
     false
+}
+
+pub fn suits_journal(_: &Path) -> bool {
+    false
+}
+
+/// Rounds up to a millisecond.
+pub fn wait_readable(fd: RawFd, timeout: Duration) {
+    let mut source = libc::pollfd { fd, events: libc::POLLIN, revents: 0 };
+    // SAFETY: the pointer is valid during the call.
+    unsafe { libc::poll(&raw mut source, 1, timeout.as_micros().div_ceil(1000) as libc::c_int) };
 }
 
 #[cfg(target_os = "macos")]

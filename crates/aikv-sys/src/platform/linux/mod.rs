@@ -15,7 +15,7 @@ use rustix::thread::CpuSet;
 use std::fs::{self, File};
 use std::io;
 use std::io::Read;
-use std::os::fd::{AsRawFd, BorrowedFd};
+use std::os::fd::{AsRawFd, BorrowedFd, RawFd};
 use std::path::Path;
 use std::time::Duration;
 
@@ -42,6 +42,29 @@ pub(crate) fn read_kernel_file(path: &Path) -> Option<String> {
 pub fn is_on_tmpfs(path: &Path) -> bool {
     const TMPFS_MAGIC: rustix::fs::FsWord = 0x0102_1994;
     rustix::fs::statfs(path).is_ok_and(|stats| stats.f_type == TMPFS_MAGIC)
+}
+
+/// Returns true if `path` is on a file system where a journal gains: one that overwrites blocks in place, and
+/// needs more writes for an append.
+pub fn suits_journal(path: &Path) -> bool {
+    const EXT4_MAGIC: rustix::fs::FsWord = 0xef53;
+    const XFS_MAGIC: rustix::fs::FsWord = 0x5846_5342;
+    const OVERLAYFS_MAGIC: rustix::fs::FsWord = 0x794c_7630;
+    rustix::fs::statfs(path).is_ok_and(|stats| match stats.f_type {
+        EXT4_MAGIC | XFS_MAGIC => true,
+        // The other fields are those of the file system below, and btrfs reports no inodes.
+        OVERLAYFS_MAGIC => stats.f_files > 0,
+        _ => false,
+    })
+}
+
+/// Sleeps until `fd` is readable, for at most `timeout`. Unlike a poll of mio, this does not round up to a
+/// millisecond. A signal or an error ends the sleep early.
+pub fn wait_readable(fd: RawFd, timeout: Duration) {
+    let mut source = libc::pollfd { fd, events: libc::POLLIN, revents: 0 };
+    let timeout = libc::timespec { tv_sec: timeout.as_secs() as _, tv_nsec: timeout.subsec_nanos().into() };
+    // SAFETY: both pointers are valid during the call, and a null mask leaves the signals as they are.
+    unsafe { libc::ppoll(&raw mut source, 1, &raw const timeout, std::ptr::null()) };
 }
 
 /// Returns a text that changes with each boot of the machine.
