@@ -48,7 +48,7 @@
 #   make sanitize         Test the crates that have unsafe code under AddressSanitizer
 #   make sanitize-threads Test the whole server under ThreadSanitizer [TESTS='FILTER...']. Needs rust-src
 #   make miri             Test the data structures under Miri. Needs a nightly toolchain with that component
-#   make bench            Compare with Redis and Valkey [ROWS='--only GET --write'] [BINARY=FILE]
+#   make bench            Compare with Redis and Valkey [ROWS='--only GET --write'] [DIR=FOR_DATA] [BINARY=FILE]
 #   make bench-regression Fail if a build needs over 3% more instructions or memory than BASE=FILE
 #                         [BINARY=FILE]. Needs valgrind
 #   make bench-search     Compare search and vector sets with Redis [CACHE=DIR]
@@ -161,7 +161,7 @@ docs:
 
 MEASURED = AIKV_PROGRAM="$${AIKV_PROGRAM:-$(abspath $(or $(BINARY),$(TARGET)/release/aikv))}"
 bench: $(or $(BINARY),all)
-	$(MEASURED) $(COMPARE) $(ROWS)
+	$(MEASURED) $(COMPARE) $(if $(DIR),--dir '$(DIR)') $(ROWS)
 
 .PHONY: bench-regression
 bench-regression: $(if $(BASE),$(or $(BINARY),all))
@@ -223,7 +223,8 @@ test-power: $(or $(BINARY),all)
 		unshare --mount-proc --net --pid --kill-child /usr/bin/python3 -B -m unittest -v $(TESTS) test_power
 
 .PHONY: test-upgrade
-LAST_RELEASE := $(abspath $(TARGET))/last-release/aikv-$(shell cat tests/fixtures/last-release 2>/dev/null)
+# A release never changes, and takes as long to build as `make`, so all clones share its binary.
+LAST_RELEASE := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/aikv/last-release/aikv-$(shell cat tests/fixtures/last-release 2>/dev/null)
 $(LAST_RELEASE):
 	CARGO='$(CARGO)' scripts/build-last-release $@
 

@@ -25,7 +25,7 @@ jobs:
       - uses: ./.github/actions/setup
       - uses: actions/cache@v4
         with:
-          path: target/last-release
+          path: ~/.cache/aikv/last-release
           key: last-release-${{ matrix.runner }}-${{ hashFiles('tests/fixtures/last-release') }}
       - name: Lint, test and build
         run: .ci/run

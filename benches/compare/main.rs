@@ -23,6 +23,7 @@
 //!   repeated. A command may include options and may start with `env NAME=VALUE`. A baseline that does not
 //!   support a command is left out of that request benchmark. The other benchmarks need full support; use
 //!   `--only` to avoid them.
+//! - `--dir DIR` puts the servers' files below that directory, to measure another disk.
 //! - `--rounds N` sets the number of rounds of the request benchmarks.
 //! - `--timeout SECONDS` limits each benchmark. One that fails or times out does not stop the others.
 //! - `--write` updates `benches/results.md` after each benchmark, along with the tables and charts of
@@ -214,6 +215,7 @@ fn parse_options() -> BenchOptions {
             "--timeout" => options.timeout = Duration::from_secs(number()),
             "--only" => options.only.push(value()),
             "--baseline" => options.baselines.get_or_insert_default().push(parse_baseline(&value())),
+            "--dir" => use_directory(&value()),
             "--write" => options.write = true,
             "--train" => options.train = true,
             "--features" => options.features = true,
@@ -234,6 +236,14 @@ fn parse_options() -> BenchOptions {
         usage_error(&format!("No benchmark has '{filter}' in its name. --list prints the names"));
     }
     options
+}
+
+fn use_directory(dir: &str) {
+    if let Err(error) = tempfile::tempdir_in(dir) {
+        usage_error(&format!("Cannot use --dir {dir}: {error}"));
+    }
+    let dir = std::path::absolute(dir).expect("the directory exists");
+    tempfile::env::override_temp_dir(&dir).unwrap_or_else(|_| usage_error("--dir may be given only once"));
 }
 
 fn parse_baseline(command: &str) -> ServerKind {
