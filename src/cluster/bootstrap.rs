@@ -217,7 +217,7 @@ impl Cluster {
         raft_status.set_priority(ctx.config.replica_priority);
         multi_raft.publish_shard_id(&raft_status);
         let history = node.history.handle();
-        let fsync_always = Arc::clone(&node.fsync_always);
+        let fsync_policy = Arc::clone(&node.fsync_policy);
         log::info!("Starting in cluster mode with node ID {my_id}");
         self.node = Some(Box::new(node));
         RaftStartParams {
@@ -228,7 +228,7 @@ impl Cluster {
             dir,
             cluster_port,
             raft_status,
-            fsync_always,
+            fsync_policy,
             history,
         }
     }

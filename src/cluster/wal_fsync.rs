@@ -1,10 +1,12 @@
-//! WAITAOF on a cluster node, where the Raft WAL takes the place of the AOF. The primary appends an *fsync
+//! The fsync policy and WAITAOF on a cluster node, where the Raft WAL takes the place of the AOF. The primary appends an *fsync
 //! barrier* to the Raft log, and each member fsyncs its WAL before it acknowledges the barrier. See
 //! `FSYNC_BARRIER` in `aikv-cluster`.
 
 use super::Cluster;
 use super::state::ClusterState;
 use aikv_cluster::raft_group::FsyncedOffsets;
+use aikv_cluster::wal::FsyncPolicy;
+use aikv_config::{Appendfsync, ClusterVersion, Config};
 use aikv_db::propagation::{ReplOffset, ReplStream};
 
 /// The primary's record of the fsyncs in its shard.
@@ -23,6 +25,17 @@ impl WalFsyncs {
 }
 
 impl ClusterState {
+    /// Returns when and how the WAL must be fsynced.
+    pub(crate) fn wanted_fsync_policy(&self, config: &Config) -> FsyncPolicy {
+        if self.versions.format >= ClusterVersion::V7 && config.wants_journal(|| self.suits_journal) {
+            FsyncPolicy::Journal
+        } else if config.appendfsync == Appendfsync::Always {
+            FsyncPolicy::Always
+        } else {
+            FsyncPolicy::EverySecond
+        }
+    }
+
     /// Appends a requested barrier. Must run immediately before the writes are submitted, so that the barrier
     /// is the last command of a Raft entry.
     pub(super) fn append_fsync_barrier(&mut self, repl_stream: &mut ReplStream) {

@@ -10,7 +10,7 @@ use aikv_cluster::meet::auth::{Credential, Initiator};
 use aikv_cluster::multi_raft::{MultiRaft, RecoveredMember, SharedRaftStatus};
 use aikv_cluster::node_file::NodeIdentity;
 use aikv_cluster::topology::merge::NodeContact;
-use aikv_cluster::wal::ResetMode;
+use aikv_cluster::wal::{ResetMode, SharedFsyncPolicy};
 use aikv_config::{Config, Seed};
 use aikv_db::client_id::ClientIndex;
 use aikv_persistence::history::History;
@@ -21,7 +21,6 @@ use std::net::{IpAddr, SocketAddr};
 use std::os::fd::RawFd;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 
 /// A request from the server to the network layer.
 #[derive(Debug, PartialEq, Eq)]
@@ -113,8 +112,8 @@ pub struct RaftStartParams {
     pub cluster_port: u16,
     /// Status shared with the main thread.
     pub raft_status: Arc<SharedRaftStatus>,
-    /// Whether the WAL is fsynced before entries are acknowledged (`appendfsync always`).
-    pub fsync_always: Arc<AtomicBool>,
+    /// When and how the WAL is fsynced.
+    pub fsync_policy: Arc<SharedFsyncPolicy>,
     /// Receives the logs that snapshots replace.
     pub history: History,
 }

@@ -28,6 +28,8 @@ use aikv_sys::{log, process};
 use mio::unix::SourceFd;
 use mio::{Interest, Token};
 use std::io;
+use std::os::fd::AsRawFd;
+use std::time::Duration;
 
 const SIGNALS: Token = Token(RESERVED_TOKENS);
 const BACKGROUND: Token = Token(RESERVED_TOKENS + 1);
@@ -190,7 +192,15 @@ impl Reactor<System> {
     /// process is about to exit.
     pub(crate) fn run(mut self) -> Result<i32, String> {
         while self.host.exit.is_none() {
-            let timeout_ms = self.prepare_sleep();
+            let mut timeout_ms = self.prepare_sleep();
+            // A batch of the AOF usually waits for less than the millisecond to which a poll would round up.
+            if let Some(deadline_ns) =
+                self.server.persistence.aof.batch_deadline_ns().filter(|_| timeout_ms > 0)
+            {
+                let left = Duration::from_nanos(deadline_ns.saturating_sub(self.server.time.clock.mono_ns()));
+                let limit = Duration::from_millis(std::mem::take(&mut timeout_ms));
+                process::wait_readable(self.poller.registry().as_raw_fd(), left.min(limit));
+            }
             self.run_iteration(timeout_ms);
         }
         // The service port closes before its clients are disconnected.

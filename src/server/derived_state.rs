@@ -9,18 +9,15 @@ use crate::server::exec::call_stats::slow_threshold_ns;
 use aikv_clients::client::AdmissionFlags;
 use aikv_clients::client::backpressure::BackpressureLimits;
 use aikv_clients::client::limits::{ClientLimits, client_memory_max};
-use aikv_config::Appendfsync;
 use aikv_db::budget::request_limits;
 use aikv_db::keyspace::change_log::{EventClass, Subscribers};
 use aikv_sys::alloc::headroom::{GuardRole, Pressure};
-use std::sync::atomic::Ordering;
 
 impl Server {
     /// Recomputes all derived state.
     pub(super) fn refresh_derived_state(&mut self) {
         if let Some(cluster) = self.cluster.node() {
-            let always = self.config.appendfsync == Appendfsync::Always;
-            cluster.fsync_always.store(always, Ordering::Relaxed);
+            cluster.fsync_policy.set(cluster.wanted_fsync_policy(&self.config));
         }
         self.active_checks = self.compute_active_checks();
         self.keyspace.cluster_version = self.cluster.version();
@@ -147,8 +144,7 @@ impl Server {
             return;
         }
         if let Some(cluster) = self.cluster.node() {
-            let always = self.config.appendfsync == Appendfsync::Always;
-            assert_eq!(cluster.fsync_always.load(Ordering::Relaxed), always, "stale fsync_always");
+            assert_eq!(cluster.fsync_policy.get(), cluster.wanted_fsync_policy(&self.config));
         }
         // Tolerate a leftover MONITORS flag. It stays set if a monitor turns into a replica and then
         // disconnects.

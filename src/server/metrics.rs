@@ -112,7 +112,7 @@ impl Server {
             hosts,
             cluster,
             memory,
-            durability: describe_durability(&self.config),
+            durability: describe_durability(&self.config, self.fsync_target()),
             is_compressing: self.config.value_compression != ValueCompression::No,
             undo_target: self.can_undo_last_flush().then(|| self.local_target()),
         }

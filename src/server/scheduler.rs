@@ -292,8 +292,8 @@ fn expiry_due(s: &Server) -> Due {
 fn propagation_due(s: &Server) -> Due {
     let is_exporting = s.cluster.migrations().is_some_and(|running| running.has_work());
     let is_serializing = s.cluster.migrations().is_some_and(|running| running.is_serializing());
-    let idle = if is_serializing { Due::WithinMs(1) } else { Due::POLLED };
-    Due::now_if(s.persistence.aof.is_delaying_batch() || is_exporting, idle)
+    let is_timed = is_serializing || s.persistence.aof.batch_deadline_ns().is_some();
+    Due::now_if(is_exporting, if is_timed { Due::WithinMs(1) } else { Due::POLLED })
 }
 
 /// The state that the background jobs keep between iterations.

@@ -88,10 +88,36 @@ class Writes:
         self.client("SET", "writable", 1)
 
 
+class JournalLaps(Writes):
+    """Goes around the journal's ring twice, and sends a few batches that are too large for it."""
+
+    def record(self):
+        self.start()
+        for number in range(50):
+            self.client("SET", "filler", b"%02d" % number * (150_000 if number in (2, 47) else 100_000))
+            self.write(1)
+        assert self.client.info("persistence")["fsync_journal_active"] == "1"
+
+
 class LoadedByRedis(Writes):
-    """The files that a power cut leaves must also be enough for Redis."""
+    """Without the journal, the files that a power cut leaves must also be enough for Redis."""
+
+    def record(self):
+        self.program = [*self.program, "--fsync-journal", "no"]
+        super().record()
 
     def verify(self, promised):
+        self.program = PROGRAMS["Redis"]
+        super().verify(promised)
+
+
+class CompletedForRedis(Writes):
+    """With the journal, they must be enough after one start of AiKv, even if that ends with a kill."""
+
+    def verify(self, promised):
+        self.program = PROGRAMS["AiKv"]
+        super().verify(promised)
+        kill_servers()
         self.program = PROGRAMS["Redis"]
         super().verify(promised)
 
@@ -196,6 +222,12 @@ class PowerCuts(unittest.TestCase):
 
     def test_loaded_by_redis_always(self):
         self.check(LoadedByRedis, "always", ["AiKv"])
+
+    def test_completed_for_redis_always(self):
+        self.check(CompletedForRedis, "always", ["AiKv"])
+
+    def test_journal_laps_always(self):
+        self.check(JournalLaps, "always", ["AiKv"])
 
     def test_rewrites_always(self):
         self.check(Rewrites, "always")

@@ -116,6 +116,16 @@ choices! {
         No = "no",
     }
 
+    /// Whether `appendfsync always` uses a journal (`fsync-journal`).
+    FsyncJournal {
+        /// Each commit fsyncs the log.
+        No = "no",
+        /// Only on the file systems where a journal gains.
+        Auto = "auto",
+        /// On any file system.
+        Yes = "yes",
+    }
+
     /// Server log verbosity (`loglevel`). CONFIG GET prints the Redis names; `info` and `warn` are accepted
     /// as aliases.
     LogLevel {

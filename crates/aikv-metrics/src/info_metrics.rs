@@ -111,6 +111,8 @@ pub(super) const INFO_METRICS: &[InfoMetric] = &[
     gauge("cold_memory_bytes", "cold_memory_bytes", "Memory that the cold values use, in bytes."),
     gauge("cold_saved_bytes", "cold_saved_bytes", "Memory saved by compression and the disk tier, in bytes."),
     counter("cold_thaws", "cold_thaws_total", "Number of cold values that an access made hot again."),
+    gauge("fsync_journal_active", "fsync_journal_active",
+        "1 if each commit fsyncs the journal, and 0 if it fsyncs the log or nothing."),
     gauge("tier_keys", "tier_keys", "Number of values in the disk tier."),
     gauge("tier_live_bytes", "tier_live_bytes", "Size of the values in the disk tier, in bytes."),
     gauge("tier_disk_bytes", "tier_disk_bytes", "Size of the files of the disk tier, in bytes."),

@@ -23,8 +23,10 @@ use aikv_cluster::multi_raft::{ClusterRequest, SharedRaftStatus};
 use aikv_cluster::node_file::NodeIdentity;
 use aikv_cluster::topology::{ClientAddress, NodeAddress, Topology, TopologyChange};
 use aikv_cluster::version::NodeVersions;
+use aikv_cluster::wal::SharedFsyncPolicy;
 use aikv_sys::clock::MonoMs;
 use aikv_sys::util::rng::Rng;
+use aikv_sys::{file, journal};
 use history::NodeHistory;
 use proposals::{PendingProposals, Purpose};
 use replica_migration::ReplicaMigrationState;
@@ -34,7 +36,7 @@ use slot_trim::SlotTrim;
 use snapshot::SnapshotState;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use transactions::Transactions;
 
 /// Cluster state owned by the main thread. Exists only in cluster mode.
@@ -59,9 +61,9 @@ pub struct ClusterState {
     pub(crate) slot_migrations: SlotMigrationState,
     /// Status published by the Raft thread.
     pub raft_status: Arc<SharedRaftStatus>,
-    /// True if the WAL must be fsynced before entries are acknowledged (`appendfsync always`). Read by the
-    /// WAL writer thread.
-    pub fsync_always: Arc<AtomicBool>,
+    /// The result of [`ClusterState::wanted_fsync_policy`], for the WAL writer thread.
+    pub fsync_policy: Arc<SharedFsyncPolicy>,
+    pub(super) suits_journal: bool,
     pub(crate) history: NodeHistory,
     /// The value of the last `ClusterEvent::OutOfSpace`.
     pub(crate) is_out_of_space: bool,
@@ -123,7 +125,8 @@ impl ClusterState {
             replica_migration: ReplicaMigrationState::default(),
             slot_migrations: SlotMigrationState::default(),
             raft_status: Arc::default(),
-            fsync_always: Arc::default(),
+            fsync_policy: Arc::default(),
+            suits_journal: journal::suits_journal(file::directory_of(&dir)),
             history: NodeHistory::default(),
             is_out_of_space: false,
             observed_until: MonoMs::default(),

@@ -109,12 +109,13 @@ impl Fsyncer {
         FSYNC_INTERVAL.saturating_sub(elapsed).max(FSYNC_INTERVAL / 20)
     }
 
-    /// Starts a round if the interval has passed and the fsync thread is idle.
+    /// Starts a round if the fsync thread is idle, and the interval has passed or a journal needs room.
     pub(super) fn poll(&mut self, wals: &mut Wals, now_us: u64) {
         if self.running.is_some() && self.completions.try_recv().is_ok() {
             self.finish_round(wals);
         }
-        if self.running.is_none() && now_us >= self.started_us + FSYNC_INTERVAL.as_micros() as u64 {
+        let is_due = now_us >= self.started_us + FSYNC_INTERVAL.as_micros() as u64;
+        if self.running.is_none() && (is_due || wals.values().any(Wal::is_sync_urgent)) {
             self.start_round(wals, now_us);
         }
     }

@@ -11,14 +11,13 @@ use aikv_cluster::multi_raft::{
 };
 use aikv_cluster::node_file;
 use aikv_cluster::raft_group::MemberLog;
-use aikv_cluster::wal::{self, FsyncPolicy, LogEndRecorder, Wal};
+use aikv_cluster::wal::{self, LogEndRecorder, SharedFsyncPolicy, Wal};
 use aikv_sys::clock::boot_time_us;
 use aikv_sys::{alloc, file, log};
 use std::collections::btree_map::Entry;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, Sender, TryRecvError, channel};
 use std::thread::JoinHandle;
 
@@ -113,7 +112,7 @@ pub(super) fn start(params: &RaftStartParams, thread_sender: RaftThreadSender) -
         status: Arc::clone(&params.raft_status),
         files,
         jobs,
-        fsync_always: Arc::clone(&params.fsync_always),
+        fsync_policy: Arc::clone(&params.fsync_policy),
         fsyncer: Fsyncer::start(retrier.clone())?,
         snapshots: SnapshotStorer::start(retrier.clone(), params.history.clone(), thread_sender.clone())?,
         gauge: DiskGauge::open(&params.dir, Arc::clone(&params.raft_status))?,
@@ -135,7 +134,7 @@ struct JobRunner {
     files: Wals,
     log_ends: LogEndRecorder,
     jobs: Receiver<WalJob>,
-    fsync_always: Arc<AtomicBool>,
+    fsync_policy: Arc<SharedFsyncPolicy>,
     fsyncer: Fsyncer,
     snapshots: SnapshotStorer,
     gauge: DiskGauge,
@@ -174,8 +173,7 @@ impl JobRunner {
             self.run_job(job, &mut written)?;
             next = (boot_time_us() < start_us + BATCH_WINDOW_US).then(|| self.jobs.try_recv().ok()).flatten();
         }
-        let always = self.fsync_always.load(Ordering::Relaxed);
-        let policy = if always { FsyncPolicy::Always } else { FsyncPolicy::EverySecond };
+        let policy = self.fsync_policy.get();
         for wal in self.files.values_mut() {
             write_or_retry(&self.retrier, &self.dir, || wal.prepare_acks(policy))?;
         }
@@ -231,11 +229,13 @@ impl JobRunner {
         Some(WalCompletion::new(write, wal.take_offloaded()))
     }
 
-    /// Afterward, no other thread uses the files.
+    /// Afterward, the segments stand alone, and no other thread uses the files.
     fn make_all_durable(&mut self) -> Option<()> {
         self.fsyncer.wait_until_idle(&mut self.files)?;
         self.snapshots.wait_until_idle()?;
-        self.files.values_mut().try_for_each(|wal| self.retrier.run("Failed to fsync the WAL", || wal.sync()))
+        self.files.values_mut().try_for_each(|wal| {
+            self.retrier.run("Failed to fsync the WAL", || wal.sync().and_then(|()| wal.remove_journal()))
+        })
     }
 }
 
@@ -277,7 +277,7 @@ mod tests {
             files: Wals::new(),
             log_ends: LogEndRecorder::new(dir.path(), NodeId::default()),
             jobs,
-            fsync_always: Arc::default(),
+            fsync_policy: Arc::default(),
             gauge: DiskGauge::open(dir.path(), Arc::default()).expect("open the directory"),
             fsyncer,
             snapshots: SnapshotStorer::start(Retrier::default(), Default::default(), thread_sender.clone())

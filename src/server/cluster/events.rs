@@ -65,7 +65,10 @@ impl Server {
                 self.refresh_derived_state();
             }
             ClusterEvent::LeaderChangeEnded => node.on_leader_change_ended(),
-            ClusterEvent::RaiseFormat(format) => node.raise_format(format),
+            ClusterEvent::RaiseFormat(format) => {
+                node.raise_format(format);
+                self.refresh_derived_state();
+            }
             ClusterEvent::Fatal(error) => self.exit_with_error(error),
             ClusterEvent::ApplyTask { member_id, task } => self.on_apply_task(member_id, task),
         }

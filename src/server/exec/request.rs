@@ -332,7 +332,7 @@ impl Server {
             call_start.repl_offset = self.repl_stream.end_offset();
         }
         if has_written(&self.repl_stream, command, &call_start) {
-            self.persistence.count_writer(&self.repl_stream, client.write_offset);
+            self.persistence.aof.count_write(client.write_offset, self.time.now.mono_ns);
             client.write_offset = self.repl_stream.end_offset();
         }
         // A large read blocks its client while another thread writes the reply. But the read has already

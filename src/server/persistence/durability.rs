@@ -1,12 +1,34 @@
 //! States which acknowledged writes a kill and a power cut can lose, for the server log and the dashboard.
 
+use crate::server::Server;
+use aikv_cluster::wal::FsyncPolicy;
 use aikv_config::{Appendfsync, Choice, Config, WriteAcks};
+use aikv_sys::journal;
 
 const NOTHING: &str = "no acknowledged write";
 
+/// What a commit fsyncs under `appendfsync always`.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum FsyncTarget {
+    Log,
+    Journal,
+}
+
+impl Server {
+    /// Reports the journal from the start on, although its ring is created only by the first write.
+    pub(crate) fn fsync_target(&self) -> FsyncTarget {
+        let is_wanted = match self.cluster.node() {
+            Some(node) => node.fsync_policy.get() == FsyncPolicy::Journal,
+            None => self.persistence.aof.wants_journal(&self.config),
+        };
+        if is_wanted && !journal::is_unavailable() { FsyncTarget::Journal } else { FsyncTarget::Log }
+    }
+}
+
 /// Returns one line on what a kill and a power cut can lose with the settings in effect.
-pub(crate) fn describe_durability(config: &Config) -> String {
-    let policy = config.appendfsync.name();
+pub(crate) fn describe_durability(config: &Config, target: FsyncTarget) -> String {
+    let journal = if target == FsyncTarget::Journal { ", with the journal" } else { "" };
+    let policy = format!("{}{journal}", config.appendfsync.name());
     let (storage, kill, power_cut) = if config.cluster_enabled {
         let (kill, power_cut) = losses_of_node(config);
         (format!("Raft log, appendfsync {policy}"), kill, power_cut)
@@ -69,7 +91,7 @@ mod tests {
             let words: Vec<&[u8]> = settings.split(' ').map(str::as_bytes).collect();
             let mut config = Config::with_defaults(Defaults::Aikv);
             config.set(&Vec::from_iter(words.chunks(2).map(|pair| (pair[0], pair[1])))).unwrap();
-            let line = describe_durability(&config);
+            let line = describe_durability(&config, FsyncTarget::Log);
             assert!(line.contains(expected), "{settings}: {line}");
         }
     }

@@ -1,6 +1,6 @@
 //! The log lines that follow the load at startup. The server names every data file that it did not load.
 
-use super::durability::describe_durability;
+use super::durability::{FsyncTarget, describe_durability};
 use crate::server::Server;
 use aikv_config::Config;
 use aikv_db::keyspace::Keyspace;
@@ -29,6 +29,7 @@ pub(in crate::server) struct StartupChecks<'a> {
     keyspace: &'a Keyspace,
     config: &'a Config,
     is_node: bool,
+    fsync_target: FsyncTarget,
     now_ms: i64,
 }
 
@@ -37,6 +38,7 @@ impl Server {
     pub(in crate::server) fn startup_checks(&self) -> StartupChecks<'_> {
         StartupChecks {
             is_node: self.cluster.is_enabled(),
+            fsync_target: self.fsync_target(),
             now_ms: self.time.now.wall_ms,
             keyspace: &self.keyspace,
             config: &self.config,
@@ -95,7 +97,7 @@ impl StartupChecks<'_> {
 
     /// Logs, in one line, which writes a kill and a power cut can lose.
     pub(in crate::server) fn log_durability(&self) {
-        let (losses, dir) = (describe_durability(self.config), self.config.dir.display());
+        let (losses, dir) = (describe_durability(self.config, self.fsync_target), self.config.dir.display());
         log::info!("Durability: {losses}. Data directory: {dir}");
     }
 }

@@ -899,28 +899,6 @@ fn debug_loadaof_reloads_functions_from_base() {
 }
 
 #[test]
-fn group_commit_counts_clients_not_commands() {
-    let mut env = TestEnv::new(&[("appendfsync", "no")]);
-    let (busy, other) = (env.client(), env.client());
-    for _ in 0..2 {
-        let feed = |env: &mut TestEnv, index: ClientIndex, count: usize| {
-            let input = &mut env.server.clients.get_mut(index).unwrap().query_buf;
-            input.feed("SET k v\r\n".repeat(count).as_bytes());
-            while env.server.clients.get_mut(index).unwrap().query_buf.pending_bytes() > 0 {
-                env.server.process_input(index);
-            }
-        };
-        feed(&mut env, busy, 100);
-        assert_eq!(env.server.persistence.aof.writers(), 1);
-        feed(&mut env, other, 1);
-        feed(&mut env, busy, 10);
-        assert_eq!(env.server.persistence.aof.writers(), 2);
-        env.server.persistence.aof.reset_writers();
-        env.server.before_sleep();
-    }
-}
-
-#[test]
 fn aof_load_does_not_republish_messages() {
     let mut env = TestEnv::new(&[]);
     // Let `repl-timeout` pass. Until then, `PUBLISH` is propagated, because replicas might still reconnect.

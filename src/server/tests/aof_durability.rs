@@ -9,7 +9,7 @@ use std::fs;
 use std::path::Path;
 
 impl TestEnv {
-    /// Runs `restart` in a copy of the data directory, whose incr files have only their fsynced bytes.
+    /// Runs `restart` in a copy of the data directory, whose logs and rings have only their fsynced bytes.
     pub(super) fn after_power_cut<T>(&self, restart: impl FnOnce() -> T) -> T {
         let (original, copy) = (std::env::current_dir().unwrap(), tempfile::tempdir().unwrap());
         fs::create_dir(copy.path().join("appendonlydir")).unwrap();
@@ -19,6 +19,8 @@ impl TestEnv {
             let Ok(mut bytes) = fs::read(&path) else { continue };
             if path.to_string_lossy().ends_with(".incr.aof") {
                 bytes.truncate(self.disk.synced_bytes(&path) as usize);
+            } else if path.to_string_lossy().ends_with(".incr.journal") {
+                bytes = self.disk.synced_ring(&path);
             }
             fs::write(copy.path().join(path), bytes).unwrap();
         }

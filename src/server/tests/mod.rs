@@ -19,6 +19,7 @@ mod aof;
 mod aof_durability;
 mod aof_expiry;
 mod aof_faults;
+mod aof_journal;
 mod aof_room;
 mod cutover;
 mod defrag;

@@ -202,7 +202,9 @@ fn server_that_saves_nothing_changes_no_file() {
     let mut server = try_start(dir.path(), free_port(), "aikv --save=").unwrap();
     assert_eq!(server.connect().inline("FLUSHALL"), "+OK");
     // The owner would get new files, because the dump is in use.
-    assert_eq!(result_of(dir.path(), port, "aikv"), "NAMES");
+    for line in ["aikv", "aikv --engine memory"] {
+        assert_eq!(result_of(dir.path(), port, line), "NAMES", "{line}");
+    }
     server.signal(libc::SIGTERM);
     server.wait_for_exit();
     assert_eq!(checksums(dir.path()), before);
@@ -222,6 +224,7 @@ fn port_is_refused_while_another_server_holds_its_aof() {
 #[test]
 fn files_are_equal_only_if_everything_in_them_is() {
     let data = "aikv: SET k new, SET t 1 PXAT 4000000000000, SADD m 1 a, XADD s 1 f 1, BF.ADD b 1, \
+        XGROUP CREATE s readers 0, XREADGROUP GROUP readers reader STREAMS s >, \
         HSET h f 1, HPEXPIREAT h 4000000000000 FIELDS 1 f, JSON.SET j $ [1], \
         FT.CREATE i SCHEMA f TEXT, FT.DICTADD d a, \
         FUNCTION LOAD \"#!lua name=a\\nredis.register_function('a',function() end)\", SHUTDOWN";
@@ -236,6 +239,7 @@ fn files_are_equal_only_if_everything_in_them_is() {
         "JSON.SET j $ [2]",
         "BF.ADD b 2",
         "XGROUP CREATE s g 0",
+        "XACK s readers 1",
         "FUNCTION DELETE a",
         "FT.ALIASADD other i",
         "FT.DROPINDEX i",
@@ -266,6 +270,15 @@ fn short_log_fails_the_tools_until_a_repair_accepts_it() {
         shell(dir.path(), &format!("{AIKV} check aof {repair} . && {AIKV} check aof ."));
         assert_eq!(result_of(dir.path(), port, "aikv"), "old+");
     }
+}
+
+#[test]
+fn dump_is_kept_if_a_short_log_is_loaded_without_checksums() {
+    let dir = prepare(
+        free_port(),
+        &[STOPPED, "cp dump.rdb complete", CUT, "aikv --aof-checksum no: SET k x, SAVE"],
+    );
+    shell(dir.path(), "cmp complete kept-*/dump.rdb");
 }
 
 #[test]

@@ -105,7 +105,7 @@ impl Disk {
         let stored = self.store_snapshots(batch);
         assert!(self.try_write(&stored, policy, fault) || self.try_write(&stored, policy, None));
         self.written.apply_batch(batch);
-        if policy == FsyncPolicy::Always || batch.must_sync {
+        if policy != FsyncPolicy::EverySecond || batch.must_sync {
             self.synced_commit = LogIndex(self.written.hard_state.commit);
         }
     }
@@ -134,8 +134,9 @@ impl Disk {
         log.expect("nothing is corrupt").hard_state
     }
 
-    pub(super) fn is_synced(&self) -> bool {
-        self.files.is_synced()
+    /// Returns true if no power loss can remove a written entry.
+    pub(super) fn is_durable(&self) -> bool {
+        self.files.is_synced() || self.files.is_journaled(Path::new(MEMBER_DIR))
     }
 
     /// See [`SimFiles::cut_power`].
@@ -261,6 +262,57 @@ mod tests {
             assert_eq!(disk.written.last_id().index, LogIndex(69));
         }
         assert!(spanning_tails > 0);
+    }
+
+    /// Each life of the member ends at another step, and the power also fails again during the next start.
+    #[test]
+    fn journal_keeps_every_acknowledged_entry_through_power_losses_in_a_row() {
+        let mut unsynced_cuts = 0;
+        for seed in 0..60 {
+            println!("seed {seed}");
+            let (mut rng, mut disk) = (Rng::from_seed(seed), disk_with_tail(MemberKind::Data));
+            for _ in 0..4 {
+                let next = |disk: &Disk| {
+                    let first = disk.written.last_id().index.0 + 1;
+                    entries(2, first..first + 1 + first % 3, first - 1)
+                };
+                for _ in 0..rng.below(40) {
+                    let policy = if rng.below(20) == 0 { POLICY } else { FsyncPolicy::Journal };
+                    disk.persist(&next(&disk), policy, None);
+                    if rng.below(12) == 0 {
+                        disk.sync();
+                    }
+                }
+                unsynced_cuts += u64::from(!disk.files.is_synced());
+                if rng.below(2) == 0 {
+                    let fault = WriteFault { after_changes: rng.below(3), written_percent: 60 };
+                    disk.interrupt(next(&disk), FsyncPolicy::Journal, fault);
+                    disk.cut_power(Some(&mut rng));
+                } else {
+                    let had_lost_tail = disk.written.lost_tail;
+                    disk.cut_power(Some(&mut rng));
+                    assert_eq!(disk.written.lost_tail, had_lost_tail, "the journal has the whole tail");
+                }
+                disk.cut_power(None);
+                disk.open();
+            }
+        }
+        assert!(unsynced_cuts > 100, "the journal must replace most fsyncs of the segment");
+    }
+
+    #[test]
+    fn member_whose_journal_is_missing_or_damaged_sets_its_lost_tail_flag() {
+        for contents in [None, Some(Vec::new()), Some(vec![b'x'; 64 << 10])] {
+            let (mut disk, ring) = (disk_with_tail(MemberKind::Data), Path::new(MEMBER_DIR).join("journal"));
+            for index in 30..33 {
+                disk.persist(&entries(2, index..index + 1, 1), FsyncPolicy::Journal, None);
+            }
+            disk.files.remove(&ring).expect("the ring exists");
+            contents.inspect(|bytes| disk.files.write_atomically(&ring, bytes).expect("no fault is set"));
+            disk.files.fsync_dir(Path::new(MEMBER_DIR)).expect("no fault is set");
+            disk.cut_power(None);
+            assert_eq!((disk.written.last_id().index, disk.written.lost_tail), (LogIndex(30), true));
+        }
     }
 
     #[test]

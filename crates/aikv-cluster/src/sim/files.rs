@@ -3,6 +3,7 @@
 
 use crate::wal::SyncTarget;
 use crate::wal::file_system::FileSystem;
+use aikv_sys::journal::{Journal, JournalTail, LogFit, RingFile};
 use aikv_sys::util::rng::Rng;
 use bytes::Bytes;
 use std::cell::{Cell, RefCell};
@@ -18,6 +19,28 @@ pub(crate) struct Inode {
 }
 
 type SimFile = Rc<RefCell<Inode>>;
+
+pub(crate) struct SimRing {
+    files: Rc<SimFiles>,
+    file: SimFile,
+}
+
+impl RingFile for SimRing {
+    /// A fault tears the write.
+    fn store(&self, offset: u64, blocks: &[u8]) -> io::Result<()> {
+        let result = self.files.begin_change();
+        let fault = self.files.fault.get().filter(|_| result.is_err());
+        let used = blocks.iter().rposition(|byte| *byte != 0).unwrap_or(0);
+        let written = fault.map_or(blocks.len(), |fault| used * fault.written_percent / 100);
+        self.file.borrow_mut().bytes[offset as usize..][..written].copy_from_slice(&blocks[..written]);
+        result
+    }
+}
+
+fn read_at(file: &SimFile, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    out.copy_from_slice(&file.borrow().bytes[offset as usize..][..out.len()]);
+    Ok(())
+}
 
 /// Makes all changes fail from some point on, as after a crash or on a full disk.
 #[derive(Clone, Copy)]
@@ -63,6 +86,22 @@ impl SimFiles {
         })
     }
 
+    /// Returns true if the member's durable ring has all that a power loss can take from its files.
+    pub(super) fn is_journaled(&self, member_dir: &Path) -> bool {
+        let synced = self.synced_names.borrow();
+        let ring = synced.get(&member_dir.join("journal"));
+        let tail = ring.and_then(|ring| JournalTail::decode(&ring.borrow().bytes).expect("this format"));
+        self.names.borrow().iter().all(|(path, file)| {
+            let Inode { bytes, synced_size } = &*file.borrow();
+            let has_rest = |tail: &JournalTail| {
+                tail.offset() <= *synced_size as u64
+                    && bytes.get(tail.offset() as usize..) == Some(tail.bytes())
+            };
+            synced.get(path).is_some_and(|durable| Rc::ptr_eq(durable, file))
+                && (*synced_size == bytes.len() || tail.as_ref().is_some_and(has_rest))
+        })
+    }
+
     /// Loses a random part of what was not fsynced, or all of it if there is no `rng`.
     pub(super) fn cut_power(&self, mut rng: Option<&mut Rng>) {
         let mut up_to = |max: usize| rng.as_mut().map_or(0, |rng| rng.below(max as u64 + 1) as usize);
@@ -84,6 +123,9 @@ impl SimFiles {
 
 impl FileSystem for Rc<SimFiles> {
     type File = SimFile;
+    type Ring = SimRing;
+    /// The smallest ring, so that a short run goes around it many times.
+    const RING_BYTES: u64 = 64 << 10;
 
     fn exists(&self, path: &Path) -> io::Result<bool> {
         Ok(self.names.borrow().contains_key(path))
@@ -167,5 +209,30 @@ impl FileSystem for Rc<SimFiles> {
                 *synced_size = bytes.len();
             }),
         })
+    }
+
+    fn read_at(&self, file: &SimFile, offset: u64, out: &mut [u8]) -> io::Result<()> {
+        read_at(file, offset, out)
+    }
+
+    fn create_journal(&self, path: &Path) -> io::Result<Option<Journal<SimRing>>> {
+        self.write_atomically(path, &vec![0; Self::RING_BYTES as usize])?;
+        let file = Rc::clone(&self.names.borrow()[path]);
+        Ok(Some(Journal::new(SimRing { files: Rc::clone(self), file }, Self::RING_BYTES)))
+    }
+
+    fn compare(&self, segment: &Path, tail: &JournalTail) -> io::Result<LogFit> {
+        let file = &self.names.borrow()[segment];
+        let length = file.borrow().bytes.len() as u64;
+        tail.fit(length, &|offset, out| read_at(file, offset, out))
+    }
+
+    fn complete(&self, segment: &Path, tail: &JournalTail) -> io::Result<()> {
+        let names = self.names.borrow();
+        let Inode { bytes, synced_size } = &mut *names[segment].borrow_mut();
+        *synced_size = bytes.len().max(tail.end() as usize);
+        bytes.resize(*synced_size, 0);
+        tail.overlay(0, bytes);
+        Ok(())
     }
 }

@@ -346,13 +346,15 @@ impl Sim {
         self.schedule(50_000, SimEvent::Fsync { idx, incarnation });
     }
 
-    fn fsync_policy(&self) -> FsyncPolicy {
-        if self.config.everysec { FsyncPolicy::EverySecond } else { FsyncPolicy::Always }
+    /// A group has members with and without a journal, as during an upgrade.
+    fn fsync_policy(&self, idx: usize) -> FsyncPolicy {
+        let durable = [FsyncPolicy::Journal, FsyncPolicy::Always][idx % 2];
+        if self.config.everysec { FsyncPolicy::EverySecond } else { durable }
     }
 
     /// Ends a machine's process at a random point of its pending batches. Returns false if it was down.
     fn end_process(&mut self, idx: usize) -> bool {
-        let (policy, machine) = (self.fsync_policy(), &mut self.machines[idx]);
+        let (policy, machine) = (self.fsync_policy(idx), &mut self.machines[idx]);
         if machine.group.take().is_none() {
             return false;
         }
@@ -806,7 +808,7 @@ impl Sim {
             return self.crash_during_write(idx);
         }
         let fault = self.should_disturb_write(idx).then(|| self.random_write_fault());
-        let (policy, machine) = (self.fsync_policy(), &mut self.machines[idx]);
+        let (policy, machine) = (self.fsync_policy(idx), &mut self.machines[idx]);
         let Some(batch) = machine.disk.queue.pop_front() else { return };
         machine.disk.persist(&batch, policy, fault);
         machine.persisted.extend(batch.ready_number);

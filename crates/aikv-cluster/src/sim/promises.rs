@@ -45,7 +45,7 @@ impl Sim {
             ack.term
         );
         assert!(
-            self.fsync_policy() != FsyncPolicy::Always || machine.disk.is_synced(),
+            self.fsync_policy(idx) == FsyncPolicy::EverySecond || machine.disk.is_durable(),
             "machine {idx} acknowledges entry {index} before its fsync"
         );
     }

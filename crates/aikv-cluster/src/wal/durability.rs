@@ -181,7 +181,7 @@ impl SyncTarget<AppendOnlyFile> {
     }
 }
 
-fn exit_after_failed_fsync(node_dir: &Path, error: &io::Error) -> ! {
+pub(super) fn exit_after_failed_fsync(node_dir: &Path, error: &io::Error) -> ! {
     if let Err(error) = mark_possible_loss(node_dir) {
         log::error!("Failed to record the fsync failure in {}: {error}", node_dir.display());
     }

@@ -1,17 +1,22 @@
 //! The file operations with which a member's WAL is written and replayed. The simulator implements them in
 //! memory, so that it can tear and lose the writes of the real WAL code.
 
+use super::durability::exit_after_failed_fsync;
 use super::{SyncTarget, fsync_times};
 use aikv_sys::file;
+use aikv_sys::journal::{self, Journal, JournalTail, LogFit, RingFile};
 use aikv_sys::mmap::AppendOnlyFile;
 use bytes::Bytes;
 use std::fs;
 use std::io::{self, IoSlice};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 /// The methods behave like their namesakes in `aikv_sys::file` and `std::fs`.
 pub trait FileSystem: Clone {
     type File;
+    type Ring: RingFile;
+    const RING_BYTES: u64 = journal::RING_BYTES;
 
     fn exists(&self, path: &Path) -> io::Result<bool>;
     fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>>;
@@ -29,6 +34,13 @@ pub trait FileSystem: Clone {
     fn append(&self, file: &Self::File, size: u64, slices: &mut [IoSlice<'_>]) -> (usize, io::Result<()>);
     fn truncate(&self, file: &Self::File, size: u64) -> io::Result<()>;
     fn sync_or_exit(&self, targets: &[SyncTarget<Self::File>]) -> io::Result<()>;
+    fn read_at(&self, file: &Self::File, offset: u64, out: &mut [u8]) -> io::Result<()>;
+    /// See [`journal::create_ring`].
+    fn create_journal(&self, path: &Path) -> io::Result<Option<Journal<Self::Ring>>>;
+    /// See [`JournalTail::fit`].
+    fn compare(&self, segment: &Path, tail: &JournalTail) -> io::Result<LogFit>;
+    /// See [`JournalTail::write_to`]. The segment must not be mapped.
+    fn complete(&self, segment: &Path, tail: &JournalTail) -> io::Result<()>;
 }
 
 /// The file system of the operating system.
@@ -37,6 +49,7 @@ pub struct OsFiles;
 
 impl FileSystem for OsFiles {
     type File = AppendOnlyFile;
+    type Ring = OsRing;
 
     fn exists(&self, path: &Path) -> io::Result<bool> {
         file::exists(path)
@@ -99,5 +112,38 @@ impl FileSystem for OsFiles {
 
     fn sync_or_exit(&self, targets: &[SyncTarget<AppendOnlyFile>]) -> io::Result<()> {
         super::sync_or_exit(targets)
+    }
+
+    fn read_at(&self, file: &AppendOnlyFile, offset: u64, out: &mut [u8]) -> io::Result<()> {
+        file.read_at(offset, out)
+    }
+
+    fn create_journal(&self, path: &Path) -> io::Result<Option<Journal<OsRing>>> {
+        let member_dir = file::directory_of(path).to_owned();
+        Ok(journal::create_ring(path)?
+            .map(|file| Journal::new(OsRing { file, member_dir }, journal::RING_BYTES)))
+    }
+
+    fn compare(&self, segment: &Path, tail: &JournalTail) -> io::Result<LogFit> {
+        let file = file::open(segment)?;
+        tail.fit(file.metadata()?.len(), &|offset, out| file.read_exact_at(out, offset))
+    }
+
+    fn complete(&self, segment: &Path, tail: &JournalTail) -> io::Result<()> {
+        tail.write_to(segment)
+    }
+}
+
+/// A ring whose fsync is measured like that of a segment, and whose failure is as final.
+pub struct OsRing {
+    file: fs::File,
+    member_dir: PathBuf,
+}
+
+impl RingFile for OsRing {
+    fn store(&self, offset: u64, blocks: &[u8]) -> io::Result<()> {
+        file::write_at(&self.file, offset, blocks)?;
+        fsync_times::measure(1, || file::fdatasync(&self.file))
+            .or_else(|error| exit_after_failed_fsync(file::directory_of(&self.member_dir), &error))
     }
 }

@@ -6,6 +6,7 @@
 //! and whenever a file is missing or unreadable, the node stops and changes nothing.
 
 use super::file_system::{FileSystem, OsFiles};
+use super::journal::FoundJournal;
 use super::member_files::{MemberState, missing};
 use super::node_dir::{
     OWNER_FILE, join_names, list_member_dirs, list_member_files, list_snapshots, member_at, name_of,
@@ -46,6 +47,7 @@ pub struct InspectedDir {
     /// The reset that removes what an interrupted first start or reset has left.
     reset: Option<ResetMode>,
     intact: Vec<RecoveredMember>,
+    journals: Vec<FoundJournal>,
     /// Each tail, with the state that its member has after the truncation.
     torn_tails: Vec<(TornTail, MemberState)>,
     corrupt: Vec<CorruptMember>,
@@ -140,7 +142,8 @@ impl InspectedDir {
             _ => error,
         })?;
         match replay_member(&OsFiles, member_dir, state, integrity) {
-            Ok(ReplayedLog { log, torn_tail }) => {
+            Ok(ReplayedLog { log, journal, torn_tail }) => {
+                self.journals.push(journal);
                 let state = MemberState { lost_tail: log.lost_tail, ..state };
                 self.torn_tails.extend(torn_tail.map(|tail| (tail, state)));
                 let GroupMember { group_id, member_id } = member;
@@ -168,7 +171,16 @@ impl InspectedDir {
     /// # Errors
     /// Returns the first I/O error.
     pub fn repair(self) -> io::Result<Vec<RecoveredMember>> {
-        let InspectedDir { dir, reset, mut intact, torn_tails, corrupt, stateless, unused_snapshots } = self;
+        let InspectedDir {
+            dir,
+            reset,
+            mut intact,
+            journals,
+            torn_tails,
+            corrupt,
+            stateless,
+            unused_snapshots,
+        } = self;
         if let Some(mode) = reset {
             log::warn!("Discarding cluster state of an interrupted first start or reset");
             return reset_cluster_state(&dir, mode).map(|()| Vec::new());
@@ -185,6 +197,7 @@ impl InspectedDir {
                 member.group_id
             );
         }
+        journals.iter().try_for_each(|journal| apply_journal(&dir, journal))?;
         torn_tails.iter().try_for_each(|(tail, state)| remove_torn_tail(&OsFiles, tail, *state))?;
         // A node without members has no snapshot but its copy of the initial data, unless files are lost.
         let is_initial = |path: &PathBuf| file::final_name(path).starts_with("initial.");
@@ -267,9 +280,37 @@ pub(crate) fn load_member(
     integrity: DiskIntegrity,
 ) -> io::Result<crate::raft_group::MemberLog> {
     let state = MemberState::read(files, member_dir)?;
-    let ReplayedLog { log, torn_tail } = replay_member(files, member_dir, state, integrity)?;
+    let ReplayedLog { log, journal, torn_tail } = replay_member(files, member_dir, state, integrity)?;
+    if let FoundJournal::Completes(segment, tail) = journal {
+        files.complete(&segment, &tail)?;
+    }
     let state = MemberState { lost_tail: log.lost_tail, ..state };
     torn_tail.map_or(Ok(()), |tail| remove_torn_tail(files, &tail, state)).map(|()| log)
+}
+
+/// Completes a segment, or sets a ring aside that does not fit. The state file still records the journal until
+/// the WAL is opened, so the next start would come to the same result.
+fn apply_journal(dir: &Path, journal: &FoundJournal) -> io::Result<()> {
+    match journal {
+        FoundJournal::Unneeded => Ok(()),
+        FoundJournal::Completes(segment, tail) => {
+            log::info!("Completing the Raft WAL segment {} from its journal", segment.display());
+            OsFiles.complete(segment, tail)
+        }
+        FoundJournal::Unusable(ring) => {
+            log::warn!(
+                "The journal {} is missing, damaged or does not fit, as in a copy of a running node. This \
+                 node assumes that its log has lost entries",
+                ring.display()
+            );
+            if !file::exists(ring)? {
+                return Ok(());
+            }
+            let target = create_corrupt_dir(dir)?;
+            log::warn!("Moving that journal to {}. Delete it once this node has caught up", target.display());
+            move_files(std::slice::from_ref(ring), file::directory_of(ring), &target)
+        }
+    }
 }
 
 fn with_advice(error: &io::Error, advice: &str) -> io::Error {

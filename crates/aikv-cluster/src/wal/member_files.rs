@@ -12,6 +12,7 @@ use std::fmt::Display;
 use std::io::{self, ErrorKind, Read};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// Size of the chunks in which an RDB file is read.
 const RDB_CHUNK_BYTES: usize = 256 * 1024;
@@ -21,10 +22,32 @@ const UNCHECKED_RDB_END: [u8; 9] = [0xff, 0, 0, 0, 0, 0, 0, 0, 0];
 /// Determines when a member fsyncs the entries that it acknowledges.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FsyncPolicy {
+    /// About a second after the acknowledgment.
+    EverySecond = 0,
     /// Before the acknowledgment (`appendfsync always`).
-    Always,
-    /// About a second later.
-    EverySecond,
+    Always = 1,
+    /// Like `Always`, but the newest entries may be durable only in the member's journal. Needs directory
+    /// format 7, because an earlier release would vote without them.
+    Journal = 2,
+}
+
+/// The policies by their numbers, which the state file records.
+const POLICIES: [FsyncPolicy; 3] = [FsyncPolicy::EverySecond, FsyncPolicy::Always, FsyncPolicy::Journal];
+
+/// The policy that the main thread sets for the WAL thread.
+#[derive(Default)]
+pub struct SharedFsyncPolicy(AtomicUsize);
+
+impl SharedFsyncPolicy {
+    /// Returns the policy for the next batch.
+    pub fn get(&self) -> FsyncPolicy {
+        POLICIES[self.0.load(Ordering::Relaxed)]
+    }
+
+    /// Takes effect with the next batch.
+    pub fn set(&self, policy: FsyncPolicy) {
+        self.0.store(policy as usize, Ordering::Relaxed);
+    }
 }
 
 /// The contents of a member's state file.
@@ -37,7 +60,7 @@ pub(super) struct MemberState {
     pub(crate) lost_tail: bool,
     /// See [`MemberLog::was_discarded`].
     pub(crate) was_discarded: bool,
-    /// `Always` only if every entry acknowledged so far has been fsynced.
+    /// `EverySecond` unless every entry acknowledged so far is durable.
     pub(crate) policy: FsyncPolicy,
     /// See [`MemberLog::promise`].
     pub(crate) promise: Timing,
@@ -83,11 +106,11 @@ impl MemberState {
     /// Atomically writes the state file.
     pub(crate) fn store(self, files: &impl FileSystem, member_dir: &Path) -> io::Result<()> {
         let (kind, term, vote) = (kind_name(self.kind), self.term, MemberId::to_raw(self.vote));
-        let [lost_tail, was_discarded, always] =
-            [self.lost_tail, self.was_discarded, self.policy == FsyncPolicy::Always].map(u8::from);
+        let [lost_tail, was_discarded] = [self.lost_tail, self.was_discarded].map(u8::from);
+        let policy = self.policy as u8;
         let promise = self.promise.as_ms();
         let line =
-            add_checksum(format!("{kind} {term} {vote} {lost_tail} {was_discarded} {always} {promise}"));
+            add_checksum(format!("{kind} {term} {vote} {lost_tail} {was_discarded} {policy} {promise}"));
         files.write_atomically(&member_dir.join("state"), line.as_bytes())
     }
 
@@ -98,7 +121,7 @@ impl MemberState {
 
     fn decode(line: &[u8]) -> Option<MemberState> {
         let fields: Vec<&str> = strip_checksum(line)?.split(' ').collect();
-        let [name, term, vote, lost_tail, was_discarded, always, promise] = fields[..] else {
+        let [name, term, vote, lost_tail, was_discarded, policy, promise] = fields[..] else {
             return None;
         };
         let kinds = [MemberKind::Data, MemberKind::Meta, MemberKind::Witness];
@@ -108,7 +131,7 @@ impl MemberState {
             vote: MemberId::from_raw(vote.parse().ok()?),
             lost_tail: lost_tail == "1",
             was_discarded: was_discarded == "1",
-            policy: if always == "1" { FsyncPolicy::Always } else { FsyncPolicy::EverySecond },
+            policy: *POLICIES.get(policy.parse::<usize>().ok()?)?,
             promise: Timing::from_ms(promise.parse().ok()?),
         })
     }

@@ -6,6 +6,7 @@
 //!                         /owner                   the ID of the member's node
 //!                         /snapshot                log ID, membership, and the data or its RDB path
 //!                         /log.<n>.<index>.<term>  WAL segment n, which follows that log ID
+//!                         /journal                 the ring of the newest segment, while the node runs
 //! ```
 //!
 //! The name of a segment ends with `.early` if the segment was started before the previous ones were durable.
@@ -19,6 +20,7 @@
 //! - `durability`: fsyncs and local snapshots, which can run on other threads.
 //! - `erasure`: removes old entries from the disk by a deadline.
 //! - `file_system`: the file operations, which the simulator replaces.
+//! - `journal`: makes the active segment durable through a ring, and completes it after a power loss.
 //! - `node_dir`: creates and deletes members.
 //! - `offload`: indexes the written entries, so that the log can drop its copies.
 //! - `record`: the format of WAL records.
@@ -36,6 +38,7 @@ pub(crate) mod file_system;
 mod fsync_times;
 #[cfg(test)]
 mod index_tests;
+mod journal;
 mod kept;
 mod load;
 mod log_ends;
@@ -61,12 +64,13 @@ use crate::ids::{GroupId, LogIndex, MemberId, Term};
 use crate::raft_group::storage::LogId;
 use crate::raft_group::{Chunk, GroupSnapshot, MemberKind, MemberLog, WalBatch};
 use aikv_sys::file;
+use aikv_sys::journal::JournalSlot;
 use aikv_sys::log;
 use file_system::{FileSystem, OsFiles};
 #[cfg(test)]
 pub(crate) use load::load_member;
 pub use load::{InspectedDir, inspect_node_dir};
-pub use member_files::{FsyncPolicy, read_rdb_file};
+pub use member_files::{FsyncPolicy, SharedFsyncPolicy, read_rdb_file};
 use member_files::{MemberState, read_snapshot};
 use offload::Offloader;
 use raft::eraftpb::Entry;
@@ -127,6 +131,8 @@ pub struct Wal<F: FileSystem = OsFiles> {
     synced: WalPosition,
     /// The earlier segments that still need an fsync, each with its end.
     unsynced_segments: Vec<(WalPosition, Arc<F::File>)>,
+    /// The ring of the active segment, which can make records beyond `synced` survive a power loss.
+    journal: JournalSlot<F::Ring>,
     /// A batch with `must_sync` was written. Consecutive batches share one fsync.
     is_sync_due: bool,
     /// A failed write left bytes beyond `size`.
@@ -238,6 +244,7 @@ impl<F: FileSystem> Wal<F> {
             // record of the loss.
             state.store(&files, &member_dir)?;
         }
+        journal::remove_ring(&files, &member_dir)?;
         let (file, segment) = create_segment(&files, &member_dir, &segments, last, "")?;
         let mut wal = Wal {
             files,
@@ -247,6 +254,7 @@ impl<F: FileSystem> Wal<F> {
             size: 0,
             synced: WalPosition { segment_seq: segment.seq, offset: 0 },
             unsynced_segments: Vec::new(),
+            journal: JournalSlot::Absent,
             is_sync_due: false,
             last,
             commit: LogIndex(log.hard_state.commit),
@@ -313,8 +321,14 @@ impl<F: FileSystem> Wal<F> {
     /// recorded policy changes away from `Always` before any entry is acknowledged without an fsync.
     ///
     /// # Errors
-    /// Fails if the state file cannot be written.
+    /// Fails if the state file or the journal cannot be written.
     pub fn prepare_acks(&mut self, policy: FsyncPolicy) -> io::Result<()> {
+        let policy = match policy {
+            FsyncPolicy::Journal if self.commit_through_journal()? => return Ok(()),
+            FsyncPolicy::Journal => FsyncPolicy::Always,
+            other => other,
+        };
+        self.remove_journal()?;
         if policy == FsyncPolicy::Always || self.is_sync_due {
             self.sync()?;
         }
@@ -400,7 +414,7 @@ impl<F: FileSystem> Wal<F> {
     /// Continues the log in a new segment. Waits for the disk only if the acknowledgments do so anyway.
     fn roll_segment(&mut self) -> io::Result<()> {
         self.truncate_torn_write()?;
-        if self.is_sync_due || self.state.policy == FsyncPolicy::Always {
+        if self.is_sync_due || self.state.policy != FsyncPolicy::EverySecond {
             self.sync()?;
         }
         let (end, file) = (self.position(), Arc::clone(&self.file));
@@ -414,6 +428,8 @@ impl<F: FileSystem> Wal<F> {
 
     /// Starts a new segment whose first entry follows `prev`.
     fn start_segment(&mut self, prev: LogId, suffix: &str) -> io::Result<()> {
+        self.remove_journal()?;
+        self.journal = JournalSlot::Absent;
         let (file, segment) = create_segment(&self.files, &self.member_dir, &self.segments, prev, suffix)?;
         self.map_written_entries();
         self.offloader.start_segment();

@@ -4,6 +4,7 @@
 //! exists during both, so that the next start can distinguish those states from a lost member.
 
 use super::file_system::OsFiles;
+use super::journal::JOURNAL_FILE;
 use super::{ResetMode, Segment, Wal, member_dir_path, rdb_path_of, remove_rdb_file};
 use crate::ids::{GroupId, MemberId, NodeId};
 use crate::multi_raft::{GroupMember, RecoveredMember};
@@ -43,7 +44,8 @@ pub(super) fn list_member_files(member_dir: &Path) -> io::Result<Vec<PathBuf>> {
     let mut paths = file::list(member_dir)?;
     paths.retain(|path| {
         let name = file::final_name(path);
-        ["state", "snapshot", OWNER_FILE].contains(&name) || Segment::at(Path::new(name)).is_some()
+        ["state", "snapshot", OWNER_FILE, JOURNAL_FILE].contains(&name)
+            || Segment::at(Path::new(name)).is_some()
     });
     Ok(paths)
 }

@@ -2,15 +2,16 @@
 //! segments, which needs write access and fails if the node truncates one, or else loads them into memory.
 
 use super::file_system::{FileSystem, OsFiles};
-use super::member_files::{MemberState, corrupt, read_snapshot};
+use super::journal::JOURNAL_FILE;
+use super::member_files::{FsyncPolicy, MemberState, corrupt, read_snapshot};
 use super::record::{RecordError, RecordType, fetch_record, read_record};
 use super::{Segment, first_segment_after, list_segments, resolve_rdb_path};
 use crate::ids::LogIndex;
 use crate::raft_group::{LogId, MemberKind};
 use crate::topology::Topology;
+use aikv_sys::journal::CompletedLog;
 use std::fs::File;
 use std::io::{self, BufReader, ErrorKind, Read};
-use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 /// Returns `None` unless `member_dir` has a valid state file.
@@ -32,8 +33,7 @@ pub fn is_sharded_node(dir: &Path) -> bool {
 
 struct OpenedSegment {
     segment: Segment,
-    file: File,
-    length: u64,
+    log: CompletedLog,
 }
 
 /// The location of an entry's commands.
@@ -68,7 +68,8 @@ impl OpenedMember {
     /// # Errors
     /// Fails if a file cannot be read, or if the snapshot has changed meanwhile.
     pub fn open(member_dir: &Path, last_index: Option<LogIndex>) -> io::Result<OpenedMember> {
-        if MemberState::read(&OsFiles, member_dir)?.was_discarded {
+        let state = MemberState::read(&OsFiles, member_dir)?;
+        if state.was_discarded {
             return Err(corrupt(member_dir, "the node has discarded a corrupt log; use another node"));
         }
         let snapshot_path = member_dir.join("snapshot");
@@ -78,10 +79,11 @@ impl OpenedMember {
         let listed = list_segments(&OsFiles, member_dir)?;
         let first = first_segment_after(&listed, snapshot.last_included.index)
             .ok_or_else(|| corrupt(member_dir, "the WAL segments after the snapshot are missing"))?;
-        let mut segments = Vec::new();
-        for segment in listed.into_iter().skip(first) {
-            let file = aikv_sys::file::open(&segment.path)?;
-            segments.push(OpenedSegment { segment, length: file.metadata()?.len(), file });
+        let (mut segments, newest, ring) = (Vec::new(), listed.len() - 1, member_dir.join(JOURNAL_FILE));
+        for (number, segment) in listed.into_iter().enumerate().skip(first) {
+            let ring = (number == newest && state.policy == FsyncPolicy::Journal).then_some(ring.as_path());
+            let log = CompletedLog::open(&segment.path, ring)?;
+            segments.push(OpenedSegment { segment, log });
         }
         if read_snapshot(&OsFiles, &snapshot_path)?.last_included != snapshot.last_included {
             return Err(io::Error::other("the node is storing a snapshot; try again"));
@@ -129,7 +131,7 @@ impl OpenedMember {
         let mut commands = Vec::new();
         for Payload { segment, offset, length } in &self.index.entries {
             aikv_sys::util::resize_zeroed(&mut commands, *length);
-            self.segments[*segment].file.read_exact_at(&mut commands, *offset)?;
+            self.segments[*segment].log.at(*offset).read_exact(&mut commands)?;
             visit(&commands)?;
             commands.clear();
         }
@@ -153,7 +155,7 @@ impl EntryIndex {
             return Err(corrupt(path, "the WAL entries before this segment are missing"));
         }
         self.is_superseded |= prev.index == self.snapshot.index && *prev != self.snapshot;
-        let mut input = BufReader::new((&opened.file).take(opened.length));
+        let mut input = BufReader::new(opened.log.at(0));
         let (mut bytes, mut end) = (Vec::new(), 0);
         loop {
             fetch_record(&mut input, &mut bytes)?;

@@ -5,6 +5,7 @@
 //! anywhere else is corruption, because it affects entries that were already durable.
 
 use super::file_system::FileSystem;
+use super::journal::{self, FoundJournal};
 use super::member_files::{FsyncPolicy, MemberState, corrupt, missing, read_snapshot};
 use super::record::{Record, RecordError, RecordType, read_record, scan_records};
 use super::{Segment, list_segments, resolve_rdb_path};
@@ -12,6 +13,7 @@ use crate::node_file::DiskIntegrity;
 use crate::raft_group::storage::EntryLocation;
 use crate::raft_group::{GroupSnapshot, MemberKind, MemberLog};
 use aikv_sys::alloc::ledger::Buffer;
+use aikv_sys::journal::JournalTail;
 use bytes::Bytes;
 use raft::eraftpb::EntryType;
 use std::io;
@@ -33,6 +35,8 @@ pub(super) struct TornTail {
 /// The result of reading a member's files.
 pub(super) struct ReplayedLog {
     pub(crate) log: MemberLog,
+    pub(crate) journal: FoundJournal,
+    /// Refers to the log as the journal completes it.
     pub(crate) torn_tail: Option<TornTail>,
 }
 
@@ -54,12 +58,14 @@ pub(super) fn replay_member(
 ) -> io::Result<ReplayedLog> {
     let mut log = state.to_empty_log();
     // The metadata group always fsyncs entries before it acknowledges them.
-    let syncs_acks = state.kind == MemberKind::Meta || state.policy == FsyncPolicy::Always;
+    let syncs_acks = state.kind == MemberKind::Meta || state.policy != FsyncPolicy::EverySecond;
     log.lost_tail |= match integrity {
         DiskIntegrity::Intact | DiskIntegrity::Crashed => false,
         DiskIntegrity::PowerLoss => !syncs_acks,
         DiskIntegrity::Copied => true,
     };
+    let journal = journal::inspect(files, member_dir, state, integrity)?;
+    log.lost_tail |= matches!(journal, FoundJournal::Unusable(_));
     log.install_snapshot(Arc::new(read_checked_snapshot(files, member_dir, state.kind)?));
     let segments = list_segments(files, member_dir)?;
     if segments.is_empty() && !state.was_discarded {
@@ -80,7 +86,12 @@ pub(super) fn replay_member(
         let later = &segments[pos + 1..];
         let may_end_here =
             later.is_empty() || (integrity.may_have_lost_writes() && later.iter().all(Segment::is_early));
-        let data = SegmentData::load(files, &segment.path)?;
+        let data = match &journal {
+            FoundJournal::Completes(path, tail) if *path == segment.path => {
+                SegmentData::load_completed(files, path, tail)?
+            }
+            _ => SegmentData::load(files, &segment.path)?,
+        };
         let valid = if may_end_here { data.map_before_damage(files, &segment.path)? } else { None };
         let offset = valid.as_ref().unwrap_or(&data).replay(&segment.path, &mut log)?;
         has_predecessor = offset == data.bytes.len();
@@ -102,7 +113,7 @@ pub(super) fn replay_member(
         }
     }
     log.recover();
-    Ok(ReplayedLog { log, torn_tail })
+    Ok(ReplayedLog { log, journal, torn_tail })
 }
 
 /// Returns true if a last record that is cut off was never acknowledged, or if the log is flagged anyway. The
@@ -162,6 +173,16 @@ impl SegmentData {
             return Ok(SegmentData { bytes, is_mapped: true });
         }
         Ok(SegmentData { bytes: Buffer::from(files.read(path)?).into(), is_mapped: false })
+    }
+
+    /// Reads a segment into memory, with the bytes that only its journal has.
+    fn load_completed(files: &impl FileSystem, path: &Path, tail: &JournalTail) -> io::Result<SegmentData> {
+        let mut bytes = files.read(path)?;
+        let missing_bytes = (tail.end() as usize).saturating_sub(bytes.len());
+        bytes.reserve_exact(missing_bytes);
+        bytes.resize(bytes.len() + missing_bytes, 0);
+        tail.overlay(0, &mut bytes);
+        Ok(SegmentData { bytes: Buffer::from(bytes).into(), is_mapped: false })
     }
 
     /// Returns only the valid records if the segment is mapped and damaged. The log keeps its records mapped,

@@ -6,12 +6,13 @@
 
 use crate::setting::Occurrence;
 use crate::spec::OptionSpec;
-use crate::{Config, Engine, lookup};
+use crate::{Appendfsync, Config, Engine, FsyncJournal, lookup};
 
 /// The options whose default under [`Defaults::Aikv`] differs from the one in the option table.
 const AIKV_DEFAULTS: &[(&str, &str)] = &[
     ("appendfsync", "always"),
     ("cluster-wide-settings", "yes"),
+    ("fsync-journal", "auto"),
     ("hide-user-data-from-log", "yes"),
     ("history-max-size", "1gb"),
     ("search-on-timeout", "fail"),
@@ -88,6 +89,13 @@ impl Config {
     /// Returns true if `stop-writes-on-bgsave-error` does not apply while the AOF has every write.
     pub fn can_aof_excuse_failed_dump(&self) -> bool {
         self.defaults == Defaults::Aikv && !self.sources.is_stop_writes_explicit
+    }
+
+    /// Returns true if commits should go through a journal. `suits` tells whether the file system gains from it.
+    pub fn wants_journal(&self, suits: impl FnOnce() -> bool) -> bool {
+        let is_on =
+            self.fsync_journal == FsyncJournal::Yes || (self.fsync_journal == FsyncJournal::Auto && suits());
+        is_on && self.appendfsync == Appendfsync::Always
     }
 
     /// Returns true if no setting turns the AOF on or off.

@@ -2,6 +2,7 @@
 //! truncates it at the first error or at a timestamp. The path may be a manifest, a directory that contains
 //! one, or a single-file AOF from before Redis 7.
 
+use super::journal;
 use super::manifest::{AofFile, AofFileKind, Manifest, ManifestLoadError, lock_unused};
 use super::reader::{
     AofChecksumMode, AofError, AofErrorKind, AofItem, AofReader, FilePosition, TailState, classify_tail,
@@ -14,6 +15,7 @@ use aikv_config::Config;
 use aikv_db::resp::OwnedArgs;
 use aikv_db::value::EncodingLimits;
 use aikv_sys::file;
+use aikv_sys::journal::{CompletedLog, LogFit};
 use std::fs::File;
 use std::io::{self, Read, Seek, Write};
 use std::path::{Path, PathBuf};
@@ -152,7 +154,8 @@ impl<'a> AofChecker<'a> {
     /// Checks one file. Only the last file of an AOF may be truncated.
     fn check_file(&mut self, path: &Path, role: FileRole, order: FileOrder) -> io::Result<CheckResult> {
         let (name, title) = (path.display(), role.title());
-        let scan = self.scan_file(path)?;
+        let log = self.open_file(path)?;
+        let scan = self.scan_file(path, &log)?;
         if scan.length == 0 {
             writeln!(self.out, "{title} {name} is empty")?;
             return Ok(CheckResult::Valid);
@@ -184,6 +187,27 @@ impl<'a> AofChecker<'a> {
             return Ok(CheckResult::Invalid);
         }
         self.confirm_and_truncate(path, &scan, error)
+    }
+
+    /// Opens a file as a start would load it. A mode that can cut the file first completes it and removes its
+    /// journal, which could otherwise bring the removed bytes back.
+    fn open_file(&mut self, path: &Path) -> io::Result<CompletedLog> {
+        if self.mode != CheckMode::ReadOnly {
+            for change in journal::recover(path)? {
+                writeln!(self.out, "{change}")?;
+            }
+        }
+        let log = journal::open_completed(path)?;
+        if log.fit() == LogFit::Conflict {
+            writeln!(self.out, "{}.", journal::describe_conflict(path))?;
+        } else if log.fit() == LogFit::Incomplete || log.length() < log.file().metadata()?.len() {
+            let name = path.display();
+            writeln!(
+                self.out,
+                "The end of {name} needs its journal. A start of AiKv, or --fix, applies it."
+            )?;
+        }
+        Ok(log)
     }
 
     fn print_analysis(&mut self, path: &Path, scan: &FileScan) -> io::Result<()> {
@@ -297,9 +321,9 @@ impl<'a> AofChecker<'a> {
     /// corrupt.
     fn check_preamble(
         &mut self,
-        file: ProgressReader<File>,
+        file: ProgressReader<CompletedLog>,
         length: u64,
-    ) -> io::Result<Option<AofReader<ProgressReader<File>>>> {
+    ) -> io::Result<Option<AofReader<ProgressReader<CompletedLog>>>> {
         writeln!(self.out, "The AOF appears to start with an RDB preamble.")?;
         writeln!(self.out, "Checking the RDB preamble to start:")?;
         let limits = EncodingLimits::from_config(&Config::default());
@@ -321,10 +345,9 @@ impl<'a> AofChecker<'a> {
         Ok(Some(AofReader::starting_at(file, buffered, offset, length)))
     }
 
-    fn scan_file(&mut self, path: &Path) -> io::Result<FileScan> {
-        let file = file::open(path)?;
-        let length = file.metadata()?.len();
-        let file = ProgressReader::new(file, length);
+    fn scan_file(&mut self, path: &Path, log: &CompletedLog) -> io::Result<FileScan> {
+        let length = log.length();
+        let file = ProgressReader::new(log.at(0), length);
         let mut scan = FileScan {
             length,
             valid_up_to: 0,
@@ -351,7 +374,7 @@ impl<'a> AofChecker<'a> {
                 Ok(item) => item,
                 Err(AofError { kind: AofErrorKind::Io(error), .. }) => return Err(error),
                 Err(error) => {
-                    let valid_end = reader.repair_point(file::open(path)?, &error)?;
+                    let valid_end = reader.repair_point(log.at(0), &error)?;
                     let end = multi.map_or(valid_end, |start| start.min(valid_end));
                     scan.valid_up_to = end.offset;
                     scan.line = end.line;

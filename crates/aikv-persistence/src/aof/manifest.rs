@@ -5,6 +5,7 @@
 //! file, and `h` is a history file, which awaits deletion. Incr files are listed in load order. Unknown
 //! key-value pairs are ignored.
 
+use super::journal::log_path;
 use aikv_sys::file::{self, LockProbe};
 use aikv_sys::log;
 use aikv_sys::util::{num, quote};
@@ -493,9 +494,19 @@ impl AofDir {
         Ok(names.filter(|name| is_aof_file_name(&self.aof_name, name) && !manifest.contains(name)).collect())
     }
 
+    /// Returns the paths of this AOF's journals. `manifest` can list files with any names.
+    pub(crate) fn journals(&self, manifest: &Manifest) -> io::Result<Vec<PathBuf>> {
+        let is_own = |log: PathBuf| {
+            let name = file::final_name(&log);
+            is_aof_file_name(&self.aof_name, name) || manifest.contains(name)
+        };
+        Ok(file::list(&self.path())?.into_iter().filter(|path| log_path(path).is_some_and(is_own)).collect())
+    }
+
     /// Returns true if `path` has a name that AiKv gives to a file of this AOF, other than its lock.
     pub(crate) fn has_generated_name(&self, path: &Path) -> bool {
-        let name = file::final_name(path);
+        let log = log_path(path);
+        let name = file::final_name(log.as_deref().unwrap_or(path));
         let temporary = [self.temporary_incr(), self.temporary_base()];
         let fixed = [self.manifest_path(), self.rdb_list_path(), self.broken_marker()];
         is_aof_file_name(&self.aof_name, name)

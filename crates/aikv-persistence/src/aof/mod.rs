@@ -2,6 +2,7 @@
 //!
 //! - `manifest`: the list of files that make up the AOF.
 //! - `reader` and `writer`: read and append commands and annotations.
+//! - `journal`: completes an incr file from its journal after a power cut.
 //! - `opened`: reads an AOF whose server may be running.
 //! - `rewrite`: serializes the keyspace as commands.
 //! - `check` and `truncation_report`: implement `aikv check aof`.
@@ -18,6 +19,7 @@
 //!   aux fields instead, as Redis does.
 
 pub mod check;
+pub(crate) mod journal;
 pub mod manifest;
 pub mod opened;
 pub(crate) mod reader;

@@ -1,15 +1,17 @@
 //! Reads an AOF whose server may be running, and changes nothing. An open file survives its deletion by a
 //! rewrite, and the bytes that are appended later are ignored.
 
+use super::journal::{describe_conflict, open_completed};
 use super::manifest::{Manifest, lock_unused};
 use super::reader::{AofChecksumMode, AofErrorKind, AofItem, AofReader, TailState, classify_tail};
 use crate::progress_bar::ProgressReader;
 use aikv_config::Config;
 use aikv_db::resp::{Args, OwnedArgs};
-use aikv_sys::file;
+use aikv_sys::journal::{CompletedLog, LogFit};
 use aikv_sys::util::text::io_error_text;
+use aikv_sys::{file, log};
 use std::fs::File;
-use std::io::{self, ErrorKind, Read, Seek};
+use std::io::{self, ErrorKind, Read};
 use std::path::Path;
 
 /// The files of an AOF at one moment.
@@ -26,8 +28,7 @@ pub struct OpenedAof {
 pub struct OpenedFile {
     /// The name in the manifest.
     pub name: String,
-    file: File,
-    length: u64,
+    log: CompletedLog,
 }
 
 /// An item of an incr file.
@@ -51,11 +52,7 @@ impl OpenedAof {
         let (mut files, is_in_use) = (Vec::new(), lock_unused(path).is_err());
         // Once a file has data, its predecessor is complete. The last file is therefore measured first.
         for entry in manifest.incrs.iter().rev().chain(&manifest.base) {
-            let (name, path) = (entry.name.clone(), path.with_file_name(&entry.name));
-            let file = file::open(&path).map_err(|error| {
-                io::Error::new(error.kind(), format!("{name}: {}", io_error_text(&error)))
-            })?;
-            files.insert(0, OpenedFile { name, length: file.metadata()?.len(), file });
+            files.insert(0, OpenedFile::open(&path.with_file_name(&entry.name))?);
         }
         if file::read(path)? != text {
             return Err(io::Error::other("the server is rewriting its AOF; try again"));
@@ -65,7 +62,7 @@ impl OpenedAof {
 
     /// Returns the base, which never changes.
     pub fn base(&self) -> Option<&File> {
-        self.manifest.base.as_ref().map(|_| &self.files[0].file)
+        self.manifest.base.as_ref().map(|_| self.files[0].log.file())
     }
 
     /// Passes the contents of the incr files to `visit`, and ignores a torn tail.
@@ -79,11 +76,11 @@ impl OpenedAof {
     ) -> io::Result<()> {
         let verify = if config.aof_checksum { AofChecksumMode::Verify } else { AofChecksumMode::Skip };
         for (index, incr) in self.files.iter().enumerate().skip(self.manifest.base.iter().len()) {
-            let is_last = self.files[index + 1..].iter().all(|later| later.length == 0);
+            let is_last = self.files[index + 1..].iter().all(|later| later.log.length() == 0);
             // Each file starts in database 0.
             let mut args = OwnedArgs::from_slices(&[b"SELECT", b"0"]);
             visit(IncrItem::Command(args.as_args()))?;
-            let mut reader = AofReader::new(incr.contents()?, incr.length, verify);
+            let mut reader = AofReader::new(incr.contents(), incr.log.length(), verify);
             loop {
                 match reader.read(&mut args) {
                     Ok(AofItem::Command) => visit(IncrItem::Command(args.as_args()))?,
@@ -92,9 +89,9 @@ impl OpenedAof {
                     Ok(_) => {}
                     Err(error) => {
                         let is_being_written = matches!(error.kind, AofErrorKind::UnexpectedEof)
-                            && incr.file.metadata()?.len() != incr.length;
-                        let is_torn =
-                            is_being_written || classify_tail(&incr.file, &error)? == TailState::Truncated;
+                            && incr.log.file().metadata()?.len() != incr.log.length();
+                        let is_torn = is_being_written
+                            || classify_tail(incr.log.at(0), &error)? == TailState::Truncated;
                         if is_last && is_torn {
                             return Ok(());
                         }
@@ -111,12 +108,22 @@ impl OpenedAof {
 }
 
 impl OpenedFile {
-    /// Returns the bytes that the file had when it was opened.
+    /// Opens a file with its journal, and warns if that does not fit.
     ///
     /// # Errors
-    /// Fails if the file cannot be rewound.
-    pub fn contents(&self) -> io::Result<impl Read> {
-        (&self.file).rewind()?;
-        Ok(ProgressReader::new((&self.file).take(self.length), self.length))
+    /// Fails if either cannot be read.
+    pub fn open(path: &Path) -> io::Result<OpenedFile> {
+        let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+        let log = open_completed(path)
+            .map_err(|error| io::Error::new(error.kind(), format!("{name}: {}", io_error_text(&error))))?;
+        if log.fit() == LogFit::Conflict {
+            log::warn!("{}", describe_conflict(path));
+        }
+        Ok(OpenedFile { name, log })
+    }
+
+    /// Returns the bytes that the file had when it was opened, as its journal completes them.
+    pub fn contents(&self) -> impl Read {
+        ProgressReader::new(self.log.at(0), self.log.length())
     }
 }

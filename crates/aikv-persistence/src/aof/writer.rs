@@ -5,6 +5,10 @@
 //! permanently *broken* in three cases: that truncation fails, an fsync fails, or the file is deleted. Every
 //! write and fsync of a broken file fails, so a rewrite must replace the file.
 
+mod commit;
+
+pub(crate) use commit::CommitMethod;
+
 use super::reader::{CHECKSUM_PREFIX, TIMESTAMP_PREFIX};
 use aikv_collections::append_block::BlockSlice;
 use aikv_sys::alloc::ledger::{Buffer, BufferMemory};
@@ -13,6 +17,7 @@ use aikv_sys::util::checksum::Crc64;
 use aikv_sys::util::num;
 use std::fs::File;
 use std::io::{self, IoSlice};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -23,9 +28,11 @@ pub(crate) const CHECKSUM_INTERVAL_BYTES: u64 = 4096;
 
 /// An AOF file open for appending. The main thread and the fsync thread share it, but only one of them writes
 /// at a time.
-#[derive(Debug)]
 pub(crate) struct AofWriter {
     file: File,
+    /// The file's device and inode.
+    identity: (u64, u64),
+    durability: commit::Durability,
     /// Current path. Only the fsync thread renames the file.
     path: Mutex<PathBuf>,
     /// Length in bytes after the last successful write.
@@ -48,8 +55,11 @@ impl AofWriter {
     /// Opens a file for appending. `size` must be its current length.
     pub(crate) fn open(path: &Path, size: u64) -> io::Result<AofWriter> {
         let file = file::open_append(path)?;
+        let opened = file.metadata().map_err(file::error_at("stat", path))?;
         Ok(AofWriter {
             file,
+            identity: (opened.dev(), opened.ino()),
+            durability: commit::Durability::new(path),
             path: Mutex::new(path.to_owned()),
             size: AtomicU64::new(size),
             write_sequence: AtomicU64::new(0),
@@ -83,7 +93,10 @@ impl AofWriter {
     /// or its directory moved, marks it as broken and returns an error.
     pub(crate) fn check_path(&self) -> io::Result<()> {
         let path = self.path.lock().unwrap_or_else(PoisonError::into_inner);
-        if file::is_at_path(&self.file, &path) {
+        // This runs for each commit, so the usual case takes only one system call.
+        let is_same =
+            std::fs::metadata(&*path).is_ok_and(|found| (found.dev(), found.ino()) == self.identity);
+        if is_same || file::is_at_path(&self.file, &path) {
             return Ok(());
         }
         self.broken.store(true, Ordering::Release);
@@ -129,20 +142,6 @@ impl AofWriter {
     /// Allows writes again after a failed write.
     pub(crate) fn resume(&self) {
         self.halted.store(false, Ordering::Release);
-    }
-
-    /// Calls `fdatasync` and checks that the file is still at its path. A failure breaks the file
-    /// permanently: the kernel may have dropped the dirty pages, so a later successful fsync would prove
-    /// nothing.
-    pub(crate) fn fsync(&self) -> io::Result<()> {
-        if self.is_broken() {
-            return Err(broken_error());
-        }
-        let result = file::fdatasync(&self.file);
-        if result.is_err() {
-            self.broken.store(true, Ordering::Release);
-        }
-        result.and_then(|()| self.check_path())
     }
 }
 
@@ -226,10 +225,10 @@ impl AofBuffer {
 
 /// One write and fsync to be performed by the fsync thread. If the write fails, the main thread takes the
 /// buffer back and retries.
-#[derive(Debug)]
 pub(crate) struct WriteBatch {
     pub(crate) file: Arc<AofWriter>,
     pub(crate) buffer: AofBuffer,
+    pub(crate) method: CommitMethod,
     /// Artificial delay before the write (`DEBUG AOF-FLUSH-SLEEP`).
     pub(crate) delay: Duration,
 }
@@ -246,7 +245,7 @@ pub(crate) enum WriteResult {
 }
 
 impl WriteBatch {
-    /// Writes the buffer and fsyncs the file. Blocks the calling thread.
+    /// Writes the buffer and makes the file durable. Blocks the calling thread.
     pub(crate) fn write_and_fsync(&self) -> (WriteResult, io::Result<()>) {
         if !self.delay.is_zero() {
             std::thread::sleep(self.delay);
@@ -254,7 +253,7 @@ impl WriteBatch {
         if let Err(error) = self.file.write(&self.buffer) {
             return (WriteResult::WriteFailed, Err(error));
         }
-        match self.file.fsync() {
+        match self.file.commit(self.method) {
             Ok(()) => (WriteResult::Fsynced, Ok(())),
             Err(error) => (WriteResult::FsyncFailed, Err(error)),
         }
@@ -534,7 +533,8 @@ mod tests {
         let file = Arc::new(AofWriter::open(&path, 0).unwrap());
         file.write(&buffer_of("one")).unwrap();
         inject_enospc(FileOperation::Write, 5);
-        let batch = WriteBatch { file: Arc::clone(&file), buffer: buffer_of("four"), delay: Duration::ZERO };
+        let (buffer, method) = (buffer_of("four"), CommitMethod::File);
+        let batch = WriteBatch { file: Arc::clone(&file), buffer, method, delay: Duration::ZERO };
         assert_eq!(batch.write_and_fsync().0, WriteResult::WriteFailed);
         assert_eq!(std::fs::read(&path).unwrap(), b"one");
         DiskFault::inject(None);

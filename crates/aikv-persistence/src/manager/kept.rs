@@ -98,7 +98,9 @@ impl KeptDir {
         let manifest = Manifest::load(&aof_dir.manifest_path()).ok().flatten().unwrap_or_default();
         let dir = Path::new(&aof_dir.dir_name);
         let listed = manifest.files().chain(&manifest.history).map(|entry| entry.name.clone());
-        let paths = listed.chain(aof_dir.orphans(&manifest)?).map(|name| dir.join(name));
+        let journals =
+            aof_dir.journals(&manifest)?.into_iter().map(|path| file::final_name(&path).to_owned());
+        let paths = listed.chain(aof_dir.orphans(&manifest)?).chain(journals).map(|name| dir.join(name));
         let (linked, others): (Vec<_>, Vec<_>) = paths.partition(|path| self.link_file(path).is_ok());
         let manifest_path = dir.join(Manifest::file_name(&aof_dir.aof_name));
         if !manifest.is_empty() {

@@ -14,7 +14,7 @@ use aikv_config::{Config, Engine, LogLevel};
 use aikv_db::search::saved::redisearch;
 use aikv_db::value::{self, Entry, hash};
 use aikv_persistence::aof::manifest::{AofDir, Manifest};
-use aikv_persistence::aof::opened::OpenedAof;
+use aikv_persistence::aof::opened::{OpenedAof, OpenedFile};
 use aikv_persistence::manager::aof_dir_in;
 use aikv_persistence::manager::start::{Plan, Purpose, Refusal, Start};
 use aikv_persistence::progress_bar::ProgressBar;
@@ -316,6 +316,10 @@ fn copy_as_aof(dataset: &Dataset, aof_dir: &AofDir, config: &mut Config, loss: L
         let name = from.file_name().unwrap_or_default().display();
         copied.map(drop).map_err(|error| io::Error::other(format!("{name}: {}", io_error_text(&error))))
     };
+    let copy_opened = |file: &OpenedFile| {
+        let mut copy = BufWriter::with_capacity(1 << 20, file::create(&aof_dir.file(&file.name))?);
+        io::copy(&mut file.contents(), &mut copy).and_then(|_| copy.flush())
+    };
     match dataset {
         Dataset::SingleFile(path) | Dataset::Rdb(path) | Dataset::Shards { first: path, .. } => {
             let name = base_name(dataset);
@@ -333,16 +337,12 @@ fn copy_as_aof(dataset: &Dataset, aof_dir: &AofDir, config: &mut Config, loss: L
         Dataset::Manifest(path) => {
             let aof = open_with_retries(|| OpenedAof::open(path))?;
             config.aof_load_truncated |= aof.is_in_use;
-            for file in &aof.files {
-                let mut copy = BufWriter::with_capacity(1 << 20, file::create(&aof_dir.file(&file.name))?);
-                io::copy(&mut file.contents()?, &mut copy)?;
-                copy.flush()?;
-            }
+            aof.files.iter().try_for_each(copy_opened)?;
             aof.manifest.store(&aof_dir.manifest_path())
         }
         Dataset::Unlisted(path, manifest) => {
             for entry in manifest.files() {
-                copy(&path.with_file_name(&entry.name), &aof_dir.file(&entry.name))?;
+                copy_opened(&OpenedFile::open(&path.with_file_name(&entry.name))?)?;
             }
             manifest.store(&aof_dir.manifest_path())
         }

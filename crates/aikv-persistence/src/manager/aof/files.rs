@@ -2,6 +2,7 @@
 
 use super::load::AofSource;
 use super::write_queue::WriteQueue;
+use crate::aof::journal::ring_path;
 use crate::aof::manifest::{AofDir, AofFileKind, BaseFormat, Manifest};
 use crate::aof::reader::ReplAnnotation;
 use crate::aof::writer::{Annotator, AofWriter, CHECKSUM_INTERVAL_BYTES};
@@ -240,7 +241,10 @@ pub(super) fn remove_history(manifest: &mut Manifest, aof_dir: &AofDir) {
     for entry in history {
         debug_assert_eq!(entry.kind, AofFileKind::History);
         log::info!("Removing the history file {} in the background", entry.name);
-        if let Err(error) = file::remove(&aof_dir.file(&entry.name)) {
+        let path = aof_dir.file(&entry.name);
+        // Only a broken file still has a ring.
+        ring_path(&path).inspect(|ring| file::remove_if_exists(ring));
+        if let Err(error) = file::remove(&path) {
             log::warn!("Failed to remove AOF history file {}: {error}", entry.name);
         }
     }

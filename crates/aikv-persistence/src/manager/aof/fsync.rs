@@ -4,10 +4,10 @@
 use super::Aof;
 use super::foreign::StoredManifest;
 use super::fsync_state::{FsyncJob, JobKind, SharedBatch, SubmittedBatch};
-use crate::aof::writer::{AofWriter, WriteBatch, WriteResult};
+use crate::aof::writer::{AofWriter, CommitMethod, WriteBatch, WriteResult};
 use crate::manager::{AofFailure, AofState, PersistCtx, Persistence};
 use aikv_config::Appendfsync;
-use aikv_db::propagation::{ReplOffset, ReplStream, SinkAck};
+use aikv_db::propagation::{ReplOffset, SinkAck};
 use aikv_sys::background::Completion;
 use aikv_sys::log;
 use std::io;
@@ -22,7 +22,7 @@ impl Aof {
         kind: JobKind,
         end_offset: ReplOffset,
         batch: Option<SubmittedBatch>,
-        work: impl FnOnce(&AofWriter) -> io::Result<()> + Send + 'static,
+        work: impl FnOnce(&Arc<AofWriter>) -> io::Result<()> + Send + 'static,
     ) {
         let file = Arc::clone(self.files.writer().expect("an incr file is open"));
         let (clock, started_ns) = (ctx.clock.clone(), ctx.clock.mono_ns());
@@ -43,39 +43,31 @@ impl Aof {
 }
 
 impl Persistence {
-    /// Counts a client as one of the writers of the next group commit batch. `previous_write` is the offset
-    /// of the client's previous write. If that write is in the same batch, the client is not counted again.
-    #[inline]
-    pub fn count_writer(&mut self, repl_stream: &ReplStream, previous_write: ReplOffset) {
-        let Some(sink) = self.aof.sink else { return };
-        let buffer_start =
-            self.aof.fsync.submitted_offset().unwrap_or_else(|| repl_stream.written_offset(sink));
-        self.aof.queue.count_write(previous_write <= buffer_start);
-    }
-
     /// Submits the buffer to the fsync thread, unless a job is in flight or group commit is waiting for more
     /// writers.
     pub(super) fn maybe_submit_batch(&mut self, ctx: &mut PersistCtx<'_>) {
         let now_ns = ctx.clock.mono_ns();
         let aof = &mut self.aof;
         aof.queue.update_batch_delay(aof.fsync.is_idle(), now_ns);
-        if aof.fsync.is_idle() && !aof.queue.is_delaying_batch() {
-            self.submit_batch(ctx);
+        if aof.fsync.is_idle() && aof.queue.delayed_until_ns().is_none() {
+            let method =
+                if aof.wants_journal(ctx.config) { CommitMethod::Journal } else { CommitMethod::File };
+            self.submit_batch(ctx, method);
         }
     }
 
-    pub(super) fn submit_batch(&mut self, ctx: &mut PersistCtx<'_>) {
+    pub(super) fn submit_batch(&mut self, ctx: &mut PersistCtx<'_>, method: CommitMethod) {
         let delay = Duration::from_micros(ctx.config.debug.aof_flush_sleep_us);
         let aof = &mut self.aof;
         let Some(file) = aof.files.writer().cloned() else { return };
         aof.append_checksum(ctx.config);
-        let buffer = aof.queue.take_batch();
-        let bytes = buffer.len();
-        let shared =
-            Arc::new(Mutex::new(SharedBatch { batch: WriteBatch { file, buffer, delay }, outcome: None }));
         let end_offset = aof.buffered_offset(ctx.repl_stream);
-        let batch = SubmittedBatch { shared: Arc::clone(&shared), bytes, writers: aof.queue.take_writers() };
-        let work = move |_: &AofWriter| {
+        let buffer = aof.queue.take_batch(end_offset);
+        let bytes = buffer.len();
+        let batch = WriteBatch { file, buffer, method, delay };
+        let shared = Arc::new(Mutex::new(SharedBatch { batch, outcome: None }));
+        let batch = SubmittedBatch { shared: Arc::clone(&shared), bytes };
+        let work = move |_: &Arc<AofWriter>| {
             let mut shared = shared.lock().unwrap_or_else(PoisonError::into_inner);
             let (outcome, result) = shared.batch.write_and_fsync();
             shared.outcome = Some(outcome);
@@ -119,8 +111,7 @@ impl Persistence {
     pub(super) fn submit_fsync(&mut self, ctx: &mut PersistCtx<'_>) {
         let Some(sink) = self.aof.sink else { return };
         let end_offset = ctx.repl_stream.written_offset(sink);
-        self.aof.queue.take_writers();
-        self.aof.submit_job(ctx, JobKind::Fsync, end_offset, None, AofWriter::fsync);
+        self.aof.submit_job(ctx, JobKind::Fsync, end_offset, None, |file| file.fsync());
     }
 
     /// Handles a job completed by the fsync thread.
@@ -152,9 +143,8 @@ impl Persistence {
                 if !matches!(self.aof.failure, Some(AofFailure::Broken(_))) {
                     self.ack_aof(ctx, SinkAck::Fsynced(job.end_offset));
                 }
-                if let Some(batch) = &job.batch {
-                    let now_ns = ctx.clock.mono_ns();
-                    self.aof.queue.on_batch_fsynced(batch.writers, now_ns - job.started_ns, now_ns);
+                if job.batch.is_some() {
+                    self.aof.queue.on_batch_durable(took_ns, job.started_ns + took_ns);
                 }
                 self.flush_aof(ctx);
             }
@@ -169,11 +159,12 @@ impl Persistence {
     }
 
     /// Once per second, submits a job that checks that the AOF's files and its manifest are still in place.
-    /// This detects a deleted or replaced AOF even when nothing is being fsynced.
+    /// This detects a deleted or replaced AOF even when nothing is being fsynced. The job also maintains the
+    /// journal, so it must not wait for a moment at which no batch is in flight.
     pub(super) fn maybe_check_aof_path(&mut self, ctx: &mut PersistCtx<'_>) {
         let now = ctx.now.mono();
         let due = self.aof.fsync.is_path_check_due(now);
-        if !due || !self.aof.is_open() || self.aof.failure.is_some() || !self.aof.fsync.is_idle() {
+        if !due || !self.aof.is_open() || self.aof.failure.is_some() {
             return;
         }
         self.aof.fsync.on_path_check_scheduled(now);
@@ -183,7 +174,7 @@ impl Persistence {
         // be ahead of the one in memory.
         let is_stable = self.aof.state == AofState::On && !self.aof.rewrite.is_running();
         let (aof_dir, manifest) = (self.aof.files.dir().clone(), self.aof.files.manifest().clone());
-        let work = move |file: &AofWriter| {
+        let work = move |file: &Arc<AofWriter>| {
             file.check_path()?;
             let has_lost_file = is_stable
                 && (StoredManifest::compare(&aof_dir, &manifest) != StoredManifest::Own
@@ -192,7 +183,7 @@ impl Persistence {
                 let dir = aof_dir.path();
                 return Err(io::Error::other(format!("files in {} were deleted or replaced", dir.display())));
             }
-            Ok(())
+            file.maintain_journal()
         };
         self.aof.submit_job(ctx, JobKind::PathCheck, synced, None, work);
     }

@@ -21,7 +21,7 @@ const PATH_CHECK_INTERVAL_MS: u64 = 1000;
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum JobKind {
     Fsync,
-    /// Checks that the files were not deleted or replaced. Does not touch the disk.
+    /// Checks that the files were not deleted or replaced. Also maintains the journal.
     PathCheck,
 }
 
@@ -43,8 +43,6 @@ pub(super) struct FsyncJob {
 pub(super) struct SubmittedBatch {
     pub(crate) shared: Arc<Mutex<SharedBatch>>,
     pub(crate) bytes: usize,
-    /// Number of clients with a write in the batch.
-    pub(crate) writers: u64,
 }
 
 /// A batch shared with the fsync thread, which stores the result here.
@@ -110,12 +108,6 @@ impl FsyncState {
         self.jobs.iter().map(|(_, job)| job).find(is_running).map(|job| job.started_ns)
     }
 
-    /// Returns the end offset of the newest unfinished job.
-    #[inline]
-    pub(super) fn submitted_offset(&self) -> Option<ReplOffset> {
-        self.jobs.back().map(|(_, job)| job.end_offset)
-    }
-
     /// Returns the total size of the unfinished batches.
     pub(super) fn bytes_in_flight(&self) -> usize {
         self.jobs.iter().filter_map(|(_, job)| job.batch.as_ref()).map(|batch| batch.bytes).sum()
@@ -164,6 +156,7 @@ impl FsyncState {
 
     pub(super) fn is_path_check_due(&self, now: MonoMs) -> bool {
         now.ms_since(self.last_path_check) >= PATH_CHECK_INTERVAL_MS
+            && self.jobs.iter().all(|(_, job)| job.kind != JobKind::PathCheck)
     }
 
     pub(super) fn on_path_check_scheduled(&mut self, now: MonoMs) {

@@ -7,10 +7,8 @@
 //! `FsyncState` for the jobs on the fsync thread. The write path depends on `appendfsync`:
 //!
 //! - `always`: the fsync thread writes and fsyncs one batch while the next one accumulates, and replies are
-//!   held until their batch is durable (group commit). Clients usually write again right after a reply. The
-//!   AOF therefore counts the clients that wrote recently, and briefly delays the next batch until the batch
-//!   has writes from that many clients. Without that delay, the clients would split into two groups that take
-//!   turns, and each group would need its own fsync.
+//!   held until their batch is durable (group commit). `group_commit` decides when a batch starts.
+//!   With a journal, the fsync of a batch is that of a small ring; see `aof::writer::commit`.
 //! - `everysec` and `no`: the main thread writes before it sends the iteration's replies, so a kill loses no
 //!   acknowledged write. Under `everysec` the fsync thread fsyncs once per second. Unlike in Redis, a running
 //!   fsync postpones no write.
@@ -28,6 +26,7 @@ mod files;
 pub(super) mod foreign;
 mod fsync;
 mod fsync_state;
+mod group_commit;
 mod history;
 pub mod load;
 pub mod lost_manifest;
@@ -197,23 +196,22 @@ impl Aof {
         self.fsync.request_fsync();
     }
 
-    /// Returns true while a batch is delayed for group commit. The event loop must not sleep during that
-    /// time, because its usual sleep is longer than the delay.
+    /// Counts a write for group commit. `previous_write` is where the same client's previous write ended.
     #[inline]
-    pub fn is_delaying_batch(&self) -> bool {
-        self.queue.is_delaying_batch()
+    pub fn count_write(&mut self, previous_write: ReplOffset, now_ns: u64) {
+        self.queue.count_write(previous_write, now_ns);
     }
 
-    /// Returns the number of clients counted toward group commit.
-    #[cfg(feature = "test-util")]
-    pub fn writers(&self) -> u64 {
-        self.queue.writers()
+    /// Returns until when a batch waits for more writers, in monotonic nanoseconds. The event loop must not
+    /// sleep longer.
+    #[inline]
+    pub fn batch_deadline_ns(&self) -> Option<u64> {
+        self.queue.delayed_until_ns().filter(|_| self.failure.is_none())
     }
 
-    /// Forgets the writers that were counted for the current batch.
-    #[cfg(feature = "test-util")]
-    pub fn reset_writers(&mut self) {
-        self.queue.take_writers();
+    /// Returns true if the commits of `appendfsync always` should go through the journal.
+    pub fn wants_journal(&self, config: &Config) -> bool {
+        self.state == AofState::On && self.files.writer().is_some_and(|file| file.wants_journal(config))
     }
 
     /// Buffers a checksum annotation if any bytes were appended since the last one. Must precede each fsync,

@@ -240,6 +240,7 @@ impl Persistence {
             .and_then(|size| file::rename(&temporary, &aof_dir.file(&name)).map(|()| size))
             .inspect_err(|_| file::remove_if_exists(&temporary))?;
         self.aof.files.on_first_base_written(size);
+        self.aof.room.record_current_base(ctx, size);
         log::info!("Creating AOF base file {name} on server start");
         Ok(())
     }
@@ -353,7 +354,7 @@ impl Persistence {
     pub(crate) fn detach_aof_sink(&mut self, ctx: &mut PersistCtx<'_>) {
         let aof = &mut self.aof;
         aof.files.close_incr();
-        aof.queue.on_sink_detached();
+        aof.queue.clear();
         aof.fsync.forget_jobs();
         ctx.repl_stream.set_aof_write_deferred(false);
         if let Some(sink) = aof.sink.take() {

@@ -3,6 +3,7 @@
 
 use super::Start;
 use super::decide::{AofFate, Plan, RdbKind, Refusal};
+use crate::aof::journal;
 use crate::manager::aof::foreign::keep_aof;
 use crate::manager::aof::load::AofSource;
 use crate::manager::error::LoadError;
@@ -31,7 +32,24 @@ impl Persistence {
         if self.aof.files().manifest().is_empty() {
             self.upgrade_legacy_aof()?;
         }
-        self.finish_upgrade()
+        self.finish_upgrade()?;
+        self.recover_journals()
+    }
+
+    /// Completes the incr files that a power cut has shortened. Afterward, there is no ring that a new file of
+    /// the same name could overwrite.
+    fn recover_journals(&self) -> Result<(), LoadError> {
+        let aof_dir = self.aof.files().dir();
+        let failed = |error| {
+            LoadError::Io(format!("recovering from the journal in {}", aof_dir.path().display()), error)
+        };
+        let rings = aof_dir.journals(self.aof.files().manifest()).map_err(failed)?;
+        for path in rings.iter().filter_map(|ring| journal::log_path(ring)) {
+            for change in journal::recover(&path).map_err(failed)? {
+                log::warn!("{change}");
+            }
+        }
+        Ok(())
     }
 
     /// Sets aside the file that `plan` has not chosen.
@@ -62,7 +80,11 @@ impl Persistence {
                 })?;
             }
         }
-        if ctx.config.appendonly { self.enter_aof_dir(ctx) } else { Ok(()) }
+        if ctx.config.appendonly {
+            self.enter_aof_dir(ctx).and_then(|()| self.recover_journals())
+        } else {
+            Ok(())
+        }
     }
 
     fn prefer_aof(&mut self, ctx: &PersistCtx<'_>, start: &Start, kind: RdbKind) -> Result<(), String> {
@@ -101,7 +123,11 @@ impl Persistence {
                     kept.path().unwrap_or(&config.dir).display()
                 );
             }
-            RdbKind::CopiedLater | RdbKind::Foreign | RdbKind::WithoutKeys | RdbKind::Damaged => {
+            RdbKind::BesideShortLog
+            | RdbKind::CopiedLater
+            | RdbKind::Foreign
+            | RdbKind::WithoutKeys
+            | RdbKind::Damaged => {
                 self.rdb.own_files.disown(name);
                 log_declined_file(start, config, &start.survey.rdb.path, kind, &self.decline_rdb(config));
             }
@@ -130,8 +156,9 @@ fn explain(refusal: &Refusal, start: &Start, ctx: &PersistCtx<'_>) -> String {
         Refusal::LostManifest(text) => text.clone(),
         Refusal::AofElsewhere(manifest) => format!(
             "This server would start without its AOF {}. Start it with the dbfilename, appenddirname and \
-             appendfilename of its last run, and stop any other server that uses those files. To start \
-             without that data, choose another --data-dir, or move {} out of the data directory",
+             appendfilename of its last run, stop any other server that uses those files, and move away a \
+             dump-port*.rdb that this port has left. To start without that data, choose another \
+             --data-dir, or move {} out of the data directory",
             manifest.display(),
             file::directory_of(manifest).display()
         ),

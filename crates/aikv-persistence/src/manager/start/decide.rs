@@ -76,6 +76,8 @@ pub enum RdbKind {
     Own,
     /// Like `Own`, but the AOF has deleted all keys of the file.
     Flushed,
+    /// The AOF lists the file, but has become shorter since, and is loaded anyway.
+    BesideShortLog,
     /// The AOF lists the file, which was written again later. That is a restore, or a copy of the directory.
     CopiedLater,
     /// The AOF comes from Redis or Valkey, and the file has the same data.
@@ -94,6 +96,7 @@ impl RdbKind {
         match self {
             RdbKind::Missing => "which is missing",
             RdbKind::Own | RdbKind::Flushed | RdbKind::Superseded => "which the AOF supersedes",
+            RdbKind::BesideShortLog => "which may have writes that the AOF has lost",
             RdbKind::CopiedLater => "which is an earlier snapshot that was copied here later",
             RdbKind::Foreign => "which this server did not write",
             RdbKind::WithoutKeys => "which has no keys",
@@ -151,7 +154,9 @@ pub enum Refusal {
 /// Chooses the dataset. The first rule that applies wins. A `?` asks for a fact that the survey lacks.
 pub(super) fn decide(survey: &Survey, settings: Settings) -> Result<Plan, Question> {
     use AofSetting::{Default, IfPresent, Off, Requested, Unwanted};
-    use RdbKind::{CopiedLater, Damaged, Flushed, Foreign, Missing, Own, Superseded, WithoutKeys};
+    use RdbKind::{
+        BesideShortLog, CopiedLater, Damaged, Flushed, Foreign, Missing, Own, Superseded, WithoutKeys,
+    };
     let (aof, setting, is_restore) = (&survey.aof, settings.aof, settings.purpose == Purpose::Restore);
     let refuse = |refusal| Ok(Plan::Refuse(refusal));
     let is_unasked = matches!(setting, IfPresent | Unwanted);
@@ -184,6 +189,7 @@ pub(super) fn decide(survey: &Survey, settings: Settings) -> Result<Plan, Questi
         Missing => Missing,
         // A flush must survive a restart, but is not what an operator wants to restore.
         _ if is_restore && survey.has_keys_only_in_rdb()? => return Ok(Plan::Rdb(AofFate::MovedAside)),
+        Own if aof.lost_bytes() > 0 => BesideShortLog,
         Own if survey.has_keys_only_in_rdb()? => Flushed,
         Own => Own,
         CopiedLater if is_restore => kind,
@@ -215,7 +221,9 @@ fn is_of_this_server(other: &OtherAof, survey: &Survey, settings: Settings) -> b
         Some(port) => port == settings.port && (!other.is_held || other.is_usual),
         None => !other.is_held && (survey.rdb.origin == RdbOrigin::Missing || other.lists_rdb),
     };
-    is_own && !(settings.aof == AofSetting::Unwanted && other.aof.record.has_complete_rdb())
+    // A server that has had to take other names does not load the dump of its usual AOF either.
+    let is_in_rdb = !other.is_usual && other.aof.record.has_complete_rdb();
+    is_own && !(settings.aof == AofSetting::Unwanted && is_in_rdb)
 }
 
 impl Survey {

@@ -2,6 +2,7 @@
 
 use super::{Fields, percent, status};
 use crate::server::Server;
+use crate::server::persistence::durability::FsyncTarget;
 use crate::server::persistence::state::LoadingInfo;
 use aikv_metrics::info::InfoValue;
 use aikv_persistence::manager::child::ChildKind;
@@ -113,6 +114,7 @@ fn aof(s: &Server, f: &mut Fields) {
     let is_wal_failing = s.cluster.node().is_some_and(|node| node.is_disk_stalled());
     f.add("aof_last_write_status", status(aof.failure().is_none() && !is_wal_failing));
     f.add("aof_last_cow_size", rewrite.last_cow_bytes);
+    f.add("fsync_journal_active", u8::from(s.fsync_target() == FsyncTarget::Journal));
     f.add("module_fork_in_progress", 0);
     f.add("module_fork_last_cow_size", 0);
     if on {
