@@ -381,7 +381,8 @@ fn truncated_aof_is_repaired_and_corrupt_aof_is_reported() {
     server.kill();
     let path = dir.path().join("appendonlydir/appendonly.aof.1.incr.aof");
     let original = std::fs::read(&path).expect("read the incr file");
-    // With a truncated tail, the server logs the repair and starts.
+    // With a truncated tail and no journal, the server logs the repair and starts.
+    let _absent_on_some_file_systems = std::fs::remove_file(path.with_extension("journal"));
     std::fs::write(&path, &original[..original.len() - 50]).expect("writing");
     let mut server = start_with_fsync_policy(dir.path(), "always");
     assert_eq!(server.connect().line("DBSIZE"), Reply::Int(199));

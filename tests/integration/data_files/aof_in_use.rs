@@ -89,7 +89,8 @@ fn dump_of_redis_is_refused_after_a_kill_and_the_refusal_changes_nothing() {
     let dir = TempDir::new().unwrap();
     server_after(&dir, AIDB, &["MSET a 1 b 2"]).kill();
     write_redis_rdb(&dir);
-    let list = || shell(dir.path(), "find . -type f | sort | xargs cksum");
+    // The start needs the contents of the AOF, and so applies and removes its journal.
+    let list = || shell(dir.path(), "find . -type f ! -name '*.journal' | sort | xargs cksum");
     let before = list();
     assert_contains(&failure_of(dir.path(), AIDB), "two datasets");
     assert_eq!(list(), before);

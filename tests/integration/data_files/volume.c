@@ -64,11 +64,19 @@ int fcntl(int fd, int command, ...) {
 static _Atomic int has_new_manifest;
 
 // Fails to read an incr file, apart from its signature.
-ssize_t read(int fd, void *bytes, size_t count) {
+static int should_fail(int fd, size_t count) {
     char link[32], path[PATH_MAX] = {0};
     sprintf(link, "/proc/self/fd/%d", fd);
     int is_incr = count > 64 && readlink(link, path, PATH_MAX - 1) > 0 && strstr(path, ".incr.aof");
-    return is_incr && access("fault", F_OK) == 0 ? FAIL(EIO) : REAL(read)(fd, bytes, count);
+    return is_incr && access("fault", F_OK) == 0;
+}
+
+ssize_t read(int fd, void *bytes, size_t count) {
+    return should_fail(fd, count) ? FAIL(EIO) : REAL(read)(fd, bytes, count);
+}
+
+ssize_t pread64(int fd, void *bytes, size_t count, off64_t offset) {
+    return should_fail(fd, count) ? FAIL(EIO) : REAL(pread64)(fd, bytes, count, offset);
 }
 
 int rename(const char *from, const char *to) {
