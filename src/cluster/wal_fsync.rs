@@ -1,6 +1,6 @@
-//! The fsync policy and WAITAOF on a cluster node, where the Raft WAL takes the place of the AOF. The primary appends an *fsync
-//! barrier* to the Raft log, and each member fsyncs its WAL before it acknowledges the barrier. See
-//! `FSYNC_BARRIER` in `aikv-cluster`.
+//! The fsync policy and WAITAOF on a cluster node, where the Raft WAL takes the place of the AOF. The primary
+//! appends an *fsync barrier* to the Raft log, and each member fsyncs its WAL before it acknowledges the
+//! barrier. See `FSYNC_BARRIER` in `aikv-cluster`.
 
 use super::Cluster;
 use super::state::ClusterState;

@@ -228,9 +228,9 @@ options_with_ignored! {
         /// to the kernel.
         "appendfsync" appendfsync: Appendfsync = Appendfsync::Everysec, OneOf, MODIFIABLE,
             apply: ApplyHook::Appendfsync;
-        /// Under `appendfsync always`, fsync a small journal for each write, and the log only once per second.
-        /// That is up to three times as fast, and loses no write. After a power cut, AiKv must start once before
-        /// Redis can load all of the AOF. `auto` uses the journal on ext4 and XFS, also below overlayfs.
+        /// Under `appendfsync always`, fsync a small journal for each write instead of the log.
+        /// That is faster, and loses no write. After a power cut, AiKv must start once before Redis can load
+        /// all of the AOF. `auto` uses the journal on ext4 and XFS, also below overlayfs.
         "fsync-journal" fsync_journal: FsyncJournal = FsyncJournal::No, OneOf, MODIFIABLE,
             scope: Scope::Node;
         /// Skip fsync of the AOF while a background save or AOF rewrite is in progress.

@@ -157,8 +157,8 @@ impl Worker {
 }
 
 /// Waits for the next job. Returns `None` when the queue is closed. Before blocking, flushes the allocator's
-/// thread cache if values were freed. This thread never reuses their blocks, which would otherwise stay in the
-/// cache and keep their slabs from being released. A flush after each commit would only slow the commits.
+/// thread cache if values were freed. This thread never reuses their blocks, which would otherwise stay in
+/// the cache and keep their slabs from being released. A flush after each commit would only slow the commits.
 fn next_job(queue: &Receiver<Job>, has_freed_values: &mut bool) -> Option<Job> {
     match queue.try_recv() {
         Err(TryRecvError::Empty) => {

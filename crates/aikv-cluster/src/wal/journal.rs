@@ -1,8 +1,8 @@
 //! The journal of a member's active segment. `aikv_sys::journal` has the ring.
 //!
-//! The ring counts only while the state file records [`FsyncPolicy::Journal`]. That policy is stored after the
-//! ring is durable, and is withdrawn after an fsync of the segment and before the next segment starts. A ring
-//! that counts therefore belongs to the newest segment.
+//! The ring counts only while the state file records [`FsyncPolicy::Journal`]. That policy is stored after
+//! the ring is durable, and is withdrawn after an fsync of the segment and before the next segment starts. A
+//! ring that counts therefore belongs to the newest segment.
 
 use super::file_system::FileSystem;
 use super::member_files::{FsyncPolicy, MemberState};
@@ -19,8 +19,8 @@ pub(super) const JOURNAL_FILE: &str = "journal";
 const HEADER_SECTOR_BYTES: usize = 512;
 
 impl<F: FileSystem> Wal<F> {
-    /// Makes the written records durable through the ring, which is created if needed. Returns false, and does
-    /// nothing, if this segment cannot have a ring now.
+    /// Makes the written records durable through the ring, which is created if needed. Returns false, and
+    /// does nothing, if this segment cannot have a ring now.
     pub(super) fn commit_through_journal(&mut self) -> io::Result<bool> {
         let is_name_durable = self.synced.segment_seq == self.position().segment_seq;
         if self.state.kind == MemberKind::Meta || !self.has_state_file || !is_name_durable {
@@ -34,7 +34,8 @@ impl<F: FileSystem> Wal<F> {
             || self.is_sync_due
             || journal.commit(log)? == Commit::NeedsLogSync
         {
-            // The ring stays open, because replay does not take its end for the end of the acknowledged entries.
+            // The ring stays open, because replay does not take its end for the end of the acknowledged
+            // entries.
             self.sync()?;
         }
         self.store_state(MemberState { policy: FsyncPolicy::Journal, ..self.state }).map(|()| true)
@@ -71,7 +72,8 @@ pub(super) enum FoundJournal {
     Unneeded,
     /// The newest segment, at this path, may lack some of these bytes on the disk.
     Completes(PathBuf, JournalTail),
-    /// The ring at this path was in use, but is missing, damaged or does not fit. Acknowledged entries may be lost.
+    /// The ring at this path was in use, but is missing, damaged or does not fit. Acknowledged entries may be
+    /// lost.
     Unusable(PathBuf),
 }
 

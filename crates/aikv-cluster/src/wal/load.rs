@@ -288,8 +288,8 @@ pub(crate) fn load_member(
     torn_tail.map_or(Ok(()), |tail| remove_torn_tail(files, &tail, state)).map(|()| log)
 }
 
-/// Completes a segment, or sets a ring aside that does not fit. The state file still records the journal until
-/// the WAL is opened, so the next start would come to the same result.
+/// Completes a segment, or sets a ring aside that does not fit. The state file still records the journal
+/// until the WAL is opened, so the next start would come to the same result.
 fn apply_journal(dir: &Path, journal: &FoundJournal) -> io::Result<()> {
     match journal {
         FoundJournal::Unneeded => Ok(()),

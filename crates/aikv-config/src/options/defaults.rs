@@ -91,7 +91,8 @@ impl Config {
         self.defaults == Defaults::Aikv && !self.sources.is_stop_writes_explicit
     }
 
-    /// Returns true if commits should go through a journal. `suits` tells whether the file system gains from it.
+    /// Returns true if commits should go through a journal. `suits` tells whether the file system gains from
+    /// it.
     pub fn wants_journal(&self, suits: impl FnOnce() -> bool) -> bool {
         let is_on =
             self.fsync_journal == FsyncJournal::Yes || (self.fsync_journal == FsyncJournal::Auto && suits());

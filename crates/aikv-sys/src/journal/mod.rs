@@ -1,12 +1,12 @@
 //! The journal: a small ring of blocks that makes appends to one log file durable.
 //!
 //! An fsync after an append must also commit the file's new length, which takes one or two more writes to the
-//! device. An fsync after an overwrite does not. The owner of a log therefore appends as usual, but copies the
-//! new bytes into a ring that was written in advance, and fsyncs only the ring. It fsyncs the log beside those
-//! commits, which frees the ring. After a power cut, [`JournalTail`] completes the log.
+//! device. An fsync after an overwrite does not. The owner of a log therefore appends as usual, but copies
+//! the new bytes into a ring that was written in advance, and fsyncs only the ring. It fsyncs the log beside
+//! those commits, which frees the ring. After a power cut, [`JournalTail`] completes the log.
 //!
-//! A ring is *open* from its first record until [`Journal::close`]. A ring belongs to one file, and is never used again after a restart.
-//! `docs/design/journal.md` has the format and the reasons.
+//! A ring is *open* from its first record until [`Journal::close`]. A ring belongs to one file, and is never
+//! used again after a restart. `docs/design/journal.md` has the format and the reasons.
 
 mod completed;
 mod frame;
@@ -88,8 +88,8 @@ pub fn is_unavailable() -> bool {
     IS_UNAVAILABLE.load(Ordering::Relaxed)
 }
 
-/// Durably creates a ring of [`RING_BYTES`] zeros. Returns `None` if the disk is nearly full, which is cheap to
-/// find out again.
+/// Durably creates a ring of [`RING_BYTES`] zeros. Returns `None` if the disk is nearly full, which is cheap
+/// to find out again.
 ///
 /// # Errors
 /// Logs and returns the first error. The caller can continue with fsyncs of its log.

@@ -74,8 +74,8 @@ impl JournalTail {
         &self.bytes
     }
 
-    /// Returns the end of the last record. No later byte was acknowledged as durable, if the writer has closed
-    /// the ring for each batch that it could not take.
+    /// Returns the end of the last record. No later byte was acknowledged as durable, if the writer has
+    /// closed the ring for each batch that it could not take.
     pub fn end(&self) -> u64 {
         self.offset + self.bytes.len() as u64
     }

@@ -1,8 +1,8 @@
 //! Makes the written bytes of an incr file durable: with an fsync of the file, or through its journal.
 //!
-//! Any failure breaks the file permanently. The kernel may have dropped the dirty pages, so a later successful
-//! fsync would prove nothing. The ring of a broken file is left alone, because it may have the only durable
-//! copy of acknowledged writes until a rewrite has replaced both.
+//! Any failure breaks the file permanently. The kernel may have dropped the dirty pages, so a later
+//! successful fsync would prove nothing. The ring of a broken file is left alone, because it may have the
+//! only durable copy of acknowledged writes until a rewrite has replaced both.
 
 use super::{AofWriter, broken_error};
 use crate::aof::journal::ring_path;

@@ -2,9 +2,9 @@
 //!
 //! Most clients write again right after their reply. Without a wait, they would split into two groups that
 //! take turns, and each write would take two commits. A writer is *prompt* if it returns within one commit's
-//! time. A batch waits for the prompt writers of the previous one, for at most that time. It does not wait for
-//! a client that pauses between its writes, nor while prompt writers mostly fail to return, as those do whose
-//! requests arrive at random.
+//! time. A batch waits for the prompt writers of the previous one, for at most that time. It does not wait
+//! for a client that pauses between its writes, nor while prompt writers mostly fail to return, as those do
+//! whose requests arrive at random.
 
 use aikv_db::propagation::ReplOffset;
 

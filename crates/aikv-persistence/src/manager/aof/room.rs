@@ -152,7 +152,8 @@ impl Persistence {
         let Some(room) = self.room(ctx) else { return false };
         let aof_bytes = self.aof.files.current_size();
         let growth_bytes = aof_bytes.saturating_sub(self.aof.files.rewrite_base_size());
-        // Without slack, each write would otherwise cause a rewrite. A start counts the whole loaded log as the base.
+        // Without slack, each write would otherwise cause a rewrite. A start counts the whole loaded log as
+        // the base.
         let can_shrink = growth_bytes > room.reserve_bytes / MIN_GROWTH_DIVISOR
             || aof_bytes > room.base_bytes + room.reserve_bytes;
         growth_bytes >= room.slack_bytes() && can_shrink && room.fits_base() && !self.backup.blocks_rewrite()

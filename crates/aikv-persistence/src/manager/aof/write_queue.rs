@@ -33,7 +33,8 @@ impl WriteQueue {
         self.buffer.push_annotation(line);
     }
 
-    /// Empties the buffer, and ends its delay. Called when its bytes have been written or are to be discarded.
+    /// Empties the buffer, and ends its delay. Called when its bytes have been written or are to be
+    /// discarded.
     pub(super) fn clear(&mut self) {
         self.buffer.clear();
         self.delayed_until_ns = None;

@@ -36,8 +36,8 @@ impl Persistence {
         self.recover_journals()
     }
 
-    /// Completes the incr files that a power cut has shortened. Afterward, there is no ring that a new file of
-    /// the same name could overwrite.
+    /// Completes the incr files that a power cut has shortened. Afterward, there is no ring that a new file
+    /// of the same name could overwrite.
     fn recover_journals(&self) -> Result<(), LoadError> {
         let aof_dir = self.aof.files().dir();
         let failed = |error| {
