@@ -7,7 +7,7 @@ use aikv_sys::journal;
 
 const NOTHING: &str = "no acknowledged write";
 
-/// What a commit fsyncs under `appendfsync always`.
+/// The file that a commit fsyncs under `appendfsync always`.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum FsyncTarget {
     Log,

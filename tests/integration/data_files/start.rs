@@ -1,4 +1,4 @@
-//! What a start loads from each state of a directory. To see what has changed since another build, name that
+//! The dataset that a start loads from each state of a directory. To compare with another build, name that
 //! build in `AIKV_PROGRAM`.
 
 use super::*;

@@ -66,7 +66,7 @@ pub(super) fn remove_ring(files: &impl FileSystem, member_dir: &Path) -> io::Res
     file::if_present(files.remove(&member_dir.join(JOURNAL_FILE))).map(drop)
 }
 
-/// What a start finds out about a member's ring.
+/// The state of a member's ring at startup.
 pub(super) enum FoundJournal {
     /// The segments have every acknowledged entry.
     Unneeded,

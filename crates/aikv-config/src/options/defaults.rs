@@ -91,7 +91,7 @@ impl Config {
         self.defaults == Defaults::Aikv && !self.sources.is_stop_writes_explicit
     }
 
-    /// Returns true if commits should go through a journal. `suits` tells whether the file system gains from
+    /// Returns true if commits should go through a journal. `suits` is true if the file system gains from
     /// it.
     pub fn wants_journal(&self, suits: impl FnOnce() -> bool) -> bool {
         let is_on =

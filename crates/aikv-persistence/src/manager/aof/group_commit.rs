@@ -8,7 +8,7 @@
 
 use aikv_db::propagation::ReplOffset;
 
-/// A batch of this size waits for nobody, because its bytes take about as long as a commit of its own.
+/// A batch of this size is not delayed, because its bytes take about as long as a commit of its own.
 const FULL_BATCH_BYTES: usize = 128 << 10;
 
 /// A batch that was submitted, and its writers.

@@ -13,7 +13,7 @@ const RESERVE_DIVISOR: u64 = 32;
 const MIN_GROWTH_DIVISOR: u64 = 4;
 const MAX_RESERVE_BYTES: u64 = 16 << 20;
 
-/// What the free space of the volume allows.
+/// The operations for which the volume has enough free space.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum RoomState {
     /// A new base fits, or the rule does not apply.

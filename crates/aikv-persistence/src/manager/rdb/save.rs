@@ -502,7 +502,7 @@ impl Persistence {
         self.rdb.failures > 0 && self.has_save_points(config) && self.must_dumps_succeed(config)
     }
 
-    /// Returns true if a dump that nobody has asked for would take the room that the AOF needs.
+    /// Returns true if an automatic dump would take the room that the AOF needs.
     pub fn should_skip_dump(&self, ctx: &PersistCtx<'_>) -> bool {
         !self.must_dumps_succeed(ctx.config) && !self.has_room_for_dump(ctx)
     }

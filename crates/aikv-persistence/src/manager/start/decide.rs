@@ -5,7 +5,7 @@ use crate::manager::aof::record::AofUsage;
 use aikv_config::{Config, Defaults, Engine};
 use std::path::PathBuf;
 
-/// What the options say about the AOF.
+/// The AOF mode that the options select.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum AofSetting {
     /// `appendonly no`, or `aof-autodetect no` without an AOF by default.
@@ -121,7 +121,7 @@ pub enum Plan {
     Refuse(Refusal),
 }
 
-/// What happens to an AOF that does not hold the dataset.
+/// The treatment of an AOF that does not hold the dataset.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AofFate {
     /// There is no AOF, or the options exclude it.

@@ -123,7 +123,7 @@ pub(super) enum AofPresence {
     Present,
 }
 
-/// What the AOF's list says about the RDB file.
+/// The status of the RDB file in the AOF's list.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum RdbOrigin {
     #[default]
