@@ -21,8 +21,8 @@ use super::enums::*;
 use super::ignored::*;
 use super::setting::*;
 use super::{
-    ALLOW_SAME_VALUE, ApplyHook, DENY_LOADING, HIDDEN, IMMUTABLE, LOCAL_IF_SHARDED, MODIFIABLE, MULTI_ARG,
-    NEVER_REWRITTEN, PROTECTED, SENSITIVE, Scope, VOLATILE,
+    ALLOW_SAME_VALUE, ApplyHook, ClusterVersion, DENY_LOADING, HIDDEN, IMMUTABLE, LOCAL_IF_SHARDED,
+    MODIFIABLE, MULTI_ARG, NEVER_REWRITTEN, PROTECTED, SENSITIVE, Scope, VOLATILE,
 };
 use aikv_timeseries::{DuplicatePolicy, Encoding};
 use checks::*;
@@ -233,6 +233,11 @@ options_with_ignored! {
         /// all of the AOF. `auto` uses the journal on ext4 and XFS, also below overlayfs.
         "fsync-journal" fsync_journal: FsyncJournal = FsyncJournal::No, OneOf, MODIFIABLE,
             scope: Scope::Node;
+        /// Numbers of the databases that are a cache, whose writes wait for no fsync or quorum.
+        /// Such writes survive a crash of the process, and are synced within about a second. A
+        /// `maxmemory-policy` evicts only from these databases, unless `maxmemory-exempt-databases` is set.
+        "cache-databases" cache_databases: Vec<usize> = Vec::new(), DatabaseNumbers, MODIFIABLE | MULTI_ARG,
+            scope: Scope::Cluster, min_cluster_version: ClusterVersion::V7, apply: ApplyHook::Maxmemory;
         /// Skip fsync of the AOF while a background save or AOF rewrite is in progress.
         "no-appendfsync-on-rewrite" no_appendfsync_on_rewrite: bool = false, YesNo, MODIFIABLE;
         /// Rewrite the AOF when it has grown by this percentage since the last rewrite.
@@ -398,6 +403,10 @@ options_with_ignored! {
         /// Pub/Sub channel permissions of a new ACL user.
         "acl-pubsub-default" acl_pubsub_default: AclPubsubDefault = AclPubsubDefault::Resetchannels, OneOf,
             MODIFIABLE;
+        /// Apply a user's key patterns to key listings, keyspace events, flushes and SWAPDB.
+        /// With `no`, these ignore the patterns, as in Redis.
+        "acl-strict-keys" acl_strict_keys: bool = false, YesNo, MODIFIABLE,
+            min_cluster_version: ClusterVersion::V7;
         /// Maximum number of entries in ACL LOG.
         "acllog-max-len" acllog_max_len: usize = 128, int(0, LONG_MAX), MODIFIABLE;
         /// Which clients may use CONFIG SET on options that control file paths (`dir`, `dbfilename`).
