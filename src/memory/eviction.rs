@@ -50,7 +50,7 @@ fn scope_and_order(policy: MaxmemoryPolicy) -> Option<(EvictionScope, EvictionOr
 /// Passes the options that decide which keys can be evicted to the keyspace.
 pub(crate) fn configure(keyspace: &mut Keyspace, config: &Config) {
     let scope = scope_and_order(config.maxmemory_policy).map(|(scope, _)| scope);
-    keyspace.configure_eviction(scope, &config.maxmemory_exempt_databases);
+    keyspace.configure_eviction(scope, &config.exempt_databases());
 }
 
 /// Estimates the share of `maxmemory` that neither eviction nor freezing can free. Returns `None` below
@@ -190,7 +190,7 @@ impl EvictionState {
         if now_ns >= std::mem::replace(&mut self.exempt_warning_ns, now_ns + EXEMPT_EPISODE_GAP_NS) {
             log::warn!(
                 "Rejecting writes: maxmemory is reached, and nothing is left to evict outside of \
-                 maxmemory-exempt-databases. Raise maxmemory, or delete keys from those databases"
+                 maxmemory-exempt-databases, or in cache-databases. Raise maxmemory, or delete keys"
             );
         }
     }

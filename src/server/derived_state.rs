@@ -9,6 +9,7 @@ use crate::server::exec::call_stats::slow_threshold_ns;
 use aikv_clients::client::AdmissionFlags;
 use aikv_clients::client::backpressure::BackpressureLimits;
 use aikv_clients::client::limits::{ClientLimits, client_memory_max};
+use aikv_config::ClusterVersion;
 use aikv_db::budget::request_limits;
 use aikv_db::keyspace::change_log::{EventClass, Subscribers};
 use aikv_sys::alloc::headroom::{GuardRole, Pressure};
@@ -21,6 +22,8 @@ impl Server {
         }
         self.active_checks = self.compute_active_checks();
         self.keyspace.cluster_version = self.cluster.version();
+        let has_cache = self.cluster.version() >= ClusterVersion::V7;
+        self.repl_stream.set_cache_databases(if has_cache { &self.config.cache_databases } else { &[] });
         self.keyspace.has_raft_log = self.cluster.is_enabled();
         self.memory.eviction.eviction_paused = self.is_eviction_paused();
         self.slow_threshold_ns = slow_threshold_ns(&self.config, &self.stats, &self.cluster);
@@ -111,6 +114,9 @@ impl Server {
     /// function. It is also called directly when clients block, watch or subscribe.
     pub(super) fn refresh_change_observers(&mut self) {
         self.keyspace.changes.subscriptions = self.compute_change_observers();
+        if !self.repl_stream.is_holding_replies() {
+            self.keyspace.reads().end();
+        }
     }
 
     fn compute_change_observers(&self) -> Subscribers {

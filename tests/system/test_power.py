@@ -99,6 +99,31 @@ class JournalLaps(Writes):
         assert self.client.info("persistence")["fsync_journal_active"] == "1"
 
 
+class BesideCache(Writes):
+    """Each durable transaction stands between relaxed writes, which must form a prefix too."""
+
+    def start(self):
+        super().start()
+        self.client("CONFIG", "SET", "cache-databases", 1)
+
+    def write(self, transactions):
+        for _ in range(transactions):
+            self.client("SELECT", 1)
+            self.client("RPUSH", "cached", item(self.count))
+            self.client("RPUSH", "cached", item(self.count + 1))
+            self.client("SET", "filler", b"y" * (300_000 if self.count % 50 == 24 else 5000))
+            self.client("SELECT", 0)
+            super().write(1)
+
+    def verify(self, promised):
+        super().verify(promised)
+        durable_count = self.client("LLEN", "list")
+        self.client("SELECT", 1)
+        items = self.client("LRANGE", "cached", 0, -1)
+        assert items == [item(number) for number in range(len(items))], "the cached items are not a prefix"
+        assert len(items) >= durable_count, "a durable write has overtaken a relaxed one"
+
+
 class LoadedByRedis(Writes):
     """Without the journal, the files that a power cut leaves must also be enough for Redis."""
 
@@ -182,6 +207,10 @@ class ThreeNodes(Writes):
         wait_until("three voters in both groups", lambda: admin("CLUSTER", "RAFT").count(b"failures_tolerated=1") >= 2)
 
 
+class ThreeNodesBesideCache(BesideCache, ThreeNodes):
+    pass
+
+
 def find_failures(scenario_type, program, policy):
     failures = []
     with tempfile.TemporaryDirectory() as work:
@@ -219,6 +248,12 @@ class PowerCuts(unittest.TestCase):
 
     def test_writes_everysec(self):
         self.check(Writes, "everysec")
+
+    def test_beside_cache_always(self):
+        self.check(BesideCache, "always", ["AiKv"])
+
+    def test_three_nodes_beside_cache(self):
+        self.check(ThreeNodesBesideCache, "always", ["AiKv"])
 
     def test_loaded_by_redis_always(self):
         self.check(LoadedByRedis, "always", ["AiKv"])

@@ -147,6 +147,11 @@ const SECRETS_IN_FULL_LIST: [&str; 6] = [
     "tls-client-key-file-pass",
 ];
 
+/// Returns true if eviction spares `db`, given `maxmemory-exempt-databases` and `cache-databases`.
+pub fn is_exempt_database(db: usize, exempt: &[usize], cache: &[usize]) -> bool {
+    if exempt.is_empty() { !cache.is_empty() && !cache.contains(&db) } else { exempt.contains(&db) }
+}
+
 impl Config {
     /// The default of `request-work-limit`. Any other value is a limit that the operator has set.
     pub const DEFAULT_WORK_LIMIT: u64 = 30_000_000;
@@ -262,6 +267,7 @@ impl Config {
         }
         self.check_distinct_files()?;
         self.check_exempt_databases()?;
+        self.check_cache_databases()?;
         self.check_tier()
     }
 
@@ -270,6 +276,35 @@ impl Config {
         let Some(db) = self.maxmemory_exempt_databases.iter().find(|db| **db >= count) else { return Ok(()) };
         let reason = format!("the exempt database {db} does not exist. The highest number is {}", count - 1);
         Err(data_files::Conflict { option: "maxmemory-exempt-databases", reason })
+    }
+
+    fn check_cache_databases(&self) -> Result<(), data_files::Conflict> {
+        let highest = self.databases as usize - 1;
+        let reason = match self.cache_databases.last() {
+            Some(_) if self.cluster_enabled && !self.is_ha_mode() => {
+                "a sharded cluster has one database, and no cache databases. Use cluster-mode ha, or a second \
+                 cluster with cluster-write-acks local"
+                    .to_owned()
+            }
+            Some(db) if *db > highest => {
+                format!("the cache database {db} does not exist. The highest number is {highest}")
+            }
+            _ => return Ok(()),
+        };
+        Err(data_files::Conflict { option: "cache-databases", reason })
+    }
+
+    /// Returns true if no `maxmemory-policy` evicts the keys of `db`.
+    pub fn is_exempt_database(&self, db: usize) -> bool {
+        is_exempt_database(db, &self.maxmemory_exempt_databases, &self.cache_databases)
+    }
+
+    /// Lists the databases of [`Config::is_exempt_database`], in ascending order.
+    pub fn exempt_databases(&self) -> Vec<usize> {
+        if self.cache_databases.is_empty() {
+            return self.maxmemory_exempt_databases.clone();
+        }
+        (0..self.databases as usize).filter(|db| self.is_exempt_database(*db)).collect()
     }
 
     fn check_tier(&self) -> Result<(), data_files::Conflict> {

@@ -203,6 +203,9 @@ fn exec(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let Some(multi) = ctx.client.end_multi() else {
         return Err(CmdError::new("ERR EXEC without MULTI"));
     };
+    for (db, key) in ctx.server.blocked.watched_keys(ctx.client.id) {
+        ctx.server.keyspace.reads().record(*db, HashedKey::new(key));
+    }
     let changed = ctx.server.blocked.has_watched_key_changed(ctx.client.id, &ctx.server.keyspace);
     unwatch_all(ctx);
     if multi.aborted {

@@ -2,6 +2,7 @@
 //! transaction, a script, the AOF or a primary.
 
 use super::blocking;
+use super::held_replies::record_keyless_read;
 use super::limits::UnitUsage;
 use super::request::RequestResult;
 use crate::server::Server;
@@ -245,6 +246,7 @@ impl Server {
         hash_hint: KeyHashHint,
     ) -> NestedOutcome {
         self.wait_for_readers(command);
+        record_keyless_read(self.keyspace.reads(), client.db, command);
         let max_reply_bytes = match self.limits().begin_nested_command(client, command, &args) {
             Ok(bytes) => bytes,
             Err(limit) => {

@@ -9,7 +9,7 @@ use super::state::{CallStart, ResolvedCommand};
 use crate::rejection::{Rejection, reveals_data};
 use crate::server::Server;
 use crate::server::crash_report::{client_activity, command_activity};
-use crate::server::exec::held_replies::{has_written, read_dependency};
+use crate::server::exec::held_replies::has_written;
 use crate::server::notify::tracking::end_caching;
 use crate::server::scheduler::SLICE_NS;
 use aikv_clients::acl::Acl;
@@ -311,7 +311,7 @@ impl Server {
         // Find the writes that this command has seen before leaving the unit. Leaving it can run the commands
         // of blocked clients, which overwrite the record of the keys that were read.
         let dependency = if self.repl_stream.is_holding_replies() {
-            read_dependency(&self.repl_stream, self.keyspace.reads(), client, command, args)
+            self.finish_reads(client, command, args)
         } else {
             None
         };
@@ -332,8 +332,7 @@ impl Server {
             call_start.repl_offset = self.repl_stream.end_offset();
         }
         if has_written(&self.repl_stream, command, &call_start) {
-            self.persistence.aof.count_write(client.write_offset, self.time.now.mono_ns);
-            client.write_offset = self.repl_stream.end_offset();
+            self.record_client_write(client, &call_start);
         }
         // A large read blocks its client while another thread writes the reply. But the read has already
         // chosen its data, so its future reply is held like a finished one.

@@ -176,8 +176,8 @@ impl Server {
         };
         let call_start = self.begin_command(client);
         // The keys that earlier slices have read are no longer known, so the reply must wait until all writes
-        // are durable.
-        self.keyspace.reads().record_all();
+        // to the database are durable.
+        self.keyspace.reads().record_db(client.db);
         if let Some(error) = rejection {
             let result = if blocked.run.task.has_succeeded() { Ok(()) } else { Err(error) };
             blocked.run.task = Box::new(Rejected(result));

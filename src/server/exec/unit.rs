@@ -79,7 +79,7 @@ impl Server {
         if std::mem::take(&mut self.unit.flushed_all) {
             self.with_persistence(Persistence::on_flushall);
         }
-        let end = self.repl_stream.end_offset();
+        let end = self.repl_stream.strict_end();
         self.holds().hold_pushes(end);
         self.serve_ready_keys();
     }

@@ -165,8 +165,8 @@ impl Notifier<'_> {
         let offset = match client.last_command {
             // The client is receiving a message that it published itself. Hold the message only until the
             // client's own writes are durable, because it depends on no other writes.
-            Some(command) if command.has_flag(Flags::PUBSUB) => client.write_offset,
-            _ => self.repl_stream.end_offset(),
+            Some(command) if command.has_flag(Flags::PUBSUB) => client.strict_write_offset,
+            _ => self.repl_stream.strict_end(),
         };
         let Some(pushes) = self.clients.take_pending_pushes(client.index) else {
             log::warn!(

@@ -57,7 +57,7 @@ impl Notifier<'_> {
     ) -> usize {
         let receivers = self.publish(kind, channel, text);
         if !self.unit.deny_blocking {
-            self.holds().hold_pushes(client.write_offset);
+            self.holds().hold_pushes(client.strict_write_offset);
         }
         receivers
     }

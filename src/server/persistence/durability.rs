@@ -41,10 +41,19 @@ pub(crate) fn describe_durability(config: &Config, target: FsyncTarget) -> Strin
         let loss = "all writes since the last snapshot";
         ("no AOF".to_owned(), loss, loss)
     };
+    let cache = match (config.cache_databases.is_empty(), config.cluster_enabled) {
+        (false, true) if kill == NOTHING => {
+            ". The loss of the leader loses the latest writes to cache-databases"
+        }
+        (false, false) if power_cut == NOTHING => {
+            ". A power cut loses about 2 seconds of writes to cache-databases"
+        }
+        _ => "",
+    };
     if kill == power_cut {
-        format!("a kill or a power cut loses {kill} ({storage})")
+        format!("a kill or a power cut loses {kill} ({storage}){cache}")
     } else {
-        format!("a kill loses {kill}, and a power cut loses {power_cut} ({storage})")
+        format!("a kill loses {kill}, and a power cut loses {power_cut} ({storage}){cache}")
     }
 }
 
@@ -82,6 +91,7 @@ mod tests {
             ("appendfsync everysec", "a kill loses no acknowledged write, and a power cut loses about 2 sec"),
             ("appendfsync no", "a power cut loses the writes that the kernel has not flushed"),
             ("no-appendfsync-on-rewrite yes", "a power cut loses the latest writes"),
+            ("cache-databases 1", "always). A power cut loses about 2 seconds of writes to cache-databases"),
             ("appendonly no", "a kill or a power cut loses all writes since the last snapshot"),
             ("cluster-enabled yes", "a kill or a power cut loses no acknowledged write (Raft log"),
             ("cluster-enabled yes appendfsync everysec", "about 2 seconds of writes if it hits a majority"),

@@ -55,7 +55,7 @@ impl TestEnv {
     }
 }
 
-fn restart_and_query(request: &str) -> String {
+pub(super) fn restart_and_query(request: &str) -> String {
     query(&mut start_at(&[("appendonly", "yes"), ("save", "")], Background::inline(), START_MS), request)
 }
 

@@ -2,6 +2,7 @@
 
 mod busy_members;
 mod busy_migrations;
+mod cache_databases;
 mod checks;
 mod disasters;
 pub mod failures;

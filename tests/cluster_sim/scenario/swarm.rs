@@ -50,7 +50,10 @@ pub const COMMANDS: [&str; 27] = [
 ];
 /// These hash tags share the slots of the workers' keys, which the operator migrates.
 const TAGS: [&str; 3] = ["{alpha}", "{beta}", "{delta}"];
-const HA_OPTIONS: [(&str, &str); 2] = [("reader-port", "6390"), ("notify-keyspace-events", "KEA")];
+/// The workers, whose writes must never be lost, use the databases below 4.
+const CACHE_OPTION: (&str, &str) = ("cache-databases", "9");
+const HA_OPTIONS: [(&str, &str); 3] =
+    [("reader-port", "6390"), ("notify-keyspace-events", "KEA"), CACHE_OPTION];
 const SHARD_OPTIONS: [(&str, &str); 2] =
     [("cluster-consistent-reads", "yes"), ("cluster-wide-settings", "yes")];
 const FAULT_DURATION_US: u64 = 12_000_000;
@@ -84,6 +87,9 @@ impl Background {
         let mut line = self.commands[random(self.commands.len())].replace('@', tag);
         while line.contains('#') {
             line = line.replacen('#', &(1 + random(9)).to_string(), 1);
+        }
+        if world(|world| world.options.contains(&CACHE_OPTION)) && random(2) == 0 {
+            line.insert_str(0, &format!("SELECT {}\r\n", CACHE_OPTION.1));
         }
         let port = if world(|world| world.is_ha_mode) { PortKind::Service } else { PortKind::Node };
         self.open.push_back(Conn::open(owner, port).send(&line));
@@ -151,7 +157,7 @@ fn start_op(connection: &mut Connection) -> usize {
 
 /// Picks what must be known before the nodes start.
 fn pick_features(is_ha_mode: bool) {
-    let mut options = pick_some(if is_ha_mode { HA_OPTIONS } else { SHARD_OPTIONS });
+    let mut options = if is_ha_mode { pick_some(HA_OPTIONS) } else { pick_some(SHARD_OPTIONS) };
     options.push(BUSY_OPTION);
     let faults =
         COMMON_FAULTS.into_iter().chain([Fault::ClosedPort, Fault::NoNewConnections, Fault::SmallMtu]);

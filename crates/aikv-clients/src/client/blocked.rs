@@ -436,6 +436,11 @@ impl BlockedClients {
         self.watching.get(&id)
     }
 
+    /// Returns the keys that a client watches, each with its database.
+    pub fn watched_keys(&self, id: ClientId) -> impl Iterator<Item = &DbKey> {
+        self.watching.get(&id).into_iter().flat_map(|watching| &watching.keys).map(|(key, _)| key)
+    }
+
     /// Returns true if a watched key was modified, or existed at the time of WATCH and has since expired.
     pub fn has_watched_key_changed(&self, id: ClientId, keyspace: &Keyspace) -> bool {
         let has_expired =

@@ -122,6 +122,8 @@ pub struct Client {
     held: VecDeque<HeldReply>,
     /// The replication offset just past this client's last write (`woff` in Redis).
     pub write_offset: ReplOffset,
+    /// Like `write_offset`, but without relaxed units, for which no output waits.
+    pub strict_write_offset: ReplOffset,
     /// The last request to which ASKING applies.
     asking_request: Option<RequestId>,
 }
@@ -487,6 +489,7 @@ impl Client {
             bytes_out: 0,
             held: VecDeque::new(),
             write_offset: ReplOffset::default(),
+            strict_write_offset: ReplOffset::default(),
             asking_request: None,
         }
     }

@@ -453,6 +453,7 @@ impl Clients {
     pub fn clamp_write_offsets(&mut self, offset: ReplOffset) {
         for client in self.iter_mut() {
             client.write_offset = client.write_offset.min(offset);
+            client.strict_write_offset = client.strict_write_offset.min(offset);
         }
     }
 

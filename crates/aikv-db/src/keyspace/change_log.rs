@@ -291,6 +291,10 @@ impl ChangeLog {
         }
     }
 
+    pub(crate) fn entries(&self) -> &[KeyspaceChange] {
+        &self.entries
+    }
+
     /// Returns the changes that the search indexes have not applied yet.
     pub(crate) fn unindexed(&self) -> &[KeyspaceChange] {
         &self.entries[self.indexed..]

@@ -91,12 +91,20 @@ impl Databases {
         self.open(db)
     }
 
+    /// Returns a database for a prefetch, which reveals nothing, and so counts as no read.
+    #[inline(always)]
+    pub(super) fn for_prefetch(&self, db: usize) -> &Db {
+        &self.dbs[db]
+    }
+
     pub(super) fn get_mut(&mut self, db: usize) -> Option<&mut Db> {
         (db < self.len()).then(|| &mut self[db])
     }
 
+    /// Returns a database without recording a read. The caller must reveal nothing that it has not looked up
+    /// before, as when it overwrites a key.
     #[inline(always)]
-    fn open(&mut self, db: usize) -> &mut Db {
+    pub(super) fn open(&mut self, db: usize) -> &mut Db {
         if db != self.open {
             self.switch_to(db);
         }
@@ -143,7 +151,7 @@ impl Databases {
     }
 
     pub(super) fn total_keys(&self) -> usize {
-        self.closed_keys + self[self.open].len()
+        self.closed_keys + self.dbs[self.open].len()
     }
 
     /// Returns the numbers of the databases that have keys, in ascending order, from `first` onward.
@@ -181,14 +189,15 @@ impl Index<usize> for Databases {
 
     #[inline(always)]
     fn index(&self, db: usize) -> &Db {
-        &self.deref()[db]
+        self.reads.record_db(db);
+        &self.dbs[db]
     }
 }
 
 impl IndexMut<usize> for Databases {
     #[inline(always)]
     fn index_mut(&mut self, db: usize) -> &mut Db {
-        self.reads.record_all();
+        self.reads.record_db(db);
         self.open(db)
     }
 }

@@ -249,7 +249,7 @@ mod tests {
         set(&mut ks, 0, b"h", b"f", FieldTtl::Clear);
         ks.reads().begin();
         ks.modify_hash(0, HashedKey::new(b"h"), IfMissing::Skip, |_| ()).unwrap();
-        assert!(ks.reads().is_complete());
+        assert!(ks.reads().list().unwrap().iter().all(|read| read.key.is_some()));
     }
 
     /// Fields and their expire times by database and key. String keys are omitted.

@@ -195,8 +195,10 @@ impl Keyspace {
     /// Empties one database, or all if `db` is `None`. Returns the old contents, which can be slow to drop.
     /// An old database that a snapshot or a listing still needs is not returned, and is freed later.
     pub fn flush(&mut self, db: Option<usize>) -> Vec<Db> {
-        let range = db.map_or(0..self.dbs.len(), |db| db..db + 1);
-        let used: Vec<usize> = self.dbs.used_from(range.start).take_while(|db| range.contains(db)).collect();
+        let used: Vec<usize> = match db {
+            Some(_) => db.into_iter().filter(|db| !self.dbs[*db].is_empty()).collect(),
+            None => self.dbs.used_from(0).collect(),
+        };
         let flushed: Vec<Db> = used.into_iter().map(|db| self.dbs[db].take_all()).collect();
         self.changes.record_db_change(KeyspaceChange::Flush(db));
         if !self.has_keys() {
@@ -226,7 +228,8 @@ impl Keyspace {
 
     /// Returns the expire time of a key as Unix time in ms, even if it has passed.
     pub fn expire_time(&self, db: usize, key: &[u8]) -> Option<i64> {
-        self.dbs[db].get(HashedKey::new(key))?.expiry()
+        let key = HashedKey::new(key);
+        self.dbs.for_key(db, key).get(key)?.expiry()
     }
 
     /// Deletes a key if it has expired, even under `ExpirePolicy::Hide`. Used for keys that clients wrote to

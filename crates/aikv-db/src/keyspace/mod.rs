@@ -311,19 +311,18 @@ impl Keyspace {
         &self,
         keys: impl Iterator<Item = (usize, u64)> + Clone,
     ) -> [Option<DictRef<'_, Entry>>; PREFETCH_BATCH_SIZE] {
-        let dbs = &*self.dbs;
-        Db::prefetch(keys.map(move |(db, hash)| (&dbs[db], hash)))
+        Db::prefetch(keys.map(move |(db, hash)| (self.dbs.for_prefetch(db), hash)))
     }
 
     /// Prefetches the memory needed to insert a new key.
     #[inline]
     pub fn prefetch_insertion(&self, db: usize, hash: u64) {
-        self.dbs[db].prefetch_insertion(hash);
+        self.dbs.for_prefetch(db).prefetch_insertion(hash);
     }
 
     // ---- lookups ----
 
-    /// Returns the record of what the running command has read.
+    /// Returns the record of what the running unit has read.
     #[inline]
     pub fn reads(&mut self) -> &mut ReadSet {
         &mut self.dbs.reads
@@ -473,7 +472,7 @@ impl Keyspace {
         let (now_ms, cutoff_ms) = (self.now_ms, self.expiry_cutoff_ms());
         let mut payload = Some(payload);
         let mut take_payload = || payload.take().expect("payload must be used only once");
-        let database = &mut self.dbs[db];
+        let database = self.dbs.open(db);
         let (mut field_expiry, mut old_labels) = ((None, None), None);
         // Look up with `ExpirePolicy::Active`, so that an expired key is removed even if the current policy
         // would only hide it.
@@ -553,7 +552,7 @@ impl Keyspace {
         self.changes.record(db, entry.key(), event::NEW, ChangeKind::EventOnly);
         self.has_held_keys = true;
         let now_ms = self.now_ms;
-        self.dbs[db].insert(hash, entry, now_ms)
+        self.dbs.open(db).insert(hash, entry, now_ms)
     }
 
     /// Under `ExpirePolicy::Hide`, an expired entry may still be stored under `key`. Deletes that entry, so
@@ -602,7 +601,7 @@ impl Keyspace {
     /// Sets or clears the expire time of a key, which must exist. The caller must record the change.
     pub fn set_expiry(&mut self, db: usize, key: HashedKey<'_>, expiry: Option<i64>) {
         let now_ms = self.now_ms;
-        let database = &mut self.dbs[db];
+        let database = self.dbs.open(db);
         let mut entry = database.get_mut(key).expect("key must exist");
         let old = entry.expiry();
         entry.set_expiry(expiry);

@@ -1,18 +1,19 @@
-//! Records what a command reads, so that its reply can wait for exactly the writes that it may reveal.
+//! Records what an execution unit reads, so that its reply can wait for exactly the writes that it may
+//! reveal.
 
 use super::HashedKey;
 use std::cell::{Cell, RefCell};
 
-/// A command with more lookups than this counts as a read of all keys.
-const MAX_RECORDED_KEYS: usize = 1024;
+/// Once a unit has made this many reads, each of them counts as a read of its whole database.
+const MAX_RECORDED_READS: usize = 1024;
 
 /// A 16-bit hash of a key and its database.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct KeyDigest(pub(crate) u16);
 
 impl KeyDigest {
     /// Computes the digest of a key in the database `db`.
-    pub fn new(db: usize, key: &[u8]) -> KeyDigest {
+    pub(crate) fn new(db: usize, key: &[u8]) -> KeyDigest {
         KeyDigest::from_hash(db, aikv_collections::hash::hash_bytes(key))
     }
 
@@ -22,11 +23,25 @@ impl KeyDigest {
     }
 }
 
-/// The reads of the running command.
+/// One access to a database.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Read {
+    db: u32,
+    /// `None` if the access may have involved any key of the database.
+    pub(crate) key: Option<KeyDigest>,
+}
+
+impl Read {
+    pub(crate) fn db(self) -> usize {
+        self.db as usize
+    }
+}
+
+/// The reads of the running unit.
 #[derive(Default)]
 pub struct ReadSet {
-    keys: RefCell<Vec<KeyDigest>>,
-    /// True if `keys` lists every read since [`ReadSet::begin`]. Nothing is recorded otherwise.
+    reads: RefCell<Vec<Read>>,
+    /// True if `reads` lists every read since [`ReadSet::begin`]. Nothing is recorded otherwise.
     is_complete: Cell<bool>,
 }
 
@@ -34,41 +49,68 @@ impl ReadSet {
     /// Starts recording.
     #[inline]
     pub fn begin(&mut self) {
-        self.keys.get_mut().clear();
+        self.reads.get_mut().clear();
         self.is_complete.set(true);
     }
 
-    /// Records a read that may have involved any key.
+    /// Stops recording. An enclosing command then counts as a read of everything.
     #[inline]
-    pub fn record_all(&self) {
+    pub fn end(&mut self) {
+        self.reads.get_mut().clear();
+        self.record_all();
+    }
+
+    /// Records a read that may have involved any database.
+    #[inline]
+    pub(super) fn record_all(&self) {
         self.is_complete.set(false);
     }
 
-    /// Returns false if the command may have read other keys than those of [`ReadSet::finish`].
-    #[inline]
-    pub fn is_complete(&self) -> bool {
-        self.is_complete.get()
-    }
-
-    /// Stops recording, and returns the keys that were looked up. An enclosing command then counts as a read
-    /// of all keys.
-    #[inline]
-    pub fn finish(&mut self) -> impl ExactSizeIterator<Item = KeyDigest> {
-        self.record_all();
-        self.keys.get_mut().drain(..)
-    }
-
+    /// Records a read that may have involved any key of `db`.
     #[inline(always)]
-    pub(super) fn record(&self, db: usize, key: HashedKey<'_>) {
-        if self.is_complete() {
-            self.push(KeyDigest::from_hash(db, key.hash));
+    pub fn record_db(&self, db: usize) {
+        if self.is_complete.get() {
+            self.push(Read { db: db as u32, key: None });
         }
     }
 
-    #[inline(never)]
-    fn push(&self, key: KeyDigest) {
-        let mut keys = self.keys.borrow_mut();
-        keys.push(key);
-        self.is_complete.set(keys.len() < MAX_RECORDED_KEYS);
+    /// Records that the reply depends on `key`, whether or not the command has looked it up.
+    #[inline(always)]
+    pub fn record(&self, db: usize, key: HashedKey<'_>) {
+        if self.is_complete.get() {
+            self.push(Read { db: db as u32, key: Some(KeyDigest::from_hash(db, key.hash)) });
+        }
     }
+
+    /// Returns true if the first read was the lookup of a key, unlike that of a command that counts keys.
+    #[inline]
+    pub fn starts_with_lookup(&mut self) -> bool {
+        self.reads.get_mut().first().is_some_and(|read| read.key.is_some())
+    }
+
+    /// Returns the reads, or `None` if the unit may have read anything.
+    #[inline]
+    pub(crate) fn list(&mut self) -> Option<&[Read]> {
+        self.is_complete.get().then_some(self.reads.get_mut().as_slice())
+    }
+
+    #[inline(never)]
+    fn push(&self, read: Read) {
+        let mut reads = self.reads.borrow_mut();
+        reads.push(read);
+        if reads.len() >= MAX_RECORDED_READS {
+            self.is_complete.set(merge_by_database(&mut reads));
+        }
+    }
+}
+
+/// Adds one read of each database in place of all but the first read. Returns false if that frees too little
+/// room.
+#[cold]
+fn merge_by_database(reads: &mut Vec<Read>) -> bool {
+    let mut databases = Vec::from_iter(reads.drain(1..).map(|read| Read { key: None, ..read }));
+    databases.sort_unstable();
+    databases.dedup();
+    reads.append(&mut databases);
+    reads.len() < MAX_RECORDED_READS / 2
 }

@@ -11,10 +11,11 @@
 //! 4. The reply is sent once [`ReplStream::durable_offset`] has reached the end of the write.
 //!
 //! Submodules: `pending` holds the commands of the running unit, `backlog` stores the bytes, `durability`
-//! tracks the guarantee that each range of offsets must meet, and `unsynced_keys` finds the writes that a
-//! read depends on.
+//! tracks the guarantee that each range of offsets must meet, and `dependencies` finds the writes that a
+//! reply depends on, with the table in `unsynced_keys`.
 
 mod backlog;
+mod dependencies;
 mod durability;
 mod pending;
 #[cfg(test)]
@@ -23,18 +24,18 @@ mod unsynced_keys;
 
 use crate::command::Propagate;
 use crate::command::table::Command;
-use crate::keyspace::change_log::{ChangeLog, KeyspaceChange};
-use crate::keyspace::reads::KeyDigest;
+use crate::keyspace::change_log::ChangeLog;
 use crate::resp::{Args, OwnedArgs};
 pub use aikv_collections::append_block::BlockSlice;
 use backlog::ReplBuffer;
+pub use dependencies::OtherReads;
+use dependencies::{Dependencies, UnitKind};
 use durability::PolicyHistory;
 pub use durability::{Durability, DurabilityPolicy};
 pub use pending::{Atomicity, CommandCount};
 use pending::{MAX_RETAINED_CAPACITY, PendingCommands};
 use std::collections::VecDeque;
 use std::ops::{Add, AddAssign, Sub};
-use unsynced_keys::UnsyncedKeys;
 
 /// A replication offset: the number of stream bytes before a given point (`master_repl_offset` in Redis).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -163,7 +164,7 @@ pub struct ReplStream {
     replid_shared: bool,
     skipped_writes: u64,
     policies: PolicyHistory,
-    unsynced_keys: UnsyncedKeys,
+    dependencies: Dependencies,
     /// The offset up to which writes are durable. A reply may be sent if it depends on no later offset.
     durable_offset: ReplOffset,
     /// True if each reply must be held until the offset that it depends on is durable.
@@ -193,6 +194,7 @@ impl ReplStream {
 
     /// Queues a command that no client executed, as `DEBUG REPLICATE` does.
     pub fn also_propagate(&mut self, db: usize, args: OwnedArgs) {
+        self.pending.kind = UnitKind::ChangesDefinitions;
         self.pending.push(db, args.as_args());
     }
 
@@ -224,7 +226,7 @@ impl ReplStream {
     /// Returns the new end offset. Without a sink or a backlog, the commands are discarded and the offset
     /// does not advance.
     pub fn flush_pending(&mut self, changes: &mut ChangeLog, atomicity: Atomicity) -> ReplOffset {
-        self.pending.flush(changes, atomicity, |bytes, db| {
+        let kind = self.pending.flush(changes, atomicity, |bytes, db| {
             if !self.sinks.is_empty() || self.backlog_bytes > 0 {
                 if bytes.len() > MAX_RETAINED_CAPACITY {
                     self.buffer.adopt(bytes.edit(std::mem::take));
@@ -234,18 +236,15 @@ impl ReplStream {
                 self.selected_db = db;
             }
         });
+        if let Some(kind) = kind {
+            self.on_unit_appended(kind, changes);
+        }
         self.buffer.end()
     }
 
     /// Ends an execution unit that will be undone, and appends nothing to the stream.
     pub fn discard_pending(&mut self, changes: &mut ChangeLog) {
         self.pending.discard(changes);
-    }
-
-    /// Records a change made by the unit that was just flushed. If a client then reads the changed key, its
-    /// reply is held until that unit is durable.
-    pub fn record_change(&mut self, change: &KeyspaceChange) {
-        self.unsynced_keys.record(change, self.buffer.end());
     }
 
     /// Appends complete execution units received from the primary, byte for byte. `db` is the database
@@ -260,6 +259,7 @@ impl ReplStream {
         }
         self.selected_db = db;
         self.forwarding = true;
+        self.dependencies.on_strict_bytes(self.buffer.end());
         self.buffer.end()
     }
 
@@ -269,6 +269,7 @@ impl ReplStream {
         let mut bytes = Vec::new();
         crate::resp::push_request(&mut bytes, args.iter().copied());
         self.buffer.append(&bytes);
+        self.dependencies.on_strict_bytes(self.buffer.end());
     }
 
     /// Returns the database selected at the end of the stream.
@@ -330,7 +331,7 @@ impl ReplStream {
 
     fn restart_at(&mut self, offset: ReplOffset) {
         self.buffer.restart_at(offset);
-        self.unsynced_keys = UnsyncedKeys::default();
+        self.dependencies.restart_at(offset);
         for sink in &mut self.sinks {
             sink.read_offset = offset;
             sink.written = offset;
@@ -608,19 +609,6 @@ impl ReplStream {
     /// Returns true if writes made under an earlier `appendfsync always` still wait for an fsync.
     pub fn needs_fsync_for_old_policy(&self) -> bool {
         self.policies.needs_fsync_for_old_policy()
-    }
-
-    /// Returns the offset that a read of `keys` must wait for, or 0 if all writes to them are durable. A read
-    /// without keys may have seen any write, so it depends on the end of the stream.
-    pub fn read_dependency(&self, keys: impl Iterator<Item = KeyDigest>) -> ReplOffset {
-        let mut keys = keys.peekable();
-        match keys.peek() {
-            None => self.end_offset(),
-            Some(_) => {
-                let last = keys.map(|key| self.unsynced_keys.last_write(key)).max();
-                last.filter(|offset| *offset > self.durable_offset).unwrap_or_default()
-            }
-        }
     }
 
     /// Recomputes the durable offset, and whether replies are held, from the sinks and policies.

@@ -2,8 +2,10 @@
 //! prefixed with `SELECT` and wrapped in `MULTI`/`EXEC` as needed. The Redis counterpart is
 //! `propagatePendingCommands`.
 
+use super::ReplOffset;
+use super::dependencies::UnitKind;
 use crate::command::Propagate;
-use crate::command::spec::Flags;
+use crate::command::spec::{Acl, Flags};
 use crate::command::table::Command;
 use crate::keyspace::change_log::ChangeLog;
 use crate::resp::{Args, push_request};
@@ -39,6 +41,7 @@ pub(super) struct PendingCommands {
     buffer: Buffer,
     /// The contents of `buffer`.
     pub(super) count: CommandCount,
+    pub(super) kind: UnitKind,
     /// The databases of the first and the last command.
     first_db: usize,
     last_db: usize,
@@ -60,8 +63,11 @@ impl PendingCommands {
         match how {
             // The commands inside a transaction or script have already been propagated individually.
             Propagate::Verbatim
-                if command.has_flag(Flags::EXEC) || command.has_flag(Flags::SCRIPT_RUNNER) => {}
-            Propagate::Never => {}
+                if command.has_flag(Flags::EXEC) || command.has_flag(Flags::SCRIPT_RUNNER) =>
+            {
+                return;
+            }
+            Propagate::Never => return,
             Propagate::Verbatim | Propagate::Always => {
                 self.push_implicit_deletes(changes);
                 self.push(db, args);
@@ -72,6 +78,13 @@ impl PendingCommands {
                     self.push(db, args.as_args());
                 }
             }
+        }
+        if !self.is_empty()
+            && command.spec.keys.is_empty()
+            && !command.has_flag(Flags::PUBSUB)
+            && !command.acl.has(Acl::KEYSPACE)
+        {
+            self.kind = UnitKind::ChangesDefinitions;
         }
     }
 
@@ -120,17 +133,24 @@ impl PendingCommands {
     }
 
     /// Queues any remaining keyspace deletions. Then, if any commands are queued, calls `emit` and empties
-    /// the buffer. `emit` receives the encoded commands and the database of the last command.
+    /// the buffer, and returns the unit's kind. `emit` receives the encoded commands and the database of the
+    /// last command.
     pub(super) fn flush(
         &mut self,
         changes: &mut ChangeLog,
         atomicity: Atomicity,
         emit: impl FnOnce(&mut Buffer, usize),
-    ) {
+    ) -> Option<UnitKind> {
         let individual = self.is_empty() && atomicity == Atomicity::Individual;
+        // Expiry and eviction store nothing that the unit has read.
+        let kind = if self.is_empty() {
+            UnitKind::ReadsCache(ReplOffset(0))
+        } else {
+            std::mem::take(&mut self.kind)
+        };
         self.push_implicit_deletes(changes);
         if self.is_empty() {
-            return;
+            return None;
         }
         let mut prefix = Vec::new();
         if std::mem::take(&mut self.count).commands > 1 && !individual {
@@ -148,6 +168,7 @@ impl PendingCommands {
         if self.buffer.capacity() > MAX_RETAINED_CAPACITY {
             self.buffer.edit(|buffer| buffer.shrink_to(MAX_RETAINED_CAPACITY));
         }
+        Some(kind)
     }
 }
 

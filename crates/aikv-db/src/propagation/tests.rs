@@ -1,7 +1,10 @@
 //! Tests of `ReplStream` with AOF, replica and Raft sinks attached at the same time.
 
 use super::*;
+use crate::keyspace::HashedKey;
 use crate::keyspace::change_log::ChangeKind;
+use crate::keyspace::change_log::KeyspaceChange;
+use crate::keyspace::reads::ReadSet;
 
 fn request(line: &str) -> Vec<u8> {
     let mut bytes = Vec::new();
@@ -179,14 +182,22 @@ fn reads_depend_only_on_non_durable_writes_to_their_keys() {
     };
     let (a, b) = (write(&mut stream, "a"), write(&mut stream, "b"));
     let dependency = |stream: &ReplStream, keys: &[&str]| {
-        stream.read_dependency(keys.iter().map(|key| KeyDigest::new(0, key.as_bytes())))
+        let mut reads = ReadSet::default();
+        reads.begin();
+        for key in keys {
+            reads.record(0, HashedKey::new(key.as_bytes()));
+        }
+        if keys.is_empty() {
+            reads.record_db(0);
+        }
+        stream.read_dependency(&mut reads, OtherReads::None)
     };
     assert_eq!(dependency(&stream, &["a"]), a);
     assert_eq!(dependency(&stream, &["a", "b"]), b);
     assert_eq!(dependency(&stream, &["c"]), ReplOffset(0));
     assert_eq!(dependency(&stream, &[]), b);
     stream.ack(aof, SinkAck::Fsynced(a));
-    assert_eq!((dependency(&stream, &["a"]), stream.durable_offset()), (ReplOffset(0), a));
+    assert_eq!((dependency(&stream, &["a"]), stream.durable_offset()), (a, a));
     stream.record_change(&KeyspaceChange::Flush(None));
     assert_eq!(dependency(&stream, &["c"]), b);
     stream.ack(aof, SinkAck::Closed);

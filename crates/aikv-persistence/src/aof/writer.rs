@@ -228,6 +228,8 @@ impl AofBuffer {
 pub(crate) struct WriteBatch {
     pub(crate) file: Arc<AofWriter>,
     pub(crate) buffer: AofBuffer,
+    /// The length of the file with this batch. Only a journal needs it, whose batches never overlap.
+    pub(crate) length: u64,
     pub(crate) method: CommitMethod,
     /// Artificial delay before the write (`DEBUG AOF-FLUSH-SLEEP`).
     pub(crate) delay: Duration,
@@ -250,10 +252,13 @@ impl WriteBatch {
         if !self.delay.is_zero() {
             std::thread::sleep(self.delay);
         }
-        if let Err(error) = self.file.write(&self.buffer) {
+        // The main thread may write beside the commit of an empty batch.
+        if !self.buffer.is_empty()
+            && let Err(error) = self.file.write(&self.buffer)
+        {
             return (WriteResult::WriteFailed, Err(error));
         }
-        match self.file.commit(self.method) {
+        match self.file.commit(self.method, self.length) {
             Ok(()) => (WriteResult::Fsynced, Ok(())),
             Err(error) => (WriteResult::FsyncFailed, Err(error)),
         }
@@ -534,7 +539,8 @@ mod tests {
         file.write(&buffer_of("one")).unwrap();
         inject_enospc(FileOperation::Write, 5);
         let (buffer, method) = (buffer_of("four"), CommitMethod::File);
-        let batch = WriteBatch { file: Arc::clone(&file), buffer, method, delay: Duration::ZERO };
+        let length = file.size() + buffer.len() as u64;
+        let batch = WriteBatch { file: Arc::clone(&file), buffer, length, method, delay: Duration::ZERO };
         assert_eq!(batch.write_and_fsync().0, WriteResult::WriteFailed);
         assert_eq!(std::fs::read(&path).unwrap(), b"one");
         DiskFault::inject(None);

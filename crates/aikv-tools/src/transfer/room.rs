@@ -73,7 +73,8 @@ impl Eviction {
 pub(crate) struct Room {
     address: String,
     info: Info,
-    exempt_databases: Vec<u64>,
+    exempt_databases: Vec<usize>,
+    cache_databases: Vec<usize>,
     /// Whether the policy evicts keys without a TTL, and keys with one.
     evicts_persistent: bool,
     evicts_volatile: bool,
@@ -87,13 +88,11 @@ impl Room {
     fn fetch(connection: &mut Connection) -> ToolResult<Room> {
         let info = Info::fetch(connection)?;
         let is_on = |value: String| !["", "0", "no"].contains(&value.as_str());
+        let numbers = |value: String| value.split(' ').flat_map(str::parse).collect();
         let policy = info.eviction_policy();
         Ok(Room {
-            exempt_databases: connection
-                .option("maxmemory-exempt-databases")?
-                .split(' ')
-                .flat_map(str::parse)
-                .collect(),
+            exempt_databases: numbers(connection.option("maxmemory-exempt-databases")?),
+            cache_databases: numbers(connection.option("cache-databases")?),
             has_cold_values: is_on(connection.option("tier-max-size")?)
                 || is_on(connection.option("value-compression")?),
             evicts_persistent: policy.starts_with("allkeys"),
@@ -115,7 +114,9 @@ impl Room {
     pub(crate) fn add(&mut self, db: u64, Footprint { bytes, has_ttl }: Footprint) {
         let is_evictable = if has_ttl { self.evicts_volatile } else { self.evicts_persistent };
         self.data_bytes += bytes;
-        if !is_evictable || self.exempt_databases.contains(&db) {
+        if !is_evictable
+            || aikv_config::is_exempt_database(db as usize, &self.exempt_databases, &self.cache_databases)
+        {
             self.unevictable_bytes += bytes;
         }
     }

@@ -54,12 +54,13 @@ impl AofWriter {
         self.durability.can_have_journal && config.wants_journal(|| self.durability.suits_journal)
     }
 
-    /// Makes all written bytes durable, and checks that the file is still at its path.
-    pub(crate) fn commit(self: &Arc<Self>, method: CommitMethod) -> io::Result<()> {
+    /// Makes the first `length` bytes durable, and checks that the file is still at its path. The journal
+    /// gets no later bytes, so that its last record ends at a checksum.
+    pub(crate) fn commit(self: &Arc<Self>, method: CommitMethod, length: u64) -> io::Result<()> {
         match method {
             CommitMethod::File => self.fsync(),
             CommitMethod::Journal => {
-                self.break_on_error(|| self.commit_through_journal()).and_then(|()| self.check_path())
+                self.break_on_error(|| self.commit_through_journal(length)).and_then(|()| self.check_path())
             }
         }
     }
@@ -96,8 +97,8 @@ impl AofWriter {
         Ok(())
     }
 
-    fn commit_through_journal(self: &Arc<Self>) -> io::Result<()> {
-        let (synced, length) = (self.synced(), self.size());
+    fn commit_through_journal(self: &Arc<Self>, length: u64) -> io::Result<()> {
+        let synced = self.synced().min(length);
         let create =
             || Ok(journal::create_ring(&self.ring_path())?.map(|ring| Journal::new(ring, RING_BYTES)));
         let mut slot = lock(&self.durability.journal);

@@ -43,28 +43,48 @@ impl Aof {
 }
 
 impl Persistence {
-    /// Submits the buffer to the fsync thread, unless a job is in flight or group commit is waiting for more
-    /// writers.
+    /// Starts a commit under `always`, unless a job is in flight or group commit is waiting for more writers.
+    /// If only relaxed units are left, commits as often as `everysec` does.
     pub(super) fn maybe_submit_batch(&mut self, ctx: &mut PersistCtx<'_>) {
-        let now_ns = ctx.clock.mono_ns();
-        let aof = &mut self.aof;
-        aof.queue.update_batch_delay(aof.fsync.is_idle(), now_ns);
-        if aof.fsync.is_idle() && aof.queue.delayed_until_ns().is_none() {
+        let Some(sink) = self.aof.sink else { return };
+        let (aof, stream) = (&mut self.aof, &ctx.repl_stream);
+        let awaited_bytes = stream.strict_end().0.saturating_sub(stream.fsynced_offset(sink).0) as usize;
+        let is_due = aof.fsync.is_idle()
+            && (awaited_bytes > 0
+                || !stream.has_cache()
+                || aof.fsync.is_fsync_due(Appendfsync::Everysec, ctx.now.mono()));
+        let delay = aof.queue.batch_deadline_ns(awaited_bytes, ctx.clock.mono_ns()).filter(|_| is_due);
+        if is_due && delay.is_none() {
+            aof.fsync.on_fsync_scheduled(ctx.now.mono());
             let method =
                 if aof.wants_journal(ctx.config) { CommitMethod::Journal } else { CommitMethod::File };
             self.submit_batch(ctx, method);
+        } else {
+            self.write_for_relaxed_units(ctx);
+            self.aof.queue.delay_until(delay);
+        }
+    }
+
+    /// Writes the buffer on the main thread if it may have relaxed units, whose replies are sent in this
+    /// iteration, and must survive a kill. No unit is relaxed while the fsync thread has bytes to write.
+    fn write_for_relaxed_units(&mut self, ctx: &mut PersistCtx<'_>) {
+        let is_needed = self.aof.sink.is_some_and(|sink| ctx.repl_stream.needs_immediate_write(sink));
+        if is_needed && !self.aof.fsync.has_write_in_flight() && self.aof.failure.is_none() {
+            self.write_aof(ctx);
         }
     }
 
     pub(super) fn submit_batch(&mut self, ctx: &mut PersistCtx<'_>, method: CommitMethod) {
         let delay = Duration::from_micros(ctx.config.debug.aof_flush_sleep_us);
+        let Some(file) = self.aof.files.writer().cloned() else { return };
+        self.aof.append_checksum(ctx.config);
+        self.write_for_relaxed_units(ctx);
         let aof = &mut self.aof;
-        let Some(file) = aof.files.writer().cloned() else { return };
-        aof.append_checksum(ctx.config);
         let end_offset = aof.buffered_offset(ctx.repl_stream);
         let buffer = aof.queue.take_batch(end_offset);
         let bytes = buffer.len();
-        let batch = WriteBatch { file, buffer, method, delay };
+        let length = file.size() + bytes as u64;
+        let batch = WriteBatch { file, buffer, length, method, delay };
         let shared = Arc::new(Mutex::new(SharedBatch { batch, outcome: None }));
         let batch = SubmittedBatch { shared: Arc::clone(&shared), bytes };
         let work = move |_: &Arc<AofWriter>| {

@@ -8,7 +8,8 @@
 //!
 //! - `always`: the fsync thread writes and fsyncs one batch while the next one accumulates, and replies are
 //!   held until their batch is durable (group commit). `group_commit` decides when a batch starts.
-//!   With a journal, the fsync of a batch is that of a small ring; see `aof::writer::commit`.
+//!   With a journal, the fsync of a batch is that of a small ring; see `aof::writer::commit`. With
+//!   `cache-databases`, the main thread writes as under `everysec`, and the fsync thread only commits.
 //! - `everysec` and `no`: the main thread writes before it sends the iteration's replies, so a kill loses no
 //!   acknowledged write. Under `everysec` the fsync thread fsyncs once per second. Unlike in Redis, a running
 //!   fsync postpones no write.

@@ -52,11 +52,13 @@ impl WriteQueue {
         self.delayed_until_ns
     }
 
-    /// Decides whether the buffer waits for more writers. The delay applies only while the fsync thread has
-    /// no AOF job.
-    pub(super) fn update_batch_delay(&mut self, is_fsync_idle: bool, now_ns: u64) {
-        self.delayed_until_ns =
-            self.group_commit.deadline_ns(self.buffer.len(), now_ns).filter(|_| is_fsync_idle);
+    /// Returns until when a commit of `bytes` should wait for more writers.
+    pub(super) fn batch_deadline_ns(&self, bytes: usize, now_ns: u64) -> Option<u64> {
+        self.group_commit.deadline_ns(bytes, now_ns)
+    }
+
+    pub(super) fn delay_until(&mut self, deadline_ns: Option<u64>) {
+        self.delayed_until_ns = deadline_ns;
     }
 
     /// Removes and returns the buffered bytes, which end at `end`, so that the fsync thread can write them as

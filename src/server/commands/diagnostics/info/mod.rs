@@ -141,8 +141,7 @@ fn collect(server: &Server, requested: &[String], client: Option<&Client>) -> In
     let default = requested.is_empty() || is_requested("default");
     let conn = client.map(|client| client.conn.clone()).unwrap_or_default();
     let is_node = server.cluster.is_enabled() && conn.port == PortKind::Node;
-    let is_exempt =
-        client.is_some_and(|client| server.config.maxmemory_exempt_databases.contains(&client.db));
+    let is_exempt = client.is_some_and(|client| server.config.is_exempt_database(client.db));
     let mut fields = Fields {
         info: Info::default(),
         used_memory: alloc::used_memory() as u64,
