@@ -194,6 +194,8 @@ impl Client {
             debug: DebugMode::Off,
             commands,
             write_offset,
+            // A session moves only after all writes are committed.
+            strict_write_offset: _,
             // These fields move separately from the record.
             query_buf: _,
             conn: _,
