@@ -112,6 +112,7 @@ impl SimServer {
         bootstrap: NodeBootstrap,
     ) -> SimServer {
         let mut config = config_with(options);
+        config.cluster_mode = mode.unwrap_or(config.cluster_mode);
         let is_node = if mode.is_some() { "yes" } else { "no" };
         let options = [("save", ""), ("cluster-enabled", is_node), ("cluster-node-timeout", "1500")];
         let options = options.map(|(name, value)| (name.as_bytes(), value.as_bytes()));
@@ -131,7 +132,6 @@ impl SimServer {
         config.repl_diskless_sync_delay = 0;
         config.cluster_stuck_timeout = STUCK_TIMEOUT_MS;
         config.cluster_election_timeout = node.election_timeout_ms;
-        config.cluster_mode = mode.unwrap_or(config.cluster_mode);
         config.debug.release = Some(node.release);
         config.renamed_commands.clone_from(&node.renamed_commands);
         let seed = bootstrap.seed;

@@ -17,7 +17,7 @@ fn cache_server(journal: &str) -> TestEnv {
     ]);
     let client = env.client();
     env.send(client, &["SET k 1", "SELECT 1", "SET k 1"]);
-    env.advance_time(1000);
+    env.drain_background();
     env
 }
 
@@ -190,7 +190,10 @@ fn relaxed_write_that_the_disk_refuses_is_not_acknowledged() {
 fn rewrite_keeps_relaxed_and_durable_writes() {
     let env = &mut cache_server("yes");
     let (cache, durable) = (client_of(env, 1), client_of(env, 0));
-    env.send(cache, &["INCR k", "BGREWRITEAOF", "INCR k"]);
+    let admin = env.client();
+    env.server.send(cache, "INCR k");
+    env.server.send(admin, "BGREWRITEAOF");
+    env.send(cache, &["INCR k"]);
     env.send(durable, &["INCR k"]);
     env.wait_for_rewrite();
     env.advance_time(1000);

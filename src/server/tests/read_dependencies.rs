@@ -44,6 +44,7 @@ const ARGUMENTS: &[&str] = &[
     "@ 1 1 1 m",
     "@ FROMMEMBER 1 BYRADIUS 1 m",
     "STREAMS @ 0",
+    "@ 0 1",
     "MEMORY @",
     "1 @ - +",
 ];
@@ -94,7 +95,7 @@ fn keyed_reads(env: &mut TestEnv) -> Vec<String> {
             None => missing.push(name),
         }
     }
-    assert!(missing.is_empty(), "add to ARGUMENTS for {missing:?}");
+    assert_eq!(missing, ["object freq"], "only an LFU policy allows that one. Add to ARGUMENTS for others");
     env.drain_background();
     requests
 }

@@ -41,10 +41,8 @@ fn relaxed_reply_skips_the_commit_but_not_the_lease() {
 
                 let leader = shard_primary_of(1).ok_or("no leader")?;
                 assert_eq!(cache_client(leader).ask("GET key"), "committed");
-                assert_eq!(
-                    call(leader, &["CONFIG", "GET", "cache-databases"])?.text().split_whitespace().last(),
-                    Some("1")
-                );
+                let option = call(leader, &["CONFIG", "GET", "cache-databases"])?.text();
+                assert!(option.contains("\"1\""), "{option}");
                 Ok(())
             },
         )

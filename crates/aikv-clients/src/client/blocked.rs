@@ -89,6 +89,8 @@ pub struct WatchedKeys {
     keys_bytes: usize,
     /// Whether a watched key has been modified (`CLIENT_DIRTY_CAS` in Redis).
     pub(crate) changed: bool,
+    /// The key whose change has ended the watches. The failure of EXEC reveals that change.
+    changed_key: Option<DbKey>,
 }
 
 impl WatchedKeys {
@@ -436,9 +438,10 @@ impl BlockedClients {
         self.watching.get(&id)
     }
 
-    /// Returns the keys that a client watches, each with its database.
+    /// Returns the keys on which the result of the client's watches depends.
     pub fn watched_keys(&self, id: ClientId) -> impl Iterator<Item = &DbKey> {
-        self.watching.get(&id).into_iter().flat_map(|watching| &watching.keys).map(|(key, _)| key)
+        let watching = self.watching.get(&id).into_iter();
+        watching.flat_map(|it| it.keys.iter().map(|(key, _)| key).chain(&it.changed_key))
     }
 
     /// Returns true if a watched key was modified, or existed at the time of WATCH and has since expired.
@@ -501,6 +504,7 @@ impl BlockedClients {
             let watchers: Vec<ClientId> = watchers.map(|(id, _)| *id).collect();
             for id in watchers {
                 self.mark_watch_changed(id);
+                self.watching.entry(id).or_default().changed_key = Some((db, key.into()));
             }
         }
         self.mark_key_ready(db, key);
