@@ -1,4 +1,5 @@
-# Usage: docker build -t aikv . && docker run -p 127.0.0.1:6379:6379 -v aikv:/data aikv aikv
+# Usage, with a password in the variable AIKV_REQUIREPASS:
+#   docker build -t aikv . && docker run -p 127.0.0.1:6379:6379 -v aikv:/data -e AIKV_REQUIREPASS aikv aikv
 # See docs/guides/containers.md. This file works with BuildKit and with the classic builder.
 ARG DEBIAN_IMAGE=debian:bookworm-slim
 ARG RUST_IMAGE=rust:1.95-bookworm
@@ -26,10 +27,8 @@ WORKDIR /data
 VOLUME /data
 EXPOSE 6379
 # These are defaults: a configuration file, AIKV_* variables and arguments all override them.
-# Protected mode is off, as in the official images, so that other containers can connect.
 ENV AIKV_DEFAULT_AOF_TIMESTAMP_ENABLED=yes \
     AIKV_DEFAULT_HISTORY_MAX_SIZE=1gb \
-    AIKV_DEFAULT_PROTECTED_MODE=no \
     AIKV_DEFAULT_METRICS_HOST=:: \
     AIKV_DEFAULT_METRICS_PORT=8379
 # Makes the server honor REDIS_PASSWORD and its relatives, even if the entrypoint is bypassed.
@@ -41,8 +40,8 @@ USER $RUN_AS
 # Loading a large dataset can take minutes.
 HEALTHCHECK --interval=10s --timeout=5s --start-period=10m CMD ["aikv-health"]
 ENTRYPOINT ["docker-entrypoint.sh"]
-# The defaults of Redis, as in the official images. The command `aikv` has AiKv's safe defaults, a history
-# and the HTTP port.
+# The defaults of Redis, as in the official images. The command `aikv` has AiKv's safe defaults, protected
+# mode, a history and the HTTP port.
 CMD ["redis-server"]
 
 # The manifests with empty targets, so that the dependencies stay cached when the source changes. One of them

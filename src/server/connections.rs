@@ -23,7 +23,8 @@ pub(crate) const PROTECTED_MODE: &[u8] =
 and no password is set for the default user. In this mode connections are only accepted from the loopback \
 interface. To connect from other computers, either set a password (requirepass), or allow it from this \
 machine with CONFIG SET protected-mode no, or in the configuration file, or start the server with \
---protected-mode no.\r\n";
+--protected-mode no. If the server runs in a container, its host counts as another computer too: create the \
+container again with docker run -e AIKV_REQUIREPASS=PASSWORD.\r\n";
 
 /// A node reserves descriptors for a cluster of at least this size, which leaves room to grow.
 const RESERVED_NODES: usize = 16;

@@ -26,7 +26,8 @@ def write_keys(client, prefix, value_bytes, total_mib):
 
 class Memory(ComposeTest):
     def start_limited(self, options):
-        return self.start(command=f"aikv {options}", ports=[f"{HOST}:6379:6379"], volumes=["data:/data"], **LIMITS)
+        command = f"aikv --protected-mode no {options}"
+        return self.start(command=command, ports=[f"{HOST}:6379:6379"], volumes=["data:/data"], **LIMITS)
 
     def test_growth_without_maxmemory_is_refused_and_survives_a_restart(self):
         server = self.start_limited("--appendonly yes")

@@ -2,6 +2,7 @@
 
 import hashlib
 import http.client
+import re
 from contextlib import closing
 
 from harness import HOST, IMAGE, ROOT, Client, ComposeTest, Container, ErrorReply, docker, wait_until
@@ -65,11 +66,28 @@ class Server(ComposeTest):
                 stop(self.container("aikv"))
         self.assertEqual((http_status("/health"), http_status("/metrics")), (200, 401))
 
-    def test_server_without_password_is_reachable_and_warns(self):
-        server = self.start()
+    def ping_from_other_container(self, *login):
         client = ["run", "--rm", f"--network={self.project}_default", IMAGE, "redis-cli", "-h", "server"]
-        self.assertEqual(docker(*client, "ping"), "PONG")
-        self.assertRegex(server.log(), "WARN.*No password is set")
+        return docker(*client, *login, "ping")
+
+    def test_server_without_password_is_reachable_and_warns(self):
+        for service in {}, {"command": "valkey-server"}, {"command": "aikv --protected-mode no"}:
+            server = self.start(**service)
+            self.assertEqual(self.ping_from_other_container(), "PONG", service)
+            wait_until("the warning", lambda: re.search("WARN.*No password is set", server.log()))
+
+    def test_command_aikv_refuses_other_containers_until_it_has_a_password(self):
+        for service in (
+            {"command": "aikv"},
+            {"command": "sh -c 'exec aikv'"},
+            {"environment": {"AIKV_DEFAULT_PROTECTED_MODE": "yes"}},
+        ):
+            self.start(**service)
+            self.assertRegex(self.ping_from_other_container(), "^DENIED .* -e AIKV_REQUIREPASS=", service)
+        self.password = "secret"
+        self.start(command="aikv", environment={"AIKV_REQUIREPASS": "secret"})
+        self.assertEqual(self.ping_from_other_container("-a", "secret"), "PONG")
+        self.assertIn("NOAUTH", self.ping_from_other_container())
 
     def test_stop_saves_a_snapshot_without_an_aof(self):
         for count in "12":
@@ -154,7 +172,7 @@ class Server(ComposeTest):
             self.compose("down", "--volumes")
 
     def test_cache_saves_under_write_load_in_256_mb(self):
-        options = "aikv --maxmemory 192mb --maxmemory-policy allkeys-lru"
+        options = "aikv --protected-mode no --maxmemory 192mb --maxmemory-policy allkeys-lru"
         server = self.start(command=options, mem_limit="256m", memswap_limit="256m")
         # The load runs in a container of its own, so that its memory is not counted.
         benchmark = "redis-benchmark -h server -q -t set -d 1000 -r 400000 -P 16 -n 50000000"
@@ -175,7 +193,7 @@ class Server(ComposeTest):
         self.assertGreater(int(server.cli("DBSIZE")), 100_000)
 
     def test_tier_keeps_1_gb_through_a_snapshot_and_a_restart_in_256_mb(self):
-        options = "aikv --engine aidb --maxmemory 128mb --tier-max-size 4gb --save ''"
+        options = "aikv --protected-mode no --engine aidb --maxmemory 128mb --tier-max-size 4gb --save ''"
         limits = {"mem_limit": "256m", "memswap_limit": "256m"}
         server = self.start(command=options, ports=[f"{HOST}:6379:6379"], volumes=["data:/data"], **limits)
         keys = range(250_000)

@@ -300,6 +300,7 @@ fn protected_mode_rejects_remote_clients() {
     let at = SocketAddr::new(external, server.port);
     let rejection = Client::connect(at).read_until_closed();
     assert!(rejection.starts_with("-DENIED ") && rejection.ends_with("\r\n"), "{rejection}");
+    assert!(rejection.contains("docker run -e AIKV_REQUIREPASS="), "{rejection}");
     server.connect().assert_reply(b"CONFIG SET protected-mode no\r\n", "+OK\r\n");
     Client::connect(at).assert_reply(b"PING\r\n", "+PONG\r\n");
     server.connect().assert_reply(b"CONFIG SET protected-mode yes requirepass secret\r\n", "+OK\r\n");

@@ -66,7 +66,7 @@ config:
 disableCommands: []
 
 auth:
-  # With false, clients need no password.
+  # With false, clients need no password, and protected mode is off.
   enabled: true
   # The first password. The default is a random one. To change it later, see the guide.
   password: ""

@@ -174,6 +174,8 @@ spec:
             {{- if .Values.auth.enabled }}
             - {name: AIKV_REQUIREPASS_FILE, value: /etc/aikv/auth/{{ include "aikv.passwordKey" . }}}
             - {name: AIKV_SECOND_PASSWORD_FILE, value: /etc/aikv/auth/second-password}
+            {{- else }}
+            - {name: AIKV_DEFAULT_PROTECTED_MODE, value: "no"}
             {{- end }}
             {{- if $standby.existingSecret }}
             - name: AIKV_MASTERAUTH
