@@ -564,6 +564,103 @@ fn wrong_port_and_incomplete_handshakes_are_closed() {
     assert_eq!(server.process.connect().info("connected_clients"), "1");
 }
 
+/// Starts a server whose certificate has only `name`.
+fn start_named(dir: &Path, issuer: &Issuer, name: &str, more: &[&str]) -> TlsServer {
+    std::fs::write(dir.join("ca.crt"), issuer.pem()).unwrap();
+    certificate(dir, issuer, "server", &CertificateParams::new(vec![name.to_owned()]).unwrap());
+    let secure = ["--tls-replication", "yes", "--tls-cluster", "yes", "--repl-diskless-sync-delay", "0"];
+    start_tls(dir, &[&secure, more].concat())
+}
+
+const WRONG_NAME: &str = r#"is for ["localhost.test"], and not for the expected name 'localhost'"#;
+
+#[test]
+fn replica_sends_its_password_only_to_the_named_host() {
+    let ((dir, issuer), other) = (certificate_dir(), tempfile::tempdir().unwrap());
+    let primary = start_named(dir.path(), &issuer, "localhost.test", &[]);
+    let mut admin = primary.process.connect();
+    admin.line("ACL SETUSER copier on >secret +@all");
+    admin.line("SET key value");
+    let options = ["--masteruser", "copier", "--masterauth", "secret"];
+    let replica = start_named(other.path(), &issuer, "replica", &options);
+    let mut client = replica.process.connect();
+    client.line(&format!("REPLICAOF localhost {}", primary.tls_port));
+    wait_until("the refusal", || replica.process.log().contains(WRONG_NAME));
+    assert!(!admin.line("INFO commandstats").text().contains("cmdstat_auth"));
+
+    client.call(&[b"CONFIG", b"SET", b"tls-expected-peer-name", b"replica localhost.test"]);
+    wait_until("the data", || client.line("DBSIZE") == Reply::Int(1));
+    assert!(admin.line("INFO commandstats").text().contains("cmdstat_auth"));
+}
+
+#[test]
+fn standby_follows_a_source_once_its_certificate_has_the_dialed_name() {
+    let (dir, issuer) = certificate_dir();
+    let source = start_named(dir.path(), &issuer, "localhost.test", &[]);
+    source.process.connect().line("SET key value");
+    let line = format!(
+        "--tls-replication yes --tls-cert-file {0}/client.crt --tls-key-file {0}/client.key \
+         --tls-ca-cert-file {0}/ca.crt",
+        dir.path().display()
+    );
+    let standby = ServiceCluster::start(&Vec::from_iter(line.split(' ')));
+    let follow = format!("REPLICAOF localhost {}", source.tls_port);
+    assert_eq!(standby.connect(0).line(&follow), Reply::Text("OK".into()));
+    wait_until("the refusal", || standby.cluster.nodes.iter().any(|node| node.log().contains(WRONG_NAME)));
+    assert_eq!(source.process.connect().info("sync_full"), "0");
+
+    certificate(dir.path(), &issuer, "server", &params("server"));
+    source.process.connect().line("CONFIG SET tls-cert-file server.crt");
+    wait_until("the data", || standby.connect(0).try_call(&[b"DBSIZE"]) == Some(Reply::Int(1)));
+}
+
+#[test]
+fn migrate_checks_a_dialed_name_but_no_address() {
+    let ((dir, issuer), dirs) = (certificate_dir(), [(); 2].map(|()| tempfile::tempdir().unwrap()));
+    let source = start_named(dir.path(), &issuer, "source", &[]);
+    let named = start_named(dirs[0].path(), &issuer, "localhost", &[]);
+    let stranger = start_named(dirs[1].path(), &issuer, "localhost.test", &[]);
+    let mut client = source.process.connect();
+    client.line("SET key value");
+    let moves = |host: &str, to: &TlsServer| {
+        let line = format!("MIGRATE {host} {} key 0 5000 COPY REPLACE", to.tls_port);
+        source.process.connect().line(&line) == Reply::Text("OK".into())
+    };
+    assert!(moves("localhost", &named) && !moves("localhost", &stranger));
+    assert!(source.process.log().contains(WRONG_NAME), "{}", source.process.log());
+    assert_eq!(stranger.process.connect().line("DBSIZE"), Reply::Int(0));
+    assert!(moves("127.0.0.1", &stranger) && moves("127.0.0.1", &named));
+
+    // The cached connections must not outlive the change.
+    client.line("CONFIG SET tls-expected-peer-name .test");
+    assert!(moves("localhost", &stranger) && !moves("localhost", &named) && !moves("127.0.0.1", &named));
+    for warning in ["beginning with a dot", "the other nodes will reject this certificate"] {
+        assert!(source.process.log().contains(warning), "{}", source.process.log());
+    }
+    for (names, reason) in [(" ", "no usable name"), ("a\tb", "whitespace"), ("a ::1", "DNS names only")] {
+        client.call(&[b"CONFIG", b"SET", b"tls-expected-peer-name", names.as_bytes()]).assert_error(reason);
+    }
+}
+
+#[test]
+fn nodes_need_the_expected_name_in_both_directions() {
+    let ((_dir, issuer), dirs) = (certificate_dir(), [(); 3].map(|()| tempfile::tempdir().unwrap()));
+    let nodes = [(0, "nodes.test"), (1, "nodes.test"), (2, "nodes.test.evil")].map(|(index, name)| {
+        let options = ["--cluster-enabled", "yes", "--cluster-port", &free_port().to_string()];
+        start_named(dirs[index].path(), &issuer, name, &options)
+    });
+    let (mut client, ok) = (nodes[0].process.connect(), Reply::Text("OK".into()));
+    assert_eq!(client.line("CONFIG SET tls-expected-peer-name nodes.test"), ok);
+    assert_eq!(client.line(&format!("CLUSTER MEET 127.0.0.1 {}", nodes[1].tls_port)), ok);
+    assert_ne!(client.line(&format!("CLUSTER MEET 127.0.0.1 {}", nodes[2].tls_port)), ok);
+
+    let myself =
+        client.line("CLUSTER NODES").text().lines().find(|line| line.contains("myself")).unwrap().to_owned();
+    let cluster_port = myself.split(['@', ' ']).nth(2).unwrap().parse().unwrap();
+    let _refused = try_connect_tls(cluster_port, &client_context(dirs[2].path(), "ca", "server"));
+    wait_until("both refusals", || nodes[0].process.log().matches("nodes.test.evil").count() >= 2);
+}
+
 #[test]
 fn replication_and_migrate_use_tls() {
     let (dir, _) = certificate_dir();

@@ -42,8 +42,6 @@ pub(super) fn only_no(text: &str) -> Result<(), &'static str> {
     }
 }
 
-pub(super) const NO_PEER_NAMES: &str = "AiKv does not check the names in certificates. Give the servers a \
-    CA of their own, so that no other certificate is trusted, and remove this option";
 pub(super) const NO_GROUPS: &str =
     "AiKv always offers X25519 and P-256 for key exchange. Remove this option if you accept these";
 pub(super) const NO_PRELOAD: &str =
@@ -416,9 +414,6 @@ macro_rules! options_with_ignored { ($($table:tt)*) => { super::spec::options! {
             note: Some("Chinese text is indexed without a dictionary");
     }
     Tls(Scope::Node) {
-        /// Names of which the certificate of another server must have one.
-        "tls-expected-peer-name" tls_expected_peer_name: String = String::new(),
-            checked("empty", |text| refuse(text, NO_PEER_NAMES)), MODIFIABLE, note: ONLY_DEFAULT;
         /// Allowed groups for key exchange.
         "tls-groups" tls_groups: String = String::new(), checked("empty", |text| refuse(text, NO_GROUPS)),
             MODIFIABLE, note: ONLY_DEFAULT;

@@ -962,6 +962,11 @@ options_with_ignored! {
         "tls-replication" tls_replication: bool = false, YesNo, MODIFIABLE, apply: ApplyHook::Tls;
         /// Use TLS between cluster nodes and for MIGRATE.
         "tls-cluster" tls_cluster: bool = false, YesNo, MODIFIABLE, apply: ApplyHook::Tls;
+        /// DNS names, separated by spaces, of which the certificate of another server must have one.
+        /// Applies to replication, MIGRATE and cluster nodes. `.example.com` stands for all its subdomains.
+        /// If empty, AiKv's own defaults expect the host name that a replica or MIGRATE has dialed.
+        "tls-expected-peer-name" tls_expected_peer_name: String = String::new(),
+            checked("DNS names", peer_names), MODIFIABLE, apply: ApplyHook::Tls;
         /// Allowed TLS versions. Empty allows TLSv1.2 and TLSv1.3.
         "tls-protocols" tls_protocols: String = String::new(), TEXT, MODIFIABLE, apply: ApplyHook::Tls;
         /// Allowed ciphers for TLSv1.2.

@@ -31,6 +31,11 @@ pub(super) enum Refusal {
          against the name constraints of its CA. Issue it again with that name in subjectAltName"
     )]
     UncheckedName,
+    #[error(
+        "the peer's certificate is for {shown:?}, and not for the expected name '{expected}'. Add that name \
+         to its subjectAltName, or list one of its names in tls-expected-peer-name"
+    )]
+    WrongName { shown: Vec<String>, expected: String },
 }
 
 impl From<Refusal> for Error {

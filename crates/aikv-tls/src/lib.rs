@@ -11,6 +11,7 @@ mod client_only;
 mod error;
 mod expiry;
 mod identity;
+mod names;
 mod pem;
 mod self_check;
 mod stream;
@@ -22,10 +23,12 @@ mod x509;
 
 use aikv_config::{Config, TlsAuthClients};
 use aikv_sys::clock::MonoMs;
+use aikv_sys::log;
 pub use client_only::{ClientFiles, read_certificates};
 pub use error::TlsError;
 pub use expiry::{CertificateExpiry, certificate_expiries};
 use identity::IdentityFiles;
+use names::NameCheck;
 use pem::PemFile;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::CertificateDer;
@@ -83,21 +86,26 @@ impl TlsContext {
         } else {
             certified_key.clone()
         };
-        if let Some(trust) = trust.as_ref().filter(|_| config.tls_cluster) {
+        if config.tls_expected_peer_name.split(' ').any(|name| name.starts_with('.')) {
+            log::warn!("tls-expected-peer-name has an entry beginning with a dot: any subdomain is accepted");
+        }
+        let [node_trust, server_trust] = [NameCheck::for_nodes(config), NameCheck::for_servers(config)]
+            .map(|names| trust.as_ref().map(|trust| trust.with_names(names)));
+        if let Some(trust) = node_trust.as_ref().filter(|_| config.tls_cluster) {
             let identities = [(TlsRole::Server, &*certified_key), (TlsRole::Client, &*client_key)];
             self_check::check(config, trust, &provider, identities, misuse)?;
         }
-        let accept = |auth| {
-            server_config(config, auth, &provider, &versions, trust.clone(), certified_key.clone())
-                .map(Arc::new)
+        let accept = |auth, trust| {
+            server_config(config, auth, &provider, &versions, trust, certified_key.clone()).map(Arc::new)
         };
-        let (server, cluster_server) = (accept(config.tls_auth_clients)?, accept(TlsAuthClients::Yes)?);
-        let client = client_config(&provider, &versions, trust, client_key)?;
+        let server = accept(config.tls_auth_clients, trust)?;
+        let cluster_server = accept(TlsAuthClients::Yes, node_trust)?;
+        let client = client_config(&provider, &versions, server_trust, client_key)?;
         Ok(Some(TlsContext { server, cluster_server, client: Arc::new(client) }))
     }
 
     /// Returns the context for accepting other nodes. As in Redis, they need a certificate, whatever
-    /// `tls-auth-clients` says.
+    /// `tls-auth-clients` says, and `tls-expected-peer-name` applies to it.
     pub fn for_cluster_port(&self) -> TlsContext {
         TlsContext { server: self.cluster_server.clone(), ..self.clone() }
     }

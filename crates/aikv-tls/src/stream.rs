@@ -8,6 +8,7 @@
 //! connection holds no buffer.
 
 use super::TlsContext;
+use super::names::INVALID_HOST;
 use super::x509::{Certificate, describe_algorithm};
 use crate::authority::Refusal;
 use aikv_config::TlsAuthClientsUser;
@@ -256,14 +257,15 @@ impl<S> TlsStream<S> {
         Ok(TlsStream::new(stream, Session::Server(session)))
     }
 
-    /// Creates the client side of a connection. `host` is sent for SNI but is not checked against the
-    /// server's certificate.
+    /// Creates the client side of a connection. `host` is sent for SNI, and `context` decides whether the
+    /// server's certificate must have that name.
     ///
     /// # Errors
     /// Fails if rustls cannot create a session from `context`.
     pub fn connect(stream: S, context: &TlsContext, host: &str) -> io::Result<TlsStream<S>> {
-        let placeholder = || ServerName::from(std::net::IpAddr::from([0, 0, 0, 0]));
-        let name = ServerName::try_from(host.to_owned()).unwrap_or_else(|_| placeholder());
+        // An IPv6 address may have a zone.
+        let host = host.split_once('%').map_or(host, |(address, _)| address);
+        let name = ServerName::try_from(host.to_owned()).unwrap_or_else(|_| INVALID_HOST.into());
         let session =
             UnbufferedClientConnection::new(context.client.clone(), name).map_err(io::Error::other)?;
         Ok(TlsStream::new(stream, Session::Client(session)))

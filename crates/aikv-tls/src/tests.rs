@@ -292,11 +292,54 @@ fn cluster_port_needs_a_certificate_even_if_clients_do_not() {
     assert!(!can_connect(&cluster_port, &anonymous));
 }
 
-/// Returns true if both sides complete the handshake.
+/// Returns a context that presents the certificate for `old` in both roles.
+fn context_named_old(defaults: aikv_config::Defaults, expected: &str) -> TlsContext {
+    let (_dir, config, _) = context("");
+    let (tls_cert_file, tls_key_file) =
+        (config.tls_client_cert_file.clone(), config.tls_client_key_file.clone());
+    let tls_expected_peer_name = expected.to_owned();
+    let config = Config { defaults, tls_cert_file, tls_key_file, tls_expected_peer_name, ..config };
+    TlsContext::load(&config).unwrap().unwrap()
+}
+
+#[test]
+fn dialed_name_is_checked_only_with_own_defaults() {
+    use aikv_config::Defaults::{Aikv, Redis};
+    let (own, like_redis) = (context_named_old(Aikv, ""), context_named_old(Redis, ""));
+    for host in ["old", "OLD", "10.0.0.1", "::1", "fe80::1%eth0"] {
+        assert!(can_dial(&own, &own, host), "{host}");
+    }
+    // The last two resolve in some networks, but are not valid in a certificate.
+    for host in ["older", "old.test", "old.1", "old-"] {
+        assert!(!can_dial(&own, &own, host), "{host}");
+        assert!(can_dial(&own, &like_redis, host), "{host}");
+    }
+}
+
+#[test]
+fn expected_name_replaces_the_dialed_one_and_restricts_nodes_but_not_clients() {
+    for defaults in [aikv_config::Defaults::Aikv, aikv_config::Defaults::Redis] {
+        let peer = context_named_old(defaults, "");
+        for (expected, matches) in [("new old", true), ("new older", false)] {
+            let strict = context_named_old(defaults, expected);
+            for host in ["old", "balancer", "10.0.0.1"] {
+                assert_eq!(can_dial(&peer, &strict, host), matches, "{expected} at {host}");
+            }
+            assert_eq!(can_dial(&strict.for_cluster_port(), &peer, "old"), matches, "{expected}");
+            assert!(can_dial(&strict, &peer, "old"), "{expected}");
+        }
+    }
+}
+
 fn can_connect(server: &TlsContext, client: &TlsContext) -> bool {
+    can_dial(server, client, "host")
+}
+
+/// Returns true if both sides complete the handshake.
+fn can_dial(server: &TlsContext, client: &TlsContext, host: &str) -> bool {
     let (near, far, _) = stream_pair(1);
     let mut server = TlsStream::accept(near, server).unwrap();
-    let mut client = TlsStream::connect(far, client, "host").unwrap();
+    let mut client = TlsStream::connect(far, client, host).unwrap();
     let mut steps = std::iter::repeat_with(|| Some(client.handshake().ok()? & server.handshake().ok()?));
     steps.find(|step| *step != Some(false)).unwrap().is_some()
 }

@@ -1,9 +1,10 @@
 //! Certificate verification. A peer is trusted if its certificate chains to a configured CA or is itself one
-//! of the configured certificates. As in Redis, hostnames are not verified, so the address in `replicaof`
-//! need not appear in the primary's certificate. X.509 version 1 certificates, and certificates with
-//! `CA:TRUE`, are accepted if a configured CA without name constraints signed them directly.
+//! of the configured certificates, and if it passes the [`NameCheck`]. X.509 version 1 certificates, and
+//! certificates with `CA:TRUE`, are accepted if a configured CA without name constraints signed them
+//! directly.
 
 use super::authority::{Authority, ConfiguredCa, Peer, Refusal};
+use super::names::NameCheck;
 use super::x509::Certificate;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::verify_server_cert_signed_by_trust_anchor;
@@ -29,6 +30,7 @@ pub(super) struct TrustStore {
     /// All configured certificates. A peer that presents one of them is trusted directly.
     certificates: Arc<Vec<CertificateDer<'static>>>,
     algorithms: WebPkiSupportedAlgorithms,
+    names: NameCheck,
 }
 
 impl TrustStore {
@@ -53,7 +55,13 @@ impl TrustStore {
             authorities: Arc::new(authorities),
             certificates: Arc::new(certificates),
             algorithms,
+            names: NameCheck::Off,
         })
+    }
+
+    /// Returns a store that trusts only the certificates that also pass `names`.
+    pub(super) fn with_names(&self, names: NameCheck) -> TrustStore {
+        TrustStore { names, ..self.clone() }
     }
 
     /// Appends the configured intermediate CAs that lead from `chain` toward a root, as OpenSSL does. A peer
@@ -245,7 +253,9 @@ impl ClientCertVerifier for ClientVerifier {
                 WebPkiClientVerifier::builder_with_provider(roots.into(), self.provider.clone()).build();
             verifier.expect("there is a root").verify_client_cert(certificate, intermediates, now).map(drop)
         });
-        checked.map(|()| ClientCertVerified::assertion())
+        checked
+            .and_then(|()| self.trust.names.verify(certificate, None))
+            .map(|()| ClientCertVerified::assertion())
     }
 
     fn verify_tls12_signature(
@@ -294,7 +304,8 @@ impl ServerVerifier {
 
     /// Creates a verifier that checks only the signatures of the handshake.
     pub(super) fn insecure(algorithms: WebPkiSupportedAlgorithms) -> ServerVerifier {
-        let trust = TrustStore { authorities: Arc::default(), certificates: Arc::default(), algorithms };
+        let (authorities, certificates) = Default::default();
+        let trust = TrustStore { authorities, certificates, algorithms, names: NameCheck::Off };
         ServerVerifier { trust, check: ServerCheck::Skip }
     }
 }
@@ -304,7 +315,7 @@ impl ServerCertVerifier for ServerVerifier {
         &self,
         certificate: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
-        _name: &ServerName<'_>,
+        name: &ServerName<'_>,
         _ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
@@ -316,7 +327,8 @@ impl ServerCertVerifier for ServerVerifier {
             let (parsed, algorithms) = (ParsedCertificate::try_from(certificate)?, self.trust.algorithms.all);
             verify_server_cert_signed_by_trust_anchor(&parsed, &roots, intermediates, now, algorithms)
         });
-        checked.map(|()| ServerCertVerified::assertion())
+        checked.and_then(|()| self.trust.names.verify(certificate, Some(name)))?;
+        Ok(ServerCertVerified::assertion())
     }
 
     fn verify_tls12_signature(

@@ -90,7 +90,6 @@ fn options_of_newer_releases_are_accepted_unless_they_protect_something() {
     assert!(client.line("CLUSTER ADDSLOTS 1").text().contains("requires tls-cluster yes"));
     for (option, value, reason) in [
         ("--cluster-enabled", "yes", "requires tls-cluster yes"),
-        ("--tls-expected-peer-name", "node.example", "does not check the names"),
         ("--tls-groups", "P-521", "always offers"),
         ("--preload-file", "rdb:/backup.rdb", "aikv restore"),
     ] {

@@ -34,6 +34,19 @@ pub(super) fn host_name(name: &str) -> Result<(), &'static str> {
     }
 }
 
+/// Rejects the lists that would match no certificate, although they seem to.
+pub(super) fn peer_names(names: &str) -> Result<(), &'static str> {
+    if names.contains(|c: char| c.is_whitespace() && c != ' ') {
+        Err("tls-expected-peer-name must not contain whitespace other than spaces separating names")
+    } else if !names.is_empty() && names.trim().is_empty() {
+        Err("tls-expected-peer-name contains no usable name; use an empty string to disable it")
+    } else if names.split(' ').any(|name| name.parse::<std::net::IpAddr>().is_ok()) {
+        Err("tls-expected-peer-name accepts DNS names only")
+    } else {
+        Ok(())
+    }
+}
+
 /// Rejects characters that have a special meaning in the output of CLUSTER NODES.
 pub(super) fn node_name(name: &str) -> Result<(), &'static str> {
     if name.bytes().any(|byte| byte.is_ascii_control() || b" !\"#$%&'()*+,:;<=>?@[\\]^{|}~".contains(&byte)) {

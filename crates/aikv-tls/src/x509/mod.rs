@@ -152,6 +152,15 @@ impl<'a> Certificate<'a> {
         self.alternative_names(URI)
     }
 
+    /// Returns the DNS names among the subject alternative names, or else the common name, in lowercase.
+    pub(super) fn host_names(&self) -> der::Result<Vec<String>> {
+        let mut names = self.alternative_names(DNS_NAME)?;
+        if names.is_empty() {
+            names.extend(self.common_name().map(<[u8]>::to_vec));
+        }
+        Ok(names.iter().map(|name| String::from_utf8_lossy(name).to_ascii_lowercase()).collect())
+    }
+
     fn alternative_names(&self, number: TagNumber) -> der::Result<Vec<Vec<u8>>> {
         let tag = Tag::ContextSpecific { constructed: false, number };
         let mut found = Vec::new();
