@@ -7,6 +7,8 @@ use aikv_clients::client::ConnInfo;
 use aikv_cluster::node_file;
 use aikv_cluster::topology::{ClientAddress, ClusterNode, NodeAddress, PortPair};
 use aikv_config::{Config, EndpointType};
+use aikv_sys::interfaces::is_local_ip;
+use std::net::IpAddr;
 use std::path::Path;
 
 /// The default cluster port is the client port plus this offset, so 6379 maps to 50051. If the sum exceeds
@@ -93,6 +95,22 @@ pub(super) fn my_address(ctx: &ClusterCtx<'_>) -> NodeAddress {
     }
 }
 
+/// Returns true if a server with `config` has the host and the client ports of `address`.
+pub(super) fn is_own_address(config: &Config, address: &NodeAddress) -> bool {
+    let or = |announced: u16, actual: u16| if announced == 0 { actual } else { announced };
+    let has_ports = address.port == or(config.cluster_announce_port, config.port)
+        && address.tls_port == or(config.cluster_announce_tls_port, config.tls_port);
+    let listens_on = |ip: IpAddr| {
+        // A wildcard or a name may stand for any local address.
+        let mut bound = config.bind.iter().map(|host| host.trim_start_matches('-').parse::<IpAddr>().ok());
+        is_local_ip(ip) && bound.any(|own| own.is_none_or(|own| own == ip || own.is_unspecified()))
+    };
+    match config.cluster_announce_ip.as_str() {
+        "" => has_ports && address.host.parse().is_ok_and(listens_on),
+        announced => has_ports && address.host == announced,
+    }
+}
+
 fn my_client_address(config: &Config, default_host: &str) -> ClientAddress {
     let or_default = |host: &str| if host.is_empty() { default_host } else { host }.to_owned();
     ClientAddress {
@@ -171,5 +189,30 @@ impl ClusterState {
         if myself.is_some_and(|myself| myself.address.host.is_empty()) {
             self.announce_at(ctx, Some(host));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn own_address_needs_the_host_and_the_ports() {
+        let is_own = |config: &Config, host: &str, port| {
+            is_own_address(config, &NodeAddress { host: host.to_owned(), port, ..NodeAddress::default() })
+        };
+        let anywhere = Config { port: 7000, ..Config::default() };
+        assert!(is_own(&anywhere, "127.0.0.2", 7000));
+        // This range is reserved for documentation.
+        assert!(!is_own(&anywhere, "127.0.0.2", 7001) && !is_own(&anywhere, "192.0.2.1", 7000));
+        assert!(!is_own(&Config { tls_port: 7100, ..anywhere.clone() }, "127.0.0.2", 7000));
+
+        let bound = Config { bind: vec!["127.0.0.1".to_owned(), "-::1".to_owned()], ..anywhere.clone() };
+        assert!(is_own(&bound, "127.0.0.1", 7000) && !is_own(&bound, "127.0.0.2", 7000));
+
+        let announced =
+            Config { cluster_announce_ip: "192.0.2.1".to_owned(), cluster_announce_port: 80, ..anywhere };
+        assert!(is_own(&announced, "192.0.2.1", 80));
+        assert!(!is_own(&announced, "192.0.2.1", 7000) && !is_own(&announced, "127.0.0.1", 80));
     }
 }

@@ -1,6 +1,6 @@
 //! Recovers a node's identity and Raft members from disk, and creates its state.
 
-use super::address::{cluster_port, identifying_port, my_address, restore_cluster_port};
+use super::address::{cluster_port, identifying_port, is_own_address, my_address, restore_cluster_port};
 use super::state::ClusterState;
 use super::version::{check_release, release_version};
 use super::{Cluster, ClusterCtx};
@@ -100,7 +100,7 @@ pub(crate) fn load_node_dir(
     let inspected = wal::inspect_node_dir(&dir)?;
     let seeds: Vec<String> = config.cluster_seeds.iter().map(ToString::to_string).collect();
     if let Some(topology) = inspected.topology() {
-        seeds_file::check_copy(&dir, &seeds)?;
+        seeds_file::check_copy(&dir, &seeds, &topology, |address| is_own_address(config, address))?;
         check_topology_mode(config, &topology).map_err(io::Error::other)?;
         check_release(config, &topology).map_err(io::Error::other)?;
     }

@@ -140,6 +140,8 @@ fn start(dir: &Path, options: &str) -> ServerProcess {
 
 /// Starts a node at new addresses, because the stored ports need not be free.
 fn start_node(dir: &Path, options: &str) -> ServerProcess {
+    // A copy starts elsewhere only without this file, which 0.1.0 has not written.
+    _ = fs::remove_file(dir.join("cluster/seeds"));
     let options = format!("--bind 127.0.0.1 --dir . --cluster-port {} {options}", free_port());
     let args = Vec::from_iter(options.split(' ').chain(ELECTION_TIMEOUT.iter().copied()));
     ServerProcess::start(AIKV, dir, &args, Readiness::Listening)
@@ -228,8 +230,6 @@ fn start_ha_nodes(dir: &Path, count: usize) -> (Vec<ServerProcess>, Vec<u16>) {
     fs::write(dir.join("secret"), SECRET).unwrap();
     let nodes = Vec::from_iter((0..count).map(|index| {
         let node_dir = dir.join(index.to_string());
-        // A copy starts with other seeds only without this file, which 0.1.0 has not written.
-        _ = fs::remove_file(node_dir.join("cluster/seeds"));
         let options = format!(
             "--cluster-mode ha --port {} --service-port {} --cluster-seeds {seeds} \
              --cluster-secret-file ../secret",

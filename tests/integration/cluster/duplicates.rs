@@ -1,15 +1,18 @@
 //! A second process that runs on a copy of a node's directory.
 
+use super::format::{copy_dir, read_files};
 use super::harness::{Cluster, text};
 use crate::AIKV;
 use aikv_testkit::port::free_port;
 use aikv_testkit::{Reply, ServerProcess, wait_until};
+use std::fs;
 use std::process::Command;
 use tempfile::TempDir;
 
 const DUPLICATE: &str = "Another process with the node ID";
 
-/// Starts three nodes. The first has all slots and one key. Also returns a copy of its directory.
+/// Starts three nodes. The first has all slots and one key. Also returns a copy of its directory, which
+/// may start at any address.
 fn cluster_with_copy() -> (Cluster, TempDir) {
     let cluster = Cluster::start(3, &["--cluster-enabled", "yes"]);
     cluster.meet();
@@ -22,6 +25,7 @@ fn cluster_with_copy() -> (Cluster, TempDir) {
     let copied = Command::new("cp").arg("-r").arg(source).arg(dir.path()).status();
     cluster.nodes[0].signal(libc::SIGCONT);
     assert!(copied.expect("run cp").success());
+    fs::remove_file(dir.path().join("cluster/seeds")).expect("allow another address");
     (cluster, dir)
 }
 
@@ -39,6 +43,35 @@ fn is_listed(cluster: &Cluster, port: u16) -> bool {
 fn serves_key(port: u16) -> bool {
     let reply = ServerProcess::try_connect(port).and_then(|mut client| client.try_call(&[b"GET", b"key"]));
     matches!(reply, Some(Reply::Text(_)))
+}
+
+#[test]
+fn copy_without_seeds_starts_only_at_the_address_of_its_last_run() {
+    let (mut cluster, other) = cluster_with_copy();
+    cluster.nodes[0].kill();
+    let (node_dir, copy_of_node) = (cluster.dirs[0].path().join("cluster"), other.path().join("cluster"));
+    fs::remove_dir_all(&copy_of_node).unwrap();
+    copy_dir(&node_dir, &copy_of_node);
+    let contents = || {
+        let mut files = read_files(&copy_of_node);
+        files.retain(|path, _| !path.ends_with("port"));
+        files
+    };
+    let (before, last_port) = (contents(), cluster.nodes[0].port);
+    for (host, port) in [("127.0.0.1", free_port()), ("127.0.0.2", last_port)] {
+        let mut command = Command::new(AIKV);
+        command.args(["--cluster-enabled", "yes", "--bind", host, "--port", &port.to_string()]);
+        let mut copy = ServerProcess::spawn(&mut command, other.path(), port);
+        assert!(!copy.wait_for_exit().success() && contents() == before, "{}", copy.log());
+        let reason = format!("its last run had another address, 127.0.0.1 with port {last_port}");
+        assert!(copy.log().contains(&reason), "{}", copy.log());
+    }
+
+    fs::remove_dir_all(&node_dir).unwrap();
+    copy_dir(&copy_of_node, &node_dir);
+    cluster.restart(0);
+    assert!(cluster.nodes[0].log().contains("a copied data directory"));
+    wait_until("the key", || serves_key(last_port));
 }
 
 #[test]
