@@ -9,7 +9,7 @@ import unittest
 from pathlib import Path
 
 from mixed_cluster import NEW, OLD, Cluster, Writer, free_port, log_in, url
-from servers import TIMEOUT_S, Client, ErrorReply, Server, kill_servers, run, with_logs
+from servers import TIMEOUT_S, Client, ErrorReply, Server, kill_servers, run, wait_until, with_logs
 
 FIXTURES = Path(__file__).resolve().parents[1] / "fixtures"
 names = (f"name{number}" for number in itertools.count())
@@ -315,6 +315,59 @@ def upgrade(cluster):
     last.start(NEW)
     cluster.wait_until_well()
     writer.check()
+
+
+class Strangers(unittest.TestCase):
+    """The checks of host names and of copied directories, beside servers of the last release."""
+
+    def setUp(self):
+        self.directory = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        self.addCleanup(kill_servers)
+        self.enterContext(contextlib.chdir(self.directory))
+
+    def test_replica_checks_the_name_of_an_old_primary(self):
+        for name in "localhost", "localhost.test":
+            request = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes"
+            run(*f"{request} -subj /CN={name} -addext subjectAltName=DNS:{name} -keyout key -out crt".split())
+            files = "--tls-cert-file ../crt --tls-key-file ../key --tls-ca-cert-file ../crt"
+            port = free_port()
+            options = f"{files} --tls-port {port} --repl-diskless-sync-delay 0"
+            Server(tempfile.mkdtemp(dir="."), options, free_port(), (OLD,)).connect()("SET", "key", "value")
+            options = f"{files} --tls-replication yes --replicaof localhost {port}"
+            replica = Server(tempfile.mkdtemp(dir="."), options, free_port())
+            if name != "localhost":
+                wait_until("the refusal", lambda it=replica: "not for the expected name" in it.log())
+                self.assertIsNone(replica.connect()("GET", "key"))
+                replica.connect()("CONFIG", "SET", "tls-expected-peer-name", name)
+            wait_until("the data", lambda it=replica: it.connect()("GET", "key"))
+
+    def test_copy_of_an_old_node_without_seeds_keeps_its_address(self):
+        def start(name, port, binary):
+            Path(name).mkdir(exist_ok=True)
+            return Server(name, f"--cluster-enabled yes --cluster-port {free_port()}", port, (binary,))
+
+        def wait_until_listed(port):
+            wait_until("the address", lambda: f":{port}@".encode() in peer.connect()("CLUSTER", "NODES"))
+            wait_until("a change", lambda: Client(port)("CLUSTER", "ADDSLOTS", next(slots)))
+
+        peer, third, original = (start(name, free_port(), OLD) for name in ("peer", "third", "original"))
+        slots = itertools.count()
+        for node in third, original:
+            node.connect()
+            peer.connect()("CLUSTER", "MEET", "127.0.0.1", node.port)
+        wait_until_listed(original.port)
+        original.kill()
+        run("cp", "-a", "original", "copy")
+        refused = start("copy", free_port(), NEW)
+        self.assertNotEqual(refused.process.wait(TIMEOUT_S), 0)
+        self.assertIn("its last run had another address", refused.log())
+        restored = start("copy", original.port, NEW)
+        wait_until_listed(restored.port)
+
+        restored.kill()
+        run("cp", "-a", "copy", "moved")
+        Path("moved/cluster/seeds").unlink()
+        wait_until_listed(start("moved", free_port(), NEW).port)
 
 
 class Upgrade(unittest.TestCase):
