@@ -35,6 +35,9 @@ mod tls;
 pub(crate) mod unit_undo;
 mod users;
 
+pub(crate) use self::settings::overrides_file::overrides_file_name;
+pub use self::settings::standalone::end_replica_override;
+
 use self::exec::state::{ExecutionUnit, ResolvedCommand};
 use crate::cluster::Cluster;
 use crate::environment::Environment;

@@ -1,6 +1,8 @@
 //! Makes the data directory the working directory and locks the data files. Used at server startup and by
 //! `aikv restore`.
 
+pub use crate::server::end_replica_override;
+
 use super::{StartupError, shared_dir};
 use crate::net::probe_listeners;
 use aikv_config::{Config, KEPT_DIR_PREFIX, LOCK_FILE};

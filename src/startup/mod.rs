@@ -90,6 +90,7 @@ fn run_server(
     let mut server = Server::new(config, Clock::real(), process::os_random_u64(), background)?;
     server.persistence.locks = locks;
     server.cluster.options_mut().set_command_line(line);
+    server.load_overrides()?;
     if server.config.is_ha_mode() {
         server.clients.randomize_ids(process::os_random_u64());
     }

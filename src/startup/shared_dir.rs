@@ -4,6 +4,7 @@
 
 use super::StartupError;
 use super::data_dir::dir_error;
+use crate::server::overrides_file_name;
 use aikv_config::Config;
 use aikv_persistence::manager::aof_dir_in;
 use aikv_persistence::manager::data_dir::{paired_aof_dir_name, port_rdb_name};
@@ -18,7 +19,10 @@ pub(super) fn use_own_files_if_present(config: &mut Config) -> Result<(), Startu
         return Ok(());
     }
     let rdb = port_rdb_name(config, config.identifying_port());
-    if exists(config, &rdb)? || exists(config, &paired_aof_dir_name(config, &rdb))? {
+    if exists(config, &rdb)?
+        || exists(config, &paired_aof_dir_name(config, &rdb))?
+        || exists(config, &overrides_file_name(&rdb))?
+    {
         return switch_to_own_rdb(config);
     }
     let is_aof_of_other =

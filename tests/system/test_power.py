@@ -162,6 +162,11 @@ class Rewrites(Writes):
 class Resyncs(Writes):
     """First as a former primary, and then as a replica. Each new dataset extends the old one."""
 
+    def start(self):
+        super().start()
+        # AiKv restarts as a replica, and the check needs a write.
+        self.client("REPLICAOF", "NO", "ONE")
+
     def record(self):
         self.start()
         self.write(5)

@@ -387,6 +387,29 @@ class Upgrade(unittest.TestCase):
     def test_shards(self):
         self.run_upgrade(4, "--cluster-mode sharded --cluster-shards 2 --cluster-wide-settings yes")
 
+    def test_standalone_server_keeps_its_overrides_through_a_rollback(self):
+        directory = self.enterContext(tempfile.TemporaryDirectory())
+        self.addCleanup(kill_servers)
+        self.enterContext(contextlib.chdir(directory))
+        Path("users.acl").write_text("user leaver on >his\n")
+        port = free_port()
+
+        def start(binary):
+            kill_servers()
+            return Server(directory, "--aclfile users.acl", port, (binary,)).connect()
+
+        start(OLD)("SET", "old", 1)
+        client = start(NEW)
+        client("ACL", "DELUSER", "leaver")
+        client("ACL", "SETUSER", "unsaved", "on", ">hers")
+        client("SET", "new", 1)
+        # The last release serves the data, and neither reads nor changes the overrides.
+        for binary, user in [(OLD, b"leaver"), (NEW, b"unsaved")]:
+            client = start(binary)
+            self.assertEqual((client("DBSIZE"), client("ACL", "USERS")), (2, [b"default", user]))
+        client("ACL", "SAVE")
+        self.assertEqual(start(OLD)("ACL", "USERS"), [b"default", b"unsaved"])
+
     def test_lists_of_released_versions_are_unchanged(self):
         git, lists = ["git", "-C", FIXTURES], [path.name for path in FIXTURES.glob("cluster-version-*.txt")]
         self.assertTrue(lists)

@@ -69,6 +69,7 @@ class Tour:
         wait_until("the resync", lambda: self.client.info("replication")["master_link_status"] == "up")
         self.assert_saved()
         self.start()
+        self.client("REPLICAOF", "NO", "ONE")
         self.assertEqual(self.client("INCR", "n"), 101)
 
     def use_disk_tier(self):

@@ -75,7 +75,7 @@ impl ClusterOptions {
     pub(crate) fn read_files(&self) -> Config {
         match self.command_line.as_ref().map(|line| Config::load(line, &self.configured.start_dir)) {
             Some(Ok((config, _warnings))) => return config,
-            Some(Err(error)) => log::warn!("UNSET uses the configuration as it was last loaded: {error}"),
+            Some(Err(error)) => log::warn!("Using the configuration as it was last loaded: {error}"),
             None => {}
         }
         Config::clone(&self.configured)

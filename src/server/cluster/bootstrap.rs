@@ -19,9 +19,10 @@ impl Server {
     ///
     /// # Errors
     /// Fails if the node directory is unusable. Also fails if the node is new and would not load a standalone
-    /// server's data, in its data directory or in that of its service port.
+    /// server's data, in its data directory or in that of its service port, or would lose its overrides.
     pub(crate) fn start_as_node(&mut self) -> Result<(), String> {
         check_files_of_service_ports(&self.config)?;
+        self.check_overrides_are_saved().map_err(|reason| format!("Refusing to start, because {reason}"))?;
         if !self.config.cluster_seeds.is_empty() {
             let dir = self.with_node_dir(|dir| dir.lock(ClusterModeSource::Config))?;
             self.with_mode_switch(|switch| switch.enter_cluster_mode(&dir));

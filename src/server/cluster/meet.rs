@@ -23,7 +23,7 @@ impl Server {
     /// # Errors
     /// Returns the error reply if this server cannot take part in a handshake.
     pub(crate) fn start_meet(&mut self, client: &mut Client, to: PrimaryAddress) -> Result<(), String> {
-        self.with_mode_switch(|switch| switch.check_can_become_node())?;
+        self.check_can_become_node()?;
         if self.cluster.meets_mut().is_full() {
             return Err("TRYAGAIN Too many CLUSTER MEET commands are in progress".to_owned());
         }
@@ -91,12 +91,10 @@ impl Server {
             MeetRequest::Check { process_id, .. } if self.cluster.meets_mut().is_own_process(&process_id) => {
                 Ok(MeetResponse::Myself)
             }
-            MeetRequest::Check { is_node, .. } => {
-                match self.with_mode_switch(|switch| switch.check_can_become_node()) {
-                    Ok(()) => self.with_cluster(|cluster, ctx| cluster.handle_meet_check(ctx, is_node)),
-                    Err(error) => Err(rejected_by_other_server(&error)),
-                }
-            }
+            MeetRequest::Check { is_node, .. } => match self.check_can_become_node() {
+                Ok(()) => self.with_cluster(|cluster, ctx| cluster.handle_meet_check(ctx, is_node)),
+                Err(error) => Err(rejected_by_other_server(&error)),
+            },
             MeetRequest::Join(other) => self.handle_meet_join(client, &other),
         };
         Ok(key.seal(&response.unwrap_or_else(MeetResponse::Failed)))

@@ -44,7 +44,7 @@ impl ModeSwitch<'_> {
     /// # Errors
     /// Fails if the server has keys, because cluster mode stores keys by slot. Also fails inside a
     /// transaction, on a replica, during FAILOVER, or if the disk is full.
-    pub(super) fn check_can_become_node(&self) -> Result<(), String> {
+    fn check_can_become_node(&self) -> Result<(), String> {
         if self.cluster.is_enabled() {
             return Ok(());
         }
@@ -135,16 +135,22 @@ impl Server {
         result
     }
 
+    /// Adds the check of the overrides to [`ModeSwitch::check_can_become_node`].
+    pub(super) fn check_can_become_node(&mut self) -> Result<(), String> {
+        self.with_mode_switch(|switch| switch.check_can_become_node())?;
+        self.check_overrides_are_saved().map_err(|why| format!("ERR Cannot switch to cluster mode: {why}"))
+    }
+
     /// Switches a standalone server to cluster mode on behalf of `client`. Does nothing in cluster mode.
     ///
     /// # Errors
-    /// See [`ModeSwitch::check_can_become_node`]. Also fails if the cluster directory cannot be set up. The
+    /// See [`Server::check_can_become_node`]. Also fails if the cluster directory cannot be set up. The
     /// server is unchanged after an error.
     pub(crate) fn try_enable_cluster_mode(&mut self, client: &mut Client) -> Result<(), String> {
         if self.cluster.is_enabled() {
             return Ok(());
         }
-        self.with_mode_switch(|switch| switch.check_can_become_node())?;
+        self.check_can_become_node()?;
         let bootstrap = self.with_node_dir(|dir| dir.claim(ClusterModeSource::Command));
         let bootstrap = bootstrap.map_err(|error| format!("ERR {error}"))?;
         self.with_mode_switch(|switch| switch.disconnect_other_databases(client));

@@ -192,7 +192,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
             scope: Some(Scope::Cluster),
             arity: -3,
             since: "aikv 0.1.0",
-            summary: "Returns users that were changed cluster-wide to each node's files.",
+            summary: "Ends the overrides of users, so that the files define those users again.",
             complexity: PER_USER,
             usage: "username [username ...]",
             ..BASE_SPEC
@@ -235,6 +235,7 @@ pub(super) fn check_local_change(
 ) -> Result<(), CmdError> {
     let (acl, config) = (&ctx.server.acl, &ctx.server.config);
     if config.cluster_ignore_replicated_acl
+        || ctx.server.stores_overrides()
         || !acl.is_overridden(name)
         || acl.user(name).map(|user| &**user) == new
     {
@@ -276,6 +277,7 @@ fn setuser(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let all_channels = ctx.server.config.new_users_have_all_channels();
     let user = ctx.server.acl.user_with_rules(name, &rules, all_channels).map_err(rules_error)?;
     check_local_change(ctx, name, Some(&user))?;
+    ctx.server.store_user(&user, rules.iter().any(|rule| User::is_password_rule(rule)))?;
     ctx.log_change(&[&quoted_name(name)]);
     ctx.server.with_users(|users| users.change_user(user, Some(ctx.client)));
     ctx.client.reply.ok();
@@ -325,6 +327,9 @@ fn deluser(ctx: &mut ServerCtx<'_>) -> CmdResult {
     }
     let args = ctx.args;
     args.iter().skip(2).try_for_each(|name| check_local_change(ctx, name, None))?;
+    let mut deletions = change_to(&UserRecord::Deleted, args).records;
+    deletions.retain(|name, _| exists(&ctx.server.acl, name));
+    ctx.server.store_users(deletions)?;
     for name in args.iter().skip(2) {
         if ctx.server.acl.user(name).is_some() {
             ctx.log_change(&[&quoted_name(name)]);
@@ -351,12 +356,20 @@ fn change_to(record: &UserRecord, args: Args<'_>) -> UserChange {
 
 fn draft_deluser(ctx: &ClusterCtx<'_>, _: &SharedSettings, args: Args<'_>) -> Result<Draft, CmdError> {
     let users = change_to(&UserRecord::Deleted, args);
-    let exists = |name: &&Vec<u8>| ctx.acl.user(name).is_some() || ctx.acl.user_to_change(name).is_some();
-    Ok(Draft { deleted_count: Some(users.records.keys().filter(exists).count()), users, ..Draft::default() })
+    let count = users.records.keys().filter(|name| exists(ctx.acl, name)).count();
+    Ok(Draft { deleted_count: Some(count), users, ..Draft::default() })
+}
+
+/// Returns true if the user is in effect, or has an override that this server ignores.
+fn exists(acl: &aikv_clients::acl::Acl, name: &[u8]) -> bool {
+    acl.user(name).is_some() || acl.user_to_change(name).is_some()
 }
 
 fn unset(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    ctx.check_can_unset("ACL")?;
+    let is_standalone = ctx.server.stores_overrides();
+    if !is_standalone {
+        ctx.check_can_unset("ACL")?;
+    }
     let acl = &ctx.server.acl;
     let would_be_open = || {
         let files = Declarations::read(ctx.server.cluster.options().read_files());
@@ -372,7 +385,19 @@ fn unset(ctx: &mut ServerCtx<'_>) -> CmdResult {
              node with CONFIG REWRITE, or with ACL SAVE if it has an aclfile",
         ));
     }
-    change_named_users(ctx, draft_unset)
+    if !is_standalone {
+        return change_named_users(ctx, draft_unset);
+    }
+    let change = change_to(&UserRecord::Unset, ctx.args);
+    ctx.server.store_users(change.records.clone())?;
+    ctx.log_change(&[&quote_names(&Vec::from_iter(change.records.keys().cloned()))]);
+    ctx.server.with_users(|admin| {
+        admin.apply_own_change(change);
+        admin.update_stored_users();
+        admin.refresh_running_client(ctx.client);
+    });
+    ctx.client.reply.ok();
+    Ok(Outcome::Done)
 }
 
 fn draft_unset(_: &ClusterCtx<'_>, _: &SharedSettings, args: Args<'_>) -> Result<Draft, CmdError> {
@@ -473,7 +498,13 @@ fn load(ctx: &mut ServerCtx<'_>) -> CmdResult {
         return ctx.change_cluster_settings(draft_load, &[]);
     }
     let users = read_acl_file(&ctx.server.acl, &ctx.server.config).map_err(load_error)?;
-    if !ctx.server.config.cluster_ignore_replicated_acl {
+    if ctx.server.stores_overrides() {
+        // A file that lacks the default user does not replace it, so that user keeps its password.
+        let names = ctx.server.acl.overrides().map(|(name, _)| name.to_vec());
+        let replaced = names.filter(|name| name != DEFAULT_USER || users.contains_key(name));
+        let records = Vec::from_iter(replaced.map(|name| (name, UserRecord::Unset)));
+        ctx.server.store_users(records)?;
+    } else if !ctx.server.config.cluster_ignore_replicated_acl {
         check_complete_load(&ctx.server.acl.names_that_resist_load(&users))?;
     }
     ctx.log_change(&[]);
@@ -525,6 +556,7 @@ fn save(ctx: &mut ServerCtx<'_>) -> CmdResult {
         return Err(SAVE_FAILED);
     }
     ctx.server.acl.on_users_saved();
+    ctx.server.end_saved_overrides();
     ctx.server.with_users(|admin| admin.update_stored_users());
     ctx.client.reply.ok();
     Ok(Outcome::Done)
@@ -677,7 +709,7 @@ fn help(ctx: &mut ServerCtx<'_>) -> CmdResult {
             "SETUSER <username> <rule> [<rule> ...]",
             "    Create a user or modify its rules.",
             "UNSET <username> [<username> ...]",
-            "    Return users that were changed cluster-wide to each node's files.",
+            "    Return overridden users to the files.",
             "USERS",
             "    Return the names of all users.",
             "WHOAMI",

@@ -1,17 +1,19 @@
 //! CONFIG GET, SET, UNSET, REWRITE and RESETSTAT, and the hooks that put changed options into effect.
 
 use super::acl::{check_local_change, check_new_passwords};
+use super::replication::change_role;
 use crate::cluster::ClusterCtx;
 use crate::cluster::settings::changes::Draft;
 use crate::cluster::state::ClusterState;
 use crate::environment::{Environment, NetOp};
 use crate::server::crash_report::apply_crash_log;
+use crate::server::exec::checks::LOADING;
 use crate::server::exec::cold::check_tier_dir;
 use crate::server::ha::standby::NEEDS_QUORUM;
 use crate::server::process::{apply_jemalloc_thread, apply_watchdog};
 use crate::server::settings::options::{check_scope, propagate_options, replicate_options};
 use crate::server::{Server, ServerCtx, ServerHandler};
-use aikv_clients::acl::{self, DEFAULT_USER, User, UserChange};
+use aikv_clients::acl::{self, DEFAULT_USER, User, UserChange, UserRecord};
 use aikv_cluster::topology::settings::SharedSettings;
 use aikv_config::{
     ApplyHook, Config, ConfigCaller, ConfigChange, ConfigSyntax, OptionSpec, PendingApply, RewriteScope,
@@ -89,7 +91,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
             arity: -3,
             flags: ADMIN,
             group: "server",
-            summary: "Returns parameters that were set cluster-wide to each node's configured value.",
+            summary: "Ends the overrides of parameters, so that the files define those parameters again.",
             complexity: "O(N) when N is the number of configuration parameters provided",
             usage: "parameter [parameter ...]",
             since: "aikv 0.1.0",
@@ -188,8 +190,14 @@ fn config_set(ctx: &mut ServerCtx<'_>) -> CmdResult {
         return ctx.change_cluster_settings(draft_set, &names);
     }
     let password = pairs.iter().find(|(name, _)| is_keyword(name, REQUIREPASS));
-    let change = password.map(|pair| plan_password(ctx, *pair)).transpose()?.flatten();
-    let pending = set_options(ctx.server, &pairs, caller).map_err(|error| set_error(&error))?;
+    let old_record = ctx.server.acl.record(DEFAULT_USER).cloned().unwrap_or(UserRecord::Unset);
+    let plan = password.map_or(Ok(PasswordPlan::Local), |pair| plan_password(ctx, *pair))?;
+    let pending = set_options(ctx.server, &pairs, caller).map_err(|error| {
+        if matches!(plan, PasswordPlan::Stored) {
+            let _logged = ctx.server.store_users([(DEFAULT_USER.to_vec(), old_record)]);
+        }
+        set_error(&error)
+    })?;
     ctx.log_change(&names);
     replicate_options(ctx, &options);
     if names.contains(&"import-mode") {
@@ -197,11 +205,11 @@ fn config_set(ctx: &mut ServerCtx<'_>) -> CmdResult {
     }
     let has_hook = |apply| pending.iter().any(|hook| hook.apply == apply);
     ctx.server.with_users(|users| {
-        // The cluster's password may differ from this node's `requirepass`, so an unchanged value counts too.
-        if let Some(change) = change {
-            users.replicate_change(change, ctx.client);
-        } else if has_hook(ApplyHook::RequirePass) {
-            users.apply_password(Some(ctx.client));
+        // An override's password may differ from `requirepass`, so an unchanged value counts too.
+        match plan {
+            PasswordPlan::Replicated(change) => users.replicate_change(change, ctx.client),
+            PasswordPlan::Local if !has_hook(ApplyHook::RequirePass) => {}
+            PasswordPlan::Local | PasswordPlan::Stored => users.apply_password(Some(ctx.client)),
         }
         if has_hook(ApplyHook::ReplicatedAcl) {
             users.resume_following();
@@ -212,18 +220,31 @@ fn config_set(ctx: &mut ServerCtx<'_>) -> CmdResult {
     Ok(Outcome::Done)
 }
 
-/// Checks that the client may set `requirepass`, and returns the change to replicate, if any. As in Redis,
+/// How a CONFIG SET changes the password of the default user.
+enum PasswordPlan {
+    /// Until a restart, and only if `requirepass` changes.
+    Local,
+    /// As an override that this standalone server has stored already.
+    Stored,
+    Replicated(UserChange),
+}
+
+/// Checks that the client may set `requirepass`, and stores the password on a standalone server. As in Redis,
 /// setting the current value on one node has no effect.
-fn plan_password(ctx: &ServerCtx<'_>, pair: (&[u8], &[u8])) -> Result<Option<UserChange>, CmdError> {
+fn plan_password(ctx: &mut ServerCtx<'_>, pair: (&[u8], &[u8])) -> Result<PasswordPlan, CmdError> {
     let (acl, mut config) = (&ctx.server.acl, ctx.server.config.clone());
     let is_changed = !config.set(&[pair]).map_err(|error| set_error(&error))?.pending.is_empty();
     if ctx.client.conn.is_service() {
-        return password_change(acl, &config).map(Some);
+        return password_change(acl, &config).map(PasswordPlan::Replicated);
     }
     if is_changed || acl.overriding_password(pair.1).is_some() {
-        check_local_change(ctx, DEFAULT_USER, Some(&acl.default_with_password(&config)))?;
+        let user = acl.default_with_password(&config);
+        if ctx.server.stores_overrides() {
+            return ctx.server.store_user(&user, true).map(|()| PasswordPlan::Stored);
+        }
+        check_local_change(ctx, DEFAULT_USER, Some(&user))?;
     }
-    Ok(None)
+    Ok(PasswordPlan::Local)
 }
 
 /// Returns the cluster-wide change that gives the default user the `requirepass` of `config`.
@@ -332,7 +353,24 @@ fn draft_unset(_: &ClusterCtx<'_>, _: &SharedSettings, args: Args<'_>) -> Result
     Ok(Draft { options, ..Draft::default() })
 }
 
+/// Returns a standalone server to the role in its files, as REPLICAOF would.
+fn unset_role(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    if !ctx.args.iter().skip(2).all(|name| lookup(name).is_some_and(|option| option.name == "replicaof")) {
+        return Err(CmdError::new(
+            "ERR A standalone server can unset only 'replicaof'. For the password, run ACL UNSET default",
+        ));
+    }
+    if ctx.server.is_loading() || ctx.server.lifecycle.is_async_loading() {
+        return Err(LOADING);
+    }
+    let primary = ctx.server.cluster.options().read_files().replicaof;
+    change_role(ctx, primary)
+}
+
 fn config_unset(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    if ctx.server.stores_overrides() {
+        return unset_role(ctx);
+    }
     ctx.check_can_unset("CONFIG")?;
     let options = options_to_unset(ctx.args)?;
     let names = Vec::from_iter(options.keys().copied());
@@ -403,6 +441,7 @@ fn rewrite(ctx: &mut ServerCtx<'_>, scope: RewriteScope) -> CmdResult {
     if saved.aclfile.is_empty() {
         ctx.server.acl.on_users_saved();
     }
+    ctx.server.end_saved_overrides();
     ctx.server.with_users(|admin| admin.update_stored_users());
     log::info!("CONFIG REWRITE executed with success.");
     ctx.client.reply.ok();
@@ -419,7 +458,7 @@ fn config_help(ctx: &mut ServerCtx<'_>) -> CmdResult {
             "SET <parameter> <value> [<parameter> <value> ...]",
             "    Set parameters atomically: if one is rejected, none is changed.",
             "UNSET <parameter> [<parameter> ...]",
-            "    Return cluster-wide parameters to each node's configured value.",
+            "    Return overridden parameters to their configured values.",
             "RESETSTAT",
             "    Reset the statistics reported by INFO.",
             "REWRITE",

@@ -1,4 +1,4 @@
-//! The warnings about users and options that are not what a node's files, or its cluster, say.
+//! The warnings about users and options that are not what a server's files, or its cluster, say.
 
 use crate::cluster::settings::options::ClusterOptions;
 use aikv_clients::acl::{Acl, DEFAULT_USER};
@@ -11,6 +11,8 @@ pub(in crate::server) const MAX_NAMED_ENTRIES: usize = 10;
 
 const IGNORED: &str = "cluster-ignore-replicated-acl is on, so this node misses cluster-wide changes of \
     users; repeat its local changes cluster-wide, and then run CONFIG SET cluster-ignore-replicated-acl no";
+const IGNORED_IF_STANDALONE: &str = "cluster-ignore-replicated-acl is on, so this server may lack \
+    the users that commands have changed; run CONFIG SET cluster-ignore-replicated-acl no";
 const FAILED_LOAD: &str = "a cluster-wide ACL LOAD has failed on this node, which keeps its earlier users; \
     correct its ACL file as the server log says, and run ACL LOAD";
 const KEPT_DEFAULT: &str = "this node has kept the user 'default' despite ACL UNSET, because its files give \
@@ -21,17 +23,22 @@ pub(in crate::server) fn printable_name(name: &[u8]) -> String {
     clip(name, MAX_QUOTED_BYTES).escape_ascii().to_string().replace(',', "\\x2c").replace('=', "\\x3d")
 }
 
-/// `node` is the name of this node.
+/// `node` is the name of this node, or `None` on a standalone server.
 pub(super) fn check_overrides(
     acl: &Acl,
     options: &ClusterOptions,
     config: &Config,
-    node: &str,
+    node: Option<&str>,
+    is_role_edited: bool,
 ) -> Vec<Warning> {
+    let (owner, command, ignored) = match node {
+        Some(node) => (format!("node {node}"), "a cluster-wide", IGNORED),
+        None => ("this server".to_owned(), "an earlier", IGNORED_IF_STANDALONE),
+    };
     let lost_edit = |entry: String, remedy: String| {
         WarningKind::EditOverridden.warn(format!(
-            "an edit of the {entry} in the files of node {node} has no effect, because a cluster-wide \
-             command overrides it; {remedy}"
+            "an edit of the {entry} in the files of {owner} has no effect, because {command} command \
+             overrides it; {remedy}"
         ))
     };
     let mut found = Vec::new();
@@ -43,11 +50,12 @@ pub(super) fn check_overrides(
             format!("run ACL UNSET {name}, or undo the edit"),
         ));
     }
-    for name in options.edited_names().iter().take(MAX_NAMED_ENTRIES).map(|name| printable_name(name)) {
+    let names = options.edited_names().iter().take(MAX_NAMED_ENTRIES).map(|name| printable_name(name));
+    for name in names.chain(is_role_edited.then(|| "replicaof".to_owned())) {
         found.push(lost_edit(format!("option {name}"), format!("run CONFIG UNSET {name}, or undo the edit")));
     }
     let states = [
-        (config.cluster_ignore_replicated_acl, IGNORED),
+        (config.cluster_ignore_replicated_acl, ignored),
         (acl.has_failed_load, FAILED_LOAD),
         (acl.has_kept_default_user(), KEPT_DEFAULT),
     ];

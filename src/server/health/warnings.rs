@@ -137,8 +137,17 @@ impl Server {
             found.extend_from_slice(self.warnings.check_placement(node.topology()));
             found.extend(node_risks(node));
             let name = node_name(node.topology(), node.my_id());
-            found.extend(check_overrides(&self.acl, self.cluster.options(), &self.config, &name));
+            found.extend(check_overrides(
+                &self.acl,
+                self.cluster.options(),
+                &self.config,
+                Some(&name),
+                false,
+            ));
             found.extend(self.warnings.migrations.check(node, now.mono()));
+        } else if self.stores_overrides() {
+            let is_edited = self.user_files.standalone.is_role_edited();
+            found.extend(check_overrides(&self.acl, self.cluster.options(), &self.config, None, is_edited));
         }
         if let Some(reason) = service.reader.closure().filter(|_| self.config.has_reader_port()) {
             found.push(

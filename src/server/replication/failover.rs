@@ -50,8 +50,9 @@ impl Server {
 
     /// Implements `FAILOVER ABORT`.
     pub(crate) fn abort_failover(&mut self) -> Result<(), CmdError> {
-        if self.replication.failover.is_none() {
-            return Err(CmdError::new("ERR No failover in progress."));
+        let failover = self.replication.failover.as_ref();
+        if failover.ok_or(CmdError::new("ERR No failover in progress."))?.promoting {
+            self.store_role(None)?;
         }
         self.cancel_failover("Failover manually aborted");
         Ok(())
@@ -60,7 +61,8 @@ impl Server {
     pub(super) fn cancel_failover(&mut self, reason: &str) {
         let Some(failover) = self.replication.failover.take() else { return };
         log::info!("FAILOVER to {} aborted: {reason}", target_name(failover.target.as_ref()));
-        if failover.promoting {
+        // A server that cannot store its return stays a replica, as it would after a restart.
+        if failover.promoting && self.store_role(None).is_ok() {
             self.promote_to_primary();
         }
         self.end_pause(PauseReason::Failover);
@@ -94,10 +96,15 @@ impl Server {
             (None, true) => return self.cancel_failover("Replica never caught up before timeout"),
             (None, false) => return self.replication.request_acks(AckRequest::Offset),
         };
+        // This server steps down on disk first, so that no crash leaves two primaries.
+        let primary = PrimaryAddress { host: target.0.clone(), port: target.1 };
+        if self.store_role(Some(&primary)).is_err() {
+            return self.cancel_failover("The new role cannot be stored");
+        }
         let failover = self.replication.failover.as_mut().expect("a failover is in progress");
-        failover.target = Some(target.clone());
+        failover.target = Some(target);
         failover.promoting = true;
-        self.set_primary(PrimaryAddress { host: target.0, port: target.1 });
+        self.set_primary(primary);
     }
 
     /// Completes or aborts the failover after the handshake with the target has ended.
@@ -122,6 +129,7 @@ impl Server {
         if !self.repl_stream.repl_ids().replid.as_bytes().eq_ignore_ascii_case(id) {
             return Err(CmdError::new("ERR PSYNC FAILOVER replid must match my replid."));
         }
+        self.store_role(None)?;
         self.promote_to_primary();
         log::info!("MASTER MODE enabled (failover request)");
         Ok(())

@@ -7,10 +7,13 @@
 //! - `declarations`: reads the node's own files again for ACL UNSET.
 //! - `unknown_users`: limits the clients of a node that has not caught up with those changes.
 //! - `shards`: the users and options in the topology of a sharded cluster.
+//! - `standalone`, `overrides_file`: the overrides of a standalone server, and their file.
 
 pub(super) mod declarations;
 pub(super) mod options;
+pub(super) mod overrides_file;
 mod shards;
+pub(super) mod standalone;
 mod stored_copy;
 pub(super) mod unknown_users;
 pub(super) mod users;

@@ -13,6 +13,7 @@
 //! this file serves both modes.
 
 use super::declarations::Declarations;
+use super::standalone::StandaloneOverrides;
 use super::stored_copy::StoredCopy;
 use crate::cluster::private_record::PrivateRecord;
 use crate::server::users::{UserAdmin, read_acl_file};
@@ -36,6 +37,7 @@ pub(crate) const MAX_LOGGED_NAMES: usize = 100;
 #[derive(Default)]
 pub(crate) struct UserFiles {
     pub(in crate::server) copy: StoredCopy,
+    pub(in crate::server) standalone: StandaloneOverrides,
     /// Kept until the end of the command, or of the batch of log entries, that has needed them.
     declarations: Option<Declarations>,
 }
@@ -88,7 +90,13 @@ impl UserAdmin<'_> {
             let kept_default = self.acl.has_kept_default_user().then_some(DEFAULT_USER);
             for name in self.acl.overrides().map(|(name, _)| name).chain(kept_default) {
                 users.remove(name);
-                users.extend(self.acl.resolve_user(name).map(|user| (name.to_vec(), user)));
+                // On a standalone server, a command replaces a password from the environment until a restart.
+                let user = if self.cluster.is_enabled() {
+                    self.acl.resolve_user(name)
+                } else {
+                    self.acl.user(name).cloned()
+                };
+                users.extend(user.map(|user| (name.to_vec(), user)));
             }
             log_overridden_users(self.acl);
         }
@@ -150,7 +158,7 @@ impl UserAdmin<'_> {
 
     /// Runs `change`, and updates the users whose override it has begun, changed or ended. The passwords of
     /// the default user also depend on other state.
-    fn change_records(&mut self, change: impl FnOnce(&mut Acl)) {
+    pub(super) fn change_records(&mut self, change: impl FnOnce(&mut Acl)) {
         let overrides = |acl: &Acl| {
             BTreeMap::from_iter(acl.overrides().map(|(name, record)| (name.to_vec(), record.clone())))
         };

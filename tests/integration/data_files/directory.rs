@@ -193,6 +193,7 @@ fn replica_killed_before_its_aof_rewrite_has_all_acknowledged_data() {
 
     let dir = TempDir::new().unwrap();
     resynced_replica(dir.path(), &primary, &["--rdb-key-save-delay", "100000000"]).kill();
+    forget_role(dir.path());
     assert_eq!(keys_at_start(dir.path(), AIDB), 10, "the restart must load the received RDB file");
 
     for mode in ["disabled", "swapdb"] {

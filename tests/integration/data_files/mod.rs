@@ -8,6 +8,7 @@ mod foreign;
 mod guide;
 mod last_backup;
 mod overlap;
+mod overrides;
 mod restore;
 mod resync;
 mod start;
@@ -50,6 +51,11 @@ fn key_count(server: &ServerProcess) -> i64 {
 /// Returns the number of keys with which a server starts in `dir`.
 fn keys_at_start(dir: &Path, args: &[&str]) -> i64 {
     key_count(&ServerProcess::aikv(dir, args))
+}
+
+/// Lets the next start take its role from its options, as a server without an AOF does.
+fn forget_role(dir: &Path) {
+    aikv_sys::file::remove_if_exists(&dir.join("dump.rdb.overrides"));
 }
 
 /// The result of a process that has exited.

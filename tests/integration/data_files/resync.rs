@@ -66,6 +66,7 @@ fn former_primary_that_dies_in_its_resync_restarts_with_its_old_data() {
     assert_eq!(server.connect().inline(&format!("REPLICAOF 127.0.0.1 {}", primary.port)), "+OK");
     wait_until("the load", || server.log().contains("Loading DB in memory"));
     server.kill();
+    forget_role(dir.path());
     assert_eq!((keys_at_start(dir.path(), AIDB), kept_keys(dir.path())), (5, 5));
 }
 
@@ -78,6 +79,7 @@ fn rdb_file_of_an_interrupted_resync_is_not_kept_as_a_foreign_one() {
     assert_eq!(server.connect().inline(&format!("REPLICAOF 127.0.0.1 {}", primary.port)), "+OK");
     wait_until("the received file", || dir.path().join("dump.rdb").exists());
     server.kill();
+    forget_role(dir.path());
     let server = ServerProcess::aikv(dir.path(), MEMORY_WITH_AOF);
     assert_eq!(server.connect().inline("SAVE"), "+OK");
     assert_eq!(kept_dirs(dir.path()).len(), 1, "only the old data is kept: {}", server.log());
@@ -107,6 +109,7 @@ fn restart_with_old_replicaof_keeps_writes_made_after_promotion() {
         assert_eq!(server.connect().inline("REPLICAOF NO ONE"), "+OK");
         fill(&mut server.connect(), "new", 5);
         server.shut_down(if args == AIDB { b"NOSAVE" } else { b"SAVE" });
+        forget_role(dir.path());
         assert_eq!(key_count(&start_replica(dir.path(), args, &old)), 2);
         assert_eq!(kept_keys(dir.path()), 7, "{args:?}");
     }
@@ -131,6 +134,7 @@ fn full_resyncs_of_plain_replica_make_no_copy() {
         follow(&server, &second);
         assert_eq!(key_count(&server), 3);
         server.shut_down(b"SAVE");
+        forget_role(dir.path());
         assert_eq!(key_count(&start_replica(dir.path(), args, &first)), 2);
         assert!(kept_dirs(dir.path()).is_empty(), "{args:?}");
     }

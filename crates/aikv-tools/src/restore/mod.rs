@@ -128,7 +128,11 @@ fn restore(
         None => verify(&config, &backup, scratch.path(), loss, on_shard)
             .map_err(|reason| format!("{reason}. The data directory is unchanged.")),
     });
-    install(&config, &verified.map_err(failed)?).map_err(|error| failed(io_error_text(&error)))
+    let verified = verified.map_err(failed)?;
+    if data_dir::end_replica_override(&config).map_err(failed)? {
+        report("The server has forgotten its last REPLICAOF, because a resync would replace the data.");
+    }
+    install(&config, &verified).map_err(|error| failed(io_error_text(&error)))
 }
 
 /// Fails if the working directory belongs to a cluster node, which would ignore the restored file. A

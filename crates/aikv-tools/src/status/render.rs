@@ -122,7 +122,7 @@ fn data_line(data: &Data) -> String {
 fn overrides_line(Overrides { users, options, names }: &Overrides) -> String {
     let more = if users + options > names.len() as u64 { ", ..." } else { "" };
     format!(
-        "Cluster-wide commands override the files for {} and {}: {}{more}",
+        "Commands override the files for {} and {}: {}{more}",
         count(*users, "user"),
         count(*options, "option"),
         names.join(", ")

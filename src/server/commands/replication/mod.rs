@@ -145,8 +145,6 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
 // ---- roles ----
 
 fn replicaof(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    const FAILING_OVER: CmdError = CmdError::new("ERR REPLICAOF not allowed while failing over.");
-    const CLIENT_IS_REPLICA: CmdError = CmdError::new("ERR Command is not valid when client is a replica.");
     let (host, port) = (ctx.args.get(1), ctx.args.get(2));
     if ctx.server.config.is_ha_mode() {
         return change_cluster_role(ctx);
@@ -157,11 +155,24 @@ fn replicaof(ctx: &mut ServerCtx<'_>) -> CmdResult {
     if ctx.server.cluster.is_enabled() {
         return Err(CmdError::new("ERR REPLICAOF not allowed in cluster mode."));
     }
+    let is_promotion = is_keyword(host, "no") && is_keyword(port, "one");
+    change_role(ctx, (!is_promotion).then(|| parse_primary(host, port)).transpose()?)
+}
+
+/// Makes a standalone server a replica of `primary`, or else a primary.
+pub(super) fn change_role(ctx: &mut ServerCtx<'_>, primary: Option<PrimaryAddress>) -> CmdResult {
+    const FAILING_OVER: CmdError = CmdError::new("ERR REPLICAOF not allowed while failing over.");
+    const CLIENT_IS_REPLICA: CmdError = CmdError::new("ERR Command is not valid when client is a replica.");
     if ctx.server.replication.failover.is_some() {
         return Err(FAILING_OVER);
     }
+    if primary.is_some() && ctx.client.role == ClientRole::Replica {
+        return Err(CLIENT_IS_REPLICA);
+    }
+    // Even the current role may differ from files that were edited since the start.
+    ctx.server.store_role(primary.as_ref())?;
     let from = ctx.client.conn.addr.clone();
-    if is_keyword(host, "no") && is_keyword(port, "one") {
+    let Some(primary) = primary else {
         if ctx.server.lifecycle.is_replica() {
             ctx.log_change(&["NO ONE"]);
             ctx.server.promote_to_primary();
@@ -173,11 +184,7 @@ fn replicaof(ctx: &mut ServerCtx<'_>) -> CmdResult {
             ctx.client.reply.ok();
         }
         return Ok(Outcome::Done);
-    }
-    if ctx.client.role == ClientRole::Replica {
-        return Err(CLIENT_IS_REPLICA);
-    }
-    let primary = parse_primary(host, port)?;
+    };
     let port = primary.port;
     let is_same = |old: &PrimaryAddress| old.host.eq_ignore_ascii_case(&primary.host) && old.port == port;
     if ctx.server.config.replicaof.as_ref().is_some_and(is_same) {

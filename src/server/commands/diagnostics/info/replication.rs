@@ -218,7 +218,8 @@ pub(super) fn cluster(s: &Server, f: &mut Fields) {
         f.add("cluster_wide_settings", 1);
     }
     let options = s.cluster.options().replicated().iter();
-    let names: Vec<_> = options.map(|(name, _)| String::from_utf8_lossy(name)).collect();
+    let role = s.user_files.standalone.has_role().then(|| "replicaof".into());
+    let names: Vec<_> = options.map(|(name, _)| String::from_utf8_lossy(name)).chain(role).collect();
     if !names.is_empty() {
         f.add("replicated_options", names.join(","));
     }
