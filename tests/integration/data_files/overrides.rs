@@ -77,8 +77,12 @@ fn primary_of(server: &ServerProcess) -> String {
     pair[1].text()
 }
 
+fn status_of(server: &ServerProcess) -> String {
+    run(Command::new(AIKV).args(["status", &format!("127.0.0.1:{}", server.port)])).text
+}
+
 fn wait_for_warning(server: &ServerProcess, text: &str) {
-    wait_until(text, || server.connect().line("INFO everything").text().contains(text));
+    wait_until(text, || status_of(server).contains(text));
 }
 
 #[test]
@@ -167,7 +171,7 @@ fn edits_that_lose_to_an_override_raise_warnings_until_it_is_unset() {
     run_ok(&mut server.connect(), &["ACL UNSET app", "CONFIG UNSET replicaof"]);
     assert!(can_log_in(&server, "app edited") && !has_file(&server));
     assert_eq!(primary_of(&server), "127.0.0.1 2");
-    wait_until("the warnings to end", || !server.connect().line("INFO everything").text().contains("UNSET"));
+    wait_until("the warnings to end", || !status_of(&server).contains("UNSET"));
 }
 
 #[test]
