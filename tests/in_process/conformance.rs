@@ -162,10 +162,11 @@ fn fixtures() -> BTreeMap<String, BTreeMap<String, String>> {
     fixtures
 }
 
-/// In Redis, all vector set commands require write access to their key.
+/// In Redis, all vector set commands require write access to their key, and have no ACL category.
 fn override_vector_set_command(fields: &mut BTreeMap<String, String>) {
     let is_write = fields["flags"].contains("write");
     fields.insert("group".into(), "vector-set".into());
+    fields.insert("acl".into(), if is_write { "write" } else { "read" }.into());
     if !is_write {
         fields.insert("key_specs".into(), fields["key_specs"].replace("RW+access+update", "RO+access"));
     }

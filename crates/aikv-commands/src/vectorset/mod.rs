@@ -5,7 +5,7 @@ mod similar;
 mod write;
 
 use aikv_db::command::args::{ArgCursor, is_keyword};
-use aikv_db::command::spec::{Flags, READS_KEY, SPEC, Spec, access, key};
+use aikv_db::command::spec::{Acl, Flags, READS_KEY, SPEC, Spec, access, key};
 use aikv_db::command::{CmdError, DataFn, error};
 use aikv_db::value::vectorset::VectorSet;
 use aikv_db::value::{Entry, module_type};
@@ -15,6 +15,7 @@ use std::ops::RangeInclusive;
 
 const READ: Spec = Spec {
     flags: Flags::MODULE.with(Flags::READONLY),
+    acl: Acl::READ,
     keys: READS_KEY,
     group: "vector-set",
     since: "8.0.0",
@@ -23,6 +24,7 @@ const READ: Spec = Spec {
 const READ_FAST: Spec = Spec { flags: READ.flags.with(Flags::FAST), ..READ };
 const WRITE: Spec = Spec {
     flags: Flags::MODULE.with(Flags::WRITE),
+    acl: Acl::WRITE,
     keys: &[key(1, access::RW | access::ACCESS | access::UPDATE)],
     ..READ
 };
