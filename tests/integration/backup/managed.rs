@@ -53,7 +53,7 @@ fn scan_fails_without_the_functions_or_indexes_that_the_source_has() {
 
 #[test]
 fn each_primary_is_scanned_and_an_unreadable_key_is_named() {
-    let (cluster, target) = (Cluster::start(2, &[]), start(""));
+    let (cluster, target) = (Cluster::start(2, &["--acl-strict-keys", "no"]), start(""));
     cluster.meet();
     cluster.assign_slots(2);
     for node in 0..2 {
@@ -65,6 +65,21 @@ fn each_primary_is_scanned_and_an_unreadable_key_is_named() {
     Shell::new()
         .fails(&import_line(cluster.nodes[0].port, &target, "--from-user u"), "cannot read the key 'secret'");
     assert_eq!(send(&target, "EXISTS a b"), Reply::Int(2));
+}
+
+#[test]
+fn scan_fails_if_the_source_hides_keys_from_the_user() {
+    let (shell, source, target) = (Shell::new(), start("--acl-strict-keys yes"), start(""));
+    let import =
+        |options: &str| import_line(source.port, &target, &format!("--from-user u --replace {options}"));
+    run_all(&mut source.connect(), "ACL SETUSER u on nopass ~app:* +@all -@admin,SET app:1 1");
+    shell.run(&import(""));
+    run_all(&mut source.connect(), "SET app:2 1,SET apple 1");
+    shell.fails(&import(""), "may hide keys from this user");
+    shell.fails(&import("--match app*"), "may hide keys from this user");
+    shell.run(&import("--match app:*"));
+    shell.run(&import("--accept-loss"));
+    assert_eq!(send(&target, "DBSIZE"), Reply::Int(2));
 }
 
 /// Starts a source whose keys are named after their replies to PTTL. Its INFO has `fields`, in which `$` is 0

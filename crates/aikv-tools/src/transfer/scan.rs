@@ -219,9 +219,30 @@ impl Scanner {
                 }
             }
             if cursor == b"0" {
-                return Ok(());
+                writer.sync()?;
+                return self.check_hidden_keys(selection, seen.len());
             }
         }
+    }
+
+    /// Under `acl-strict-keys`, SCAN omits the keys that the user may not read, so no DUMP fails on them.
+    fn check_hidden_keys(&mut self, selection: &Selection, found: usize) -> ToolResult<()> {
+        let probe = [selection.scan_pattern(), b"aikv-import"].concat();
+        let is_limited = self.watch.info.is_aikv()
+            && self
+                .link
+                .try_call(&[b"PTTL", &probe])?
+                .error()
+                .is_some_and(|error| error.starts_with("NOPERM"));
+        if !is_limited
+            || matches!(self.link.try_call(&[b"DBSIZE"])?, Value::Int(keys) if keys <= found as i64)
+        {
+            return Ok(());
+        }
+        selection.loss.omit(&format!(
+            "{} may hide keys from this user. Allow it all keys, or select its own with --match",
+            self.link.address()
+        ))
     }
 
     fn copy_keys(
