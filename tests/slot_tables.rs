@@ -344,7 +344,7 @@ fn list(ks: &mut Keyspace, scan: Option<ScanRange>, mut between: impl FnMut(&mut
         steps: usize::MAX,
         total_output_bytes: usize::MAX,
     };
-    limits.start_listing(ks, 0, KeyQuery { pattern: None, kind: None, scan });
+    limits.start_listing(ks, 0, KeyQuery { scan, ..KeyQuery::default() });
     loop {
         match advance_listing(ks, &mut || true) {
             None => between(ks),

@@ -4,9 +4,12 @@
 
 use crate::fixture::Fixture;
 use aikv::testing::TestServer;
-use aikv_config::Config;
+use aikv::testing::server::command_table;
+use aikv_config::{Config, Defaults, YesNoLocal};
 use aikv_db::client_id::ClientIndex;
+use aikv_db::command::spec::Flags;
 use aikv_sys::util::digest::sha256_hex;
+use std::collections::BTreeSet;
 
 const FLUSH_CACHE: &str = ">2\r\n$10\r\ninvalidate\r\n_\r\n";
 /// The ways in which a connection of the user `wide` becomes restricted: through a command that the
@@ -135,7 +138,8 @@ fn write_only_user_cannot_probe_json_with_filters() {
     }
 }
 
-/// As in Redis, a user who may run these commands may see all the names that they list.
+/// Without `acl-strict-keys`, as in Redis, a user who may run these commands sees all the names that they
+/// list.
 #[test]
 fn listing_names_needs_the_command_permission() {
     let mut fixture = Fixture::with_users();
@@ -453,5 +457,286 @@ fn selector_of_another_database_grants_no_keys() {
     for request in ["SORT mine:list BY nosort GET *", "FT.SEARCH index *", "TS.MGET FILTER a=b"] {
         assert!(!fixture.send(client, request).contains("SECRET"), "{request}");
         assert!(fixture.admin(request).contains("SECRET"), "{request}");
+    }
+}
+
+// ---- acl-strict-keys ----
+
+/// Keys that `narrow` may not read. Each of them nearly matches `mine:*`.
+const NEAR_MISSES: &str = "MSET MINE:SECRET 1 mineSECRET 1 not-mine:SECRET 1";
+const ONE_KEY: &str = "*1\r\n$6\r\nmine:a\r\n";
+
+impl Fixture {
+    fn with_strict_keys() -> Fixture {
+        let mut fixture = Fixture::with_users();
+        fixture.admin("CONFIG SET acl-strict-keys yes");
+        fixture
+    }
+
+    /// Like `send`, but also lets a listing in time slices finish.
+    fn list(&mut self, client: ClientIndex, requests: &str) -> String {
+        self.server.send(client, requests);
+        while self.server.clients.get(client).unwrap().awaits_large_read() {
+            self.server.begin_iteration();
+            self.server.before_sleep();
+        }
+        self.server.output(client)
+    }
+
+    /// Returns the replies to `request` when it runs directly, in time slices, in MULTI and in a script.
+    fn list_on_each_path(&mut self, client: ClientIndex, request: &str) -> [String; 4] {
+        let direct = self.list(client, request);
+        let limit = std::mem::replace(&mut self.server.config.debug_large_read_elements, 0);
+        let sliced = self.list(client, request);
+        self.server.config.debug_large_read_elements = limit;
+        let transaction = self.send(client, &format!("MULTI\r\n{request}\r\nEXEC"));
+        let script = self.send(client, &format!("EVAL \"return redis.call(unpack(ARGV))\" 0 {request}"));
+        [direct, sliced, transaction.replace("+OK\r\n+QUEUED\r\n*1\r\n", ""), script]
+    }
+}
+
+#[test]
+fn strict_keys_are_a_default_of_aikv_only() {
+    assert!(Config::with_defaults(Defaults::Aikv).acl_strict_keys);
+    assert!(!Config::with_defaults(Defaults::Redis).acl_strict_keys);
+}
+
+#[test]
+fn listings_have_only_readable_keys_on_each_path() {
+    for rules in ["", "%W~*", "(db=1 ~* +@all)", "resetkeys (%R~mine:* +get)"] {
+        let mut fixture = Fixture::with_strict_keys();
+        fixture.admin(&format!("{NEAR_MISSES} mine:a 1\r\nACL SETUSER narrow {rules}"));
+        let (wide, narrow) = (fixture.login("wide"), fixture.login("narrow"));
+        let page = format!("*2\r\n$1\r\n0\r\n{ONE_KEY}");
+        for (request, expected) in [
+            ("KEYS *", ONE_KEY),
+            ("KEYS *ine*", ONE_KEY),
+            ("KEYS mine:a", ONE_KEY),
+            ("KEYS mineSECRET", "*0\r\n"),
+            ("SCAN 0 COUNT 100", &page),
+            ("SCAN 0 COUNT 100 MATCH *ine* TYPE string", &page),
+        ] {
+            assert_eq!(fixture.list_on_each_path(narrow, request), [expected; 4], "{rules}: {request}");
+            let has_secret = fixture.list_on_each_path(wide, request).map(|reply| reply.contains("SECRET"));
+            assert_eq!(has_secret, [request != "KEYS mine:a"; 4], "{request}");
+        }
+        for _ in 0..20 {
+            assert_eq!(fixture.list_on_each_path(narrow, "RANDOMKEY"), ["$6\r\nmine:a\r\n"; 4], "{rules}");
+        }
+    }
+}
+
+#[test]
+fn listing_uses_the_patterns_of_the_database_that_it_runs_in() {
+    let mut fixture = Fixture::with_strict_keys();
+    fixture.admin("SET SECRET 1\r\nSELECT 1\r\nSET other 1\r\nACL SETUSER narrow (db=1 ~* +@all)");
+    let narrow = fixture.login("narrow");
+    for request in [
+        "MULTI\r\nSELECT 1\r\nKEYS *\r\nSELECT 0\r\nKEYS *\r\nEXEC",
+        "EVAL \"local function keys(db) redis.call('select', db) return redis.call('keys', '*') end \
+         return {keys(1), keys(0)}\" 0",
+    ] {
+        let reply = fixture.send(narrow, request);
+        assert!(reply.contains("other") && !reply.contains("SECRET"), "{reply}");
+    }
+}
+
+#[test]
+fn sliced_listing_hides_keys_that_change_meanwhile() {
+    let mut fixture = Fixture::with_strict_keys();
+    fixture.admin(&format!("{NEAR_MISSES} mine:a 1"));
+    fixture.server.config.debug_large_read_elements = 0;
+    let narrow = fixture.login("narrow");
+    fixture.server.send(narrow, "KEYS *");
+    assert!(fixture.server.clients.get(narrow).unwrap().awaits_large_read());
+    fixture.run("SET mineSECRET 2; DEL MINE:SECRET mine:a");
+    assert_eq!(fixture.list(narrow, "\r\n"), ONE_KEY);
+}
+
+#[test]
+fn randomkey_finds_each_rare_readable_key_and_no_expired_one() {
+    let mut fixture = Fixture::with_strict_keys();
+    fixture.admin("EVAL \"for i = 1, 5000 do redis.call('set', 'SECRET' .. i, 1) end\" 0");
+    fixture.admin("SET mine:expired 1 PX 1");
+    fixture.server.advance_ms(2);
+    fixture.server.begin_iteration();
+    let narrow = fixture.login("narrow");
+    assert_eq!(fixture.list_on_each_path(narrow, "RANDOMKEY"), ["_\r\n"; 4]);
+    fixture.admin("MSET mine:a 1 mine:b 1");
+    let rounds = Vec::from_iter((0..12).map(|_| fixture.list_on_each_path(narrow, "RANDOMKEY")));
+    for path in 0..4 {
+        let keys = BTreeSet::from_iter(rounds.iter().map(|replies| replies[path].as_str()));
+        assert_eq!(keys, BTreeSet::from(["$6\r\nmine:a\r\n", "$6\r\nmine:b\r\n"]), "path {path}");
+    }
+}
+
+#[test]
+fn keyspace_events_reach_only_subscribers_that_may_read_the_key() {
+    const CHANNELS: [&str; 6] = [
+        "__keyspace@0__:KEY",
+        "__keyevent@0__:hset",
+        "__subkeyspace@0__:KEY",
+        "__subkeyevent@0__:hset",
+        "\"__subkeyspaceitem@0__:KEY\\nfield\"",
+        "__subkeyspaceevent@0__:hset|KEY",
+    ];
+    for (option, rules, key, is_sent) in [
+        ("yes", "", "mine:a", true),
+        ("yes", "", "MINE:a", false),
+        ("no", "", "MINE:a", true),
+        ("yes", "%R~other", "other", true),
+        ("yes", "%W~other", "other", false),
+        ("yes", "(db=0 ~other)", "other", true),
+        ("yes", "(db=1 ~other)", "other", false),
+        ("yes", "allkeys db=1", "other", false),
+    ] {
+        let mut fixture = Fixture::with_users();
+        fixture.admin(&format!("CONFIG SET acl-strict-keys {option} notify-keyspace-events KEASTIV"));
+        let (wide, narrow) = (fixture.login("wide"), fixture.login("narrow"));
+        fixture.admin("ACL SETUSER narrow allchannels");
+        for client in [wide, narrow] {
+            fixture.send(
+                client,
+                &format!("PSUBSCRIBE *\r\nSUBSCRIBE {}", CHANNELS.join(" ").replace("KEY", key)),
+            );
+        }
+        fixture.admin(&format!("ACL SETUSER narrow {rules}\r\nHSET {key} field 1"));
+        let all = fixture.server.output(wide);
+        assert_eq!(all.matches("message\r\n").count(), 2 * CHANNELS.len(), "{all}");
+        assert_eq!(fixture.server.output(narrow), if is_sent { &all[..] } else { "" }, "{rules}: {key}");
+    }
+}
+
+/// The subscriber is checked out while its SCAN deletes the expired keys.
+#[test]
+fn own_command_causes_no_event_for_a_hidden_key() {
+    let mut fixture = Fixture::with_strict_keys();
+    fixture.admin("CONFIG SET notify-keyspace-events Ex\r\nACL SETUSER narrow allchannels");
+    fixture.admin("SET SECRET 1 PX 1\r\nSET mine:a 1 PX 1");
+    let narrow = fixture.login("narrow");
+    fixture.send(narrow, "SUBSCRIBE __keyevent@0__:expired");
+    fixture.server.advance_ms(2);
+    fixture.server.begin_iteration();
+    let output = fixture.send(narrow, "SCAN 0");
+    assert!(output.contains("mine:a") && !output.contains("SECRET"), "{output}");
+}
+
+#[test]
+fn pubsub_channels_omits_the_channels_that_name_keys() {
+    let mut fixture = Fixture::with_strict_keys();
+    let (wide, narrow) = (fixture.login("wide"), fixture.login("narrow"));
+    fixture.send(wide, "SUBSCRIBE mine:a __keyspace@0__:SECRET __subkeyspaceevent@0__:hset|SECRET");
+    assert_eq!(fixture.send(narrow, "PUBSUB CHANNELS"), ONE_KEY);
+    assert_eq!(fixture.send(wide, "PUBSUB CHANNELS").matches("SECRET").count(), 2);
+}
+
+#[test]
+fn function_stats_shows_arguments_only_with_all_keys() {
+    let mut fixture = Fixture::with_strict_keys();
+    fixture.server.config.enable_debug_command = YesNoLocal::Yes;
+    fixture.server.config.debug.allow_denied_in_scripts = true;
+    // The fake clock advances only in DEBUG SLEEP.
+    fixture.admin(
+        "FUNCTION LOAD \"#!lua name=lib\\nredis.register_function('slow', function() \
+         for i = 1, 200 do redis.call('debug', 'sleep', 6) end end)\"",
+    );
+    let [caller, wide, narrow] = ["wide", "wide", "narrow"].map(|user| fixture.login(user));
+    fixture.server.send(caller, "FCALL slow 1 SECRET");
+    for (client, is_shown) in [(wide, true), (narrow, false)] {
+        let stats = fixture.server.request(client, "FUNCTION STATS");
+        assert!(stats.contains("FCALL") && stats.contains("SECRET") == is_shown, "{stats}");
+    }
+}
+
+#[test]
+fn commands_on_whole_databases_need_all_keys_in_one_selector() {
+    const FLUSHES: &[&str] =
+        &["FLUSHDB", "FLUSHALL", "CLUSTER FLUSHSLOT 1", "CLUSTER TRIMSLOTS RANGES 1 1 1"];
+    const LISTS: &[&str] = &["CLUSTER GETKEYSINSLOT 1 1"];
+    const SWAPS: &[&str] = &["SWAPDB 0 1"];
+    for (option, rules, allowed) in [
+        ("yes", "", &[][..]),
+        ("no", "", &[FLUSHES, LISTS, SWAPS]),
+        ("yes", "~?*", &[]),
+        ("yes", "%R~*", &[LISTS]),
+        ("yes", "%W~*", &[FLUSHES]),
+        ("yes", "%R~* %W~*", &[FLUSHES, LISTS, SWAPS]),
+        ("yes", "allkeys -get", &[FLUSHES, LISTS, SWAPS]),
+        ("yes", "(~* +get)", &[]),
+        ("yes", "(~* +@all db=1)", &[]),
+        ("yes", "(~* +swapdb db=0,1)", &[SWAPS]),
+    ] {
+        let mut fixture = Fixture::with_users();
+        fixture.admin(&format!("CONFIG SET acl-strict-keys {option}\r\nACL SETUSER narrow {rules}"));
+        let narrow = fixture.login("narrow");
+        for request in [FLUSHES, LISTS, SWAPS].concat() {
+            let is_allowed = allowed.concat().contains(&request);
+            let check = format!("EVAL \"return redis.acl_check_cmd(unpack(ARGV))\" 0 {request}");
+            let verdicts = [
+                fixture.send(narrow, &check) == ":1\r\n",
+                fixture.admin(&format!("ACL DRYRUN narrow {request}")) == "+OK\r\n",
+                !fixture.send(narrow, request).starts_with("-NOPERM"),
+            ];
+            assert_eq!(verdicts, [is_allowed; 3], "{rules}: {request}");
+        }
+    }
+}
+
+#[test]
+fn flush_is_refused_and_logged_on_each_path() {
+    let mut fixture = Fixture::with_strict_keys();
+    fixture.admin("SET kept 1");
+    let (wide, narrow) = (fixture.login("wide"), fixture.login("narrow"));
+    for reply in fixture.list_on_each_path(narrow, "FLUSHALL") {
+        assert!(
+            reply.contains("User narrow needs access to all keys to run the 'flushall' command"),
+            "{reply}"
+        );
+    }
+    fixture.send(wide, "MULTI\r\nFLUSHDB");
+    fixture.admin(RESTRICTIONS[0].1);
+    assert!(fixture.send(wide, "EXEC").starts_with("*1\r\n-NOPERM"));
+    assert_eq!(fixture.admin("DBSIZE"), ":1\r\n");
+    assert!(fixture.admin("ACL LOG 1").contains("object\r\n$7\r\nflushdb\r\n"));
+}
+
+/// Key specs cannot protect such a command, so its spec must say what does.
+#[test]
+fn each_data_command_without_keys_declares_its_key_permissions() {
+    const WITHOUT_KEY_NAMES: &str = "cluster|countkeysinslot dbsize ft._list ft.cursor|help \
+        ft.dictadd ft.dictdel ft.dictdump function|delete function|dump function|flush function|list \
+        function|load function|restore lolwut";
+    let touches_data = Flags::READONLY | Flags::WRITE | Flags::REVEALS_DATA;
+    let declares = Flags::LISTS_KEYS
+        | Flags::READS_ALL_KEYS
+        | Flags::WRITES_ALL_KEYS
+        | Flags::READS_OTHER_KEYS
+        | Flags::NAMES_INDEX;
+    let table = command_table();
+    let specs = table.commands().iter().map(|command| command.spec);
+    let keyless = specs.filter(|spec| spec.keys.is_empty() && spec.get_keys.is_none());
+    let undeclared = keyless.filter(|spec| spec.flags.any(touches_data) && !spec.flags.any(declares));
+    let names = BTreeSet::from_iter(undeclared.map(|spec| spec.name));
+    assert_eq!(names, BTreeSet::from_iter(WITHOUT_KEY_NAMES.split(' ')));
+}
+
+#[test]
+fn vector_sets_follow_the_read_and_write_categories() {
+    let mut fixture = Fixture::with_users();
+    fixture.admin("VADD mine:v VALUES 2 1 0 a");
+    let narrow = fixture.login("narrow");
+    for (rules, reads, writes) in
+        [("+@all -@write", true, false), ("-@all +@read", true, false), ("-@all +@write", false, true)]
+    {
+        fixture.admin(&format!("ACL SETUSER narrow {rules}"));
+        for (request, is_allowed) in [
+            ("VCARD mine:v", reads),
+            ("VSIM mine:v ELE a", reads),
+            ("VADD mine:v VALUES 2 0 1 b", writes),
+            ("VSETATTR mine:v b {}", writes),
+            ("VREM mine:v b", writes),
+        ] {
+            assert_eq!(!fixture.send(narrow, request).starts_with('-'), is_allowed, "{rules}: {request}");
+        }
     }
 }

@@ -1,6 +1,7 @@
 //! The pub/sub commands: the SUBSCRIBE and UNSUBSCRIBE variants, PUBLISH and PUBSUB. Subscriptions are stored
 //! in the `pubsub` module, and messages are delivered in `server::notify`.
 
+use crate::server::notify::names_key;
 use crate::server::{ServerCtx, ServerHandler};
 use aikv_clients::client::AdmissionFlags;
 use aikv_clients::pubsub::SubscriptionKind;
@@ -329,10 +330,10 @@ fn channels(ctx: &mut ServerCtx<'_>, kind: SubscriptionKind) -> CmdResult {
         return Err(error::wrong_subcommand(&ctx.args));
     }
     let (pattern, budget) = (ctx.args.try_get(2), &ctx.server.budget);
-    let names = ctx
-        .server
-        .pubsub
-        .active(kind, |name| pattern.is_none_or(|pattern| budget.matches_glob(pattern, name)));
+    let hides_keys = ctx.server.config.acl_strict_keys && !ctx.client.can_read_all_keys();
+    let names = ctx.server.pubsub.active(kind, |name| {
+        !(hides_keys && names_key(name)) && pattern.is_none_or(|pattern| budget.matches_glob(pattern, name))
+    });
     ctx.client.reply.array(names.len());
     for name in &names {
         ctx.client.reply.bulk(name);

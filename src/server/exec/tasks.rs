@@ -12,7 +12,6 @@ use crate::server::search::named_index;
 use aikv_clients::acl::AclRequest;
 use aikv_clients::client::{BlockReason, BlockedTask, Client, ClientRole};
 use aikv_db::client_id::ClientId;
-use aikv_db::command::cluster_scope::KeyFilter;
 use aikv_db::command::spec::Flags;
 use aikv_db::command::table::Command;
 use aikv_db::command::task::{Progress, Task, TaskRun};
@@ -20,7 +19,6 @@ use aikv_db::command::{CmdError, Ctx, Outcome, Propagate};
 use aikv_db::resp::Args;
 use aikv_sys::crash::with_activity;
 use std::collections::VecDeque;
-use std::rc::Rc;
 
 /// The clients that are blocked on a task, in the order in which their tasks continue.
 pub(crate) struct TaskQueue {
@@ -68,15 +66,6 @@ impl Task for Rejected {
         ctx.reply.ok();
         Ok(Progress::Done)
     }
-}
-
-/// Returns a filter for the keys that the client's user may read. Returns `None` if no filter is needed,
-/// because the command reads only the keys in its arguments, or because the user may read all keys.
-fn readable_keys(client: &Client, command: &Command) -> Option<KeyFilter> {
-    let user = client.user().filter(|_| command.has_flag(Flags::READS_OTHER_KEYS))?;
-    let user = Some(user).filter(|user| !user.can_read_all_keys())?.clone();
-    let db = Some(client.db);
-    Some(Rc::new(move |key: &[u8]| user.can_read_key(db, key)))
 }
 
 /// Runs the admission checks of a new command before a later slice of a task.
@@ -243,7 +232,8 @@ impl Server {
         run: &mut TaskRun,
         slice: Slice,
     ) -> (Result<Progress, CmdError>, Propagate) {
-        let readable_keys = readable_keys(client, command);
+        let readable_keys =
+            command.has_flag(Flags::READS_OTHER_KEYS).then(|| client.readable_keys()).flatten();
         let (ks, search, reply) = (&mut self.keyspace, &mut self.search, &mut client.reply);
         let mut ctx =
             Ctx::new(ks, search, client.db, args, reply, &self.config, &self.budget, command.spec.name);

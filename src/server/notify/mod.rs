@@ -11,6 +11,8 @@ mod pubsub;
 mod tests;
 pub(super) mod tracking;
 
+pub(super) use keyspace_events::names_key;
+
 use super::Server;
 use super::effects::Effects;
 use super::exec::held_replies::Holds;

@@ -5,7 +5,7 @@ use crate::server::Server;
 use crate::server::effects::Effects;
 use aikv_clients::client::push::{EncodedPush, Push};
 use aikv_clients::client::{AdmissionFlags, Client};
-use aikv_clients::pubsub::SubscriptionKind;
+use aikv_clients::pubsub::{Subscribers, SubscriptionKind};
 use aikv_sys::util::hash_slot::key_slot;
 
 impl Server {
@@ -14,7 +14,7 @@ impl Server {
     pub(crate) fn publish_from_node(&mut self, kind: SubscriptionKind, channel: &[u8], text: &[u8]) {
         let held_before = self.unit.pushes_to_hold.len();
         self.enter_unit();
-        self.notifier().publish(kind, channel, text);
+        self.notifier().publish(kind, channel, text, None);
         self.unit.pushes_to_hold.truncate(held_before);
         self.leave_unit();
     }
@@ -22,24 +22,37 @@ impl Server {
 
 impl Notifier<'_> {
     /// Publishes a message and returns the number of deliveries. A client gets one delivery for each of its
-    /// subscriptions that matches.
-    pub(super) fn publish(&mut self, kind: SubscriptionKind, channel: &[u8], text: &[u8]) -> usize {
+    /// subscriptions that matches. `reveals` is a database and a key, which each receiver must be allowed to
+    /// read.
+    pub(super) fn publish(
+        &mut self,
+        kind: SubscriptionKind,
+        channel: &[u8],
+        text: &[u8],
+        reveals: Option<(usize, &[u8])>,
+    ) -> usize {
         // Delivering a push modifies clients but never subscriptions, so the subscriptions can be moved out
         // meanwhile.
         let pubsub = std::mem::take(self.pubsub);
         let mut receivers = 0;
+        let mut deliver = |pattern: Option<&[u8]>, subscribers: &Subscribers| {
+            let mut message = EncodedPush::new(Push::Message { kind, pattern, channel, text });
+            let Some((db, key)) = reveals else {
+                receivers += subscribers.len();
+                return self.push_to_all(subscribers.indexes(), &mut message);
+            };
+            for index in subscribers.indexes() {
+                if !self.clients.is_key_hidden(index, db, key) {
+                    receivers += 1;
+                    self.push_to(index, &mut message);
+                }
+            }
+        };
         if let Some(subscribers) = pubsub.get(kind, channel) {
-            let mut message = EncodedPush::new(Push::Message { kind, pattern: None, channel, text });
-            self.push_to_all(subscribers.indexes(), &mut message);
-            receivers += subscribers.len();
+            deliver(None, subscribers);
         }
         if kind == SubscriptionKind::Channel {
-            pubsub.for_each_matching(channel, |pattern, subscribers| {
-                let pattern = Some(pattern);
-                let mut message = EncodedPush::new(Push::Message { kind, pattern, channel, text });
-                self.push_to_all(subscribers.indexes(), &mut message);
-                receivers += subscribers.len();
-            });
+            pubsub.for_each_matching(channel, |pattern, subscribers| deliver(Some(pattern), subscribers));
         }
         *self.pubsub = pubsub;
         receivers
@@ -55,7 +68,7 @@ impl Notifier<'_> {
         channel: &[u8],
         text: &[u8],
     ) -> usize {
-        let receivers = self.publish(kind, channel, text);
+        let receivers = self.publish(kind, channel, text, None);
         if !self.unit.deny_blocking {
             self.holds().hold_pushes(client.strict_write_offset);
         }

@@ -437,7 +437,8 @@ impl Server {
             Some(command) if !command.spec.accepts_argc(view.len()) => Err(InvalidCall::WrongArity),
             _ => Err(InvalidCall::UnknownCommand),
         };
-        let request = command.map(|command| client.acl_request(command, view, self.keyspace.databases()));
+        let request =
+            command.map(|command| client.acl_request(command, view, self.keyspace.databases(), &self.config));
         let can_run = request.map(|request| client.is_allowed_by_acl(&request));
         self.scripting.args = args;
         self.scripting.client = Some(client);

@@ -1,6 +1,8 @@
 //! The input of a permission check, and the databases that it accesses.
 
 use super::catalog::CommandId;
+use super::selector::{READ, WRITE};
+use aikv_config::Config;
 use aikv_db::command::args::{db_index, is_keyword};
 use aikv_db::command::spec::{Acl, DbAccess, Flags, KeySpec, Spec, access};
 use aikv_db::command::table::Command;
@@ -16,12 +18,25 @@ pub struct AclRequest<'a> {
     pub(super) db: usize,
     /// Number of databases on the server.
     pub(super) db_count: usize,
+    /// The option `acl-strict-keys`.
+    pub(super) has_strict_keys: bool,
 }
 
 impl<'a> AclRequest<'a> {
     /// Describes a command that runs in database `db` of a server with `db_count` databases.
     pub fn new(command: &Command, args: Args<'a>, db: usize, db_count: usize) -> AclRequest<'a> {
-        AclRequest { id: command.id, spec: command.spec, args, db, db_count }
+        AclRequest { id: command.id, spec: command.spec, args, db, db_count, has_strict_keys: true }
+    }
+
+    /// Applies `acl-strict-keys`. Without this call, the check is strict.
+    pub(crate) fn under(self, config: &Config) -> AclRequest<'a> {
+        AclRequest { has_strict_keys: config.acl_strict_keys, ..self }
+    }
+
+    /// Returns the permissions that the command needs for every key, or 0.
+    pub(super) fn permissions_for_all_keys(&self) -> u8 {
+        let needs = |flag, bit| if self.has_strict_keys && self.spec.flags.has(flag) { bit } else { 0 };
+        needs(Flags::READS_ALL_KEYS, READ) | needs(Flags::WRITES_ALL_KEYS, WRITE)
     }
 
     /// Returns the database that is selected when the command runs.

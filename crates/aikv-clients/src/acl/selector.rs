@@ -250,6 +250,9 @@ impl Selector {
         if !self.all_commands && !spec.flags.has(Flags::NO_AUTH) && !self.allows_command(id, spec, args) {
             return Err(Denial { reason: DenialReason::Command, index: 0 });
         }
+        if !self.covers_all_keys(request.permissions_for_all_keys()) {
+            return Err(Denial { reason: DenialReason::Key, index: 0 });
+        }
         if !self.all_keys && (!spec.keys.is_empty() || spec.get_keys.is_some()) {
             let keys = keys.get_or_insert_with(|| {
                 let mut found = Vec::new();
@@ -340,8 +343,12 @@ impl Selector {
 
     /// Returns true if every key may be read.
     pub(crate) fn can_read_all_keys(&self) -> bool {
-        let reads_all = |p: &KeyPattern| p.permissions & READ != 0 && p.pattern == b"*";
-        self.all_keys || self.keys.iter().any(reads_all)
+        self.covers_all_keys(READ)
+    }
+
+    fn covers_all_keys(&self, permissions: u8) -> bool {
+        let covers = |p: &KeyPattern| p.permissions & permissions == permissions && p.pattern == b"*";
+        self.all_keys || permissions == 0 || self.keys.iter().any(covers)
     }
 
     // ---- Formatting ----

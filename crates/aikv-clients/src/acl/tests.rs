@@ -37,7 +37,8 @@ fn denial(user: &User, request: &str) -> Option<(DenialReason, usize)> {
     let sub = argv.get(1).map(|sub| [argv[0], b"|", *sub].concat());
     let id = sub.and_then(|name| acl.catalog().find(&name)).or_else(|| acl.catalog().find(argv[0]));
     let id = id.unwrap();
-    let request = AclRequest { id, spec: acl.catalog().spec(id), args: args.as_args(), db: 0, db_count: 16 };
+    let (spec, args) = (acl.catalog().spec(id), args.as_args());
+    let request = AclRequest { id, spec, args, db: 0, db_count: 16, has_strict_keys: true };
     user.check(&request).err().map(|d| (d.reason, d.index))
 }
 

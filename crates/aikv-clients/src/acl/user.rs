@@ -6,9 +6,11 @@ use super::selector::{ChannelMatch, READ, Selector, WRITE};
 use super::{AclRequest, Denial, RuleError};
 use crate::pubsub::{SubscriptionKind, Subscriptions};
 use aikv_db::command::spec::access;
+use aikv_db::keyspace::listing::ReadableKeys;
 use aikv_db::value::{Entry, timeseries};
 use aikv_sys::util::digest::sha256_hex;
 use aikv_sys::util::quote::split_args;
+use std::sync::Arc;
 
 /// An ACL user: credentials and one or more selectors.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -128,6 +130,15 @@ impl User {
     /// names and arguments of other clients only to such a user.
     pub fn can_read_all_keys(&self) -> bool {
         self.selectors.iter().any(|s| s.has_all_databases() && s.can_read_all_keys())
+    }
+
+    /// Returns [`User::can_read_key`] as a filter, or `None` if the user may read every key of database `db`.
+    pub fn readable_keys(self: &Arc<User>, db: usize) -> Option<ReadableKeys> {
+        if self.selectors.iter().any(|s| s.allows_database(db) && s.can_read_all_keys()) {
+            return None;
+        }
+        let user = Arc::clone(self);
+        Some(Arc::new(move |key: &[u8]| user.can_read_key(Some(db), key)))
     }
 
     /// Returns true if a single selector allows the command and also allows access to all keys of a search

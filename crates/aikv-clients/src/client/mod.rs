@@ -34,12 +34,13 @@ use self::session::ResumedWait;
 use self::waiting::{Hangup, ReadStamp, Ticket, WaitHistory};
 use crate::acl::{Acl, AclRequest, User};
 use crate::pubsub::Subscriptions;
-use aikv_config::{BufferLimit, BufferLimits};
+use aikv_config::{BufferLimit, BufferLimits, Config};
 use aikv_db::client_id::{ClientId, ClientIndex};
 use aikv_db::command::BlockOn;
 use aikv_db::command::spec::Flags;
 use aikv_db::command::table::Command;
 use aikv_db::command::task::TaskRun;
+use aikv_db::keyspace::listing::ReadableKeys;
 use aikv_db::propagation::{Durability, ReplOffset};
 use aikv_db::resp::{Args, OwnedArgs, QueryBuffer, Reply};
 use aikv_db::stats::commands::PipelineStats;
@@ -732,10 +733,22 @@ impl Client {
 
     /// Describes a command of this client for a permission check. A command that is being queued will run in
     /// the database that its transaction has selected by then. EXEC checks again with the actual database.
-    pub fn acl_request<'a>(&self, command: &Command, args: Args<'a>, db_count: usize) -> AclRequest<'a> {
+    pub fn acl_request<'a>(
+        &self,
+        command: &Command,
+        args: Args<'a>,
+        db_count: usize,
+        config: &Config,
+    ) -> AclRequest<'a> {
         let multi = self.multi.as_ref().filter(|_| !command.has_flag(Flags::IMMEDIATE_IN_MULTI));
         let selected = multi.and_then(|multi| multi.queue.selected_db()).filter(|db| *db < db_count);
-        AclRequest::new(command, args, selected.unwrap_or(self.db), db_count)
+        AclRequest::new(command, args, selected.unwrap_or(self.db), db_count).under(config)
+    }
+
+    /// Returns a filter for the keys that the client's user may read in the selected database, or `None` if
+    /// the user may read all of them.
+    pub fn readable_keys(&self) -> Option<ReadableKeys> {
+        self.user()?.readable_keys(self.db)
     }
 
     /// Returns true if the client's user may run the command (`redis.acl_check_cmd`). A denial is not logged.

@@ -59,10 +59,10 @@ pub struct Clients {
     pub(super) spared_output_bytes: usize,
     /// The clients whose output that function has last spared.
     pub(super) spared_readers: BTreeMap<ClientIndex, ReadProgress>,
-    /// The ACL user of each client whose read access is restricted to certain keys. Before a client-side
-    /// caching invalidation is sent, its keys are checked against the user in this map. The map is separate
+    /// The ACL user of each client whose read access is restricted to certain keys. Before an invalidation
+    /// or a keyspace event is sent, its keys are checked against the user in this map. The map is separate
     /// from `Client`, so that the user can be found while the client is checked out.
-    key_restrictions: HashMap<ClientId, Arc<User>>,
+    key_restrictions: BTreeMap<ClientIndex, Arc<User>>,
     /// The buffer and memory limits in effect.
     pub limits: ClientLimits,
     /// Counts of the clients that exceeded a limit.
@@ -101,7 +101,6 @@ impl Clients {
             return false;
         }
         self.by_id.remove(&client.id);
-        self.key_restrictions.remove(&client.id);
         self.by_id.insert(id, client.index);
         client.id = id;
         true
@@ -261,7 +260,7 @@ impl Clients {
         self.anonymous_backlog.set(client.id, 0);
         self.by_id.remove(&client.id);
         self.paused -= usize::from(client.is_paused());
-        self.key_restrictions.remove(&client.id);
+        self.key_restrictions.remove(&client.index);
         self.monitors.remove(&client.index);
         if !client.held.is_empty() {
             self.held.remove(&client.index);
@@ -274,18 +273,23 @@ impl Clients {
     /// Sets the ACL user of a client that is checked out.
     pub fn set_user(&mut self, client: &mut Client, user: Arc<User>) {
         if user.can_read_all_keys() || client.index == ClientIndex::INTERNAL {
-            self.key_restrictions.remove(&client.id);
+            self.key_restrictions.remove(&client.index);
         } else {
-            self.key_restrictions.insert(client.id, Arc::clone(&user));
+            self.key_restrictions.insert(client.index, Arc::clone(&user));
         }
         client.set_user(user);
+    }
+
+    /// Returns true if the user of any client is restricted to certain keys or databases.
+    pub fn has_key_restrictions(&self) -> bool {
+        !self.key_restrictions.is_empty()
     }
 
     /// Returns the client's ACL user if that user is restricted to certain keys or databases. Returns `None`
     /// if the client may read every key.
     #[inline]
     pub fn key_restriction(&self, id: ClientId) -> Option<&Arc<User>> {
-        self.key_restrictions.get(&id)
+        if self.key_restrictions.is_empty() { None } else { self.key_restrictions.get(&self.index_of(id)?) }
     }
 
     // ---- Interface for the network layer ----
@@ -489,6 +493,11 @@ impl Clients {
     /// Returns true unless the client's ACL user is denied read access to the key.
     pub fn can_read_key(&self, id: ClientId, db: Option<usize>, key: &[u8]) -> bool {
         self.key_restriction(id).is_none_or(|user| user.can_read_key(db, key))
+    }
+
+    /// Returns true if the client's ACL user is denied read access to the key.
+    pub fn is_key_hidden(&self, index: ClientIndex, db: usize, key: &[u8]) -> bool {
+        self.key_restrictions.get(&index).is_some_and(|user| !user.can_read_key(Some(db), key))
     }
 }
 

@@ -8,7 +8,7 @@ use aikv_db::keyspace::Db;
 
 const FLUSH: Spec = Spec {
     arity: -1,
-    flags: Flags::WRITE.with(Flags::LOGS_CALLER),
+    flags: Flags::WRITE.with(Flags::LOGS_CALLER).with(Flags::WRITES_ALL_KEYS),
     acl: Acl::KEYSPACE.with(Acl::DANGEROUS),
     group: "server",
     complexity: "O(N) where N is the number of keys. Runs in a background thread, except in MULTI.",
@@ -39,7 +39,8 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "swapdb",
             arity: 3,
-            flags: Flags::WRITE.with(Flags::FAST).with(Flags::LOGS_CALLER),
+            // As with MOVE, the keys could reach a database in which the user may read them.
+            flags: FLUSH.flags.with(Flags::FAST).with(Flags::READS_ALL_KEYS),
             acl: Acl::KEYSPACE.with(Acl::DANGEROUS),
             group: "server",
             since: "4.0.0",

@@ -6,18 +6,20 @@ use aikv_db::command::error::{self, CmdError, CmdResult};
 use aikv_db::command::large_read::defer_listing;
 use aikv_db::command::spec::{Acl, Flags, SPEC, Spec};
 use aikv_db::command::{Ctx, DataFn, Outcome, check_type};
-use aikv_db::keyspace::listing::{KeyQuery, ScanRange};
+use aikv_db::keyspace::listing::{KeyQuery, KeySample, ReadableKeys, ScanRange};
 use aikv_db::keyspace::{HashedKey, Keyspace};
 use aikv_db::resp::Reply;
 use aikv_db::value::{self, Entry, ValueType};
 use aikv_sys::util::num;
+
+const LISTS: Flags = Flags::READONLY.with(Flags::LISTS_KEYS);
 
 pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
             name: "scan",
             arity: -2,
-            flags: Flags::READONLY.with(Flags::TOUCHES_ARBITRARY_KEYS),
+            flags: LISTS.with(Flags::TOUCHES_ARBITRARY_KEYS),
             acl: Acl::KEYSPACE,
             since: "2.8.0",
             summary: "Iterates incrementally over the keys in the database.",
@@ -33,7 +35,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "keys",
             arity: 2,
-            flags: Flags::READONLY,
+            flags: LISTS,
             acl: Acl::KEYSPACE.with(Acl::DANGEROUS),
             summary: "Returns all keys that match a pattern.",
             complexity: "O(N) for N keys in the database.",
@@ -47,7 +49,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "randomkey",
             arity: 1,
-            flags: Flags::READONLY.with(Flags::TOUCHES_ARBITRARY_KEYS),
+            flags: LISTS.with(Flags::TOUCHES_ARBITRARY_KEYS),
             acl: Acl::KEYSPACE,
             summary: "Returns a random key from the database.",
             tips: &["request_policy:all_shards", "response_policy:special", "nondeterministic_output"],
@@ -60,6 +62,8 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
 const DEFAULT_COUNT: usize = 10;
 /// A SCAN that has too few matches continues until it has visited this many keys.
 const MAX_SEARCHED_KEYS: usize = 1000;
+/// The draws after which RANDOMKEY looks for a key of a restricted user in a pass over the database.
+const MAX_DRAWS: usize = 1000;
 /// The limits of the one reply that ends the scan of a collection at its last restart.
 const WHOLE_SCAN_ELEMENTS_MAX: usize = 100_000;
 const WHOLE_SCAN_BYTES_MAX: usize = 16 << 20;
@@ -203,17 +207,25 @@ fn write_scan_header(head: &mut Reply, next: u64, found: usize) {
 fn scan(ctx: &mut Ctx<'_>) -> CmdResult {
     let cursor = parse_cursor(ctx.args.get(1))?;
     let options = ScanOptions::parse(ctx.args, ctx.budget, 2, None)?;
+    let readable = ctx.readable_keys;
     // Only a client that waits for each reply saves round trips. Others could multiply the longer calls.
-    let skips_empty_pages = options.pattern.is_some() && ctx.may_defer && !ctx.is_pipelined;
+    let skips_empty_pages =
+        (options.pattern.is_some() || readable.is_some()) && ctx.may_defer && !ctx.is_pipelined;
     let max_keys = if skips_empty_pages { options.count.max(MAX_SEARCHED_KEYS) } else { options.count };
     let (inline, ks, db) = (ctx.inline_limit(), &mut *ctx.ks, ctx.db);
     let elements = options.count.min(ks.db(db).len());
-    let write_keys = |reply: &mut Reply| write_key_pages(ks, db, cursor, &options, max_keys, reply);
+    let write_keys = |reply: &mut Reply| write_key_pages(ks, db, cursor, &options, readable, max_keys, reply);
     if inline.try_list(elements, ctx.reply, |reply| reply_scan(reply, write_keys)) {
         return Ok(Outcome::Done);
     }
     let scan = Some(ScanRange { cursor, count: options.count });
-    defer_listing(KeyQuery { pattern: options.pattern.map(Box::from), kind: options.kind, scan })
+    let pattern = options.pattern.map(Box::from);
+    defer_listing(KeyQuery { pattern, kind: options.kind, scan, readable: readable.cloned(), sample: None })
+}
+
+/// Must be asked before a pattern is matched, whose work would reveal the names of hidden keys.
+fn is_listed(readable: Option<&ReadableKeys>, key: &[u8]) -> bool {
+    readable.is_none_or(|is_readable| is_readable(key))
 }
 
 /// Scans page after page, until COUNT keys have matched, the scan has ended or `keys_left` keys have been
@@ -223,6 +235,7 @@ fn write_key_pages(
     db: usize,
     mut cursor: u64,
     options: &ScanOptions<'_>,
+    readable: Option<&ReadableKeys>,
     mut keys_left: usize,
     reply: &mut Reply,
 ) -> (u64, usize) {
@@ -231,7 +244,7 @@ fn write_key_pages(
         let count = options.count.min(keys_left);
         let step = ks.scan(db, cursor, count, &mut |entry| {
             let type_matches = options.kind.is_none_or(|wanted| wanted == Some(entry.value_type()));
-            if type_matches && options.is_match(entry.key()) {
+            if type_matches && is_listed(readable, entry.key()) && options.is_match(entry.key()) {
                 reply.bulk(entry.key());
                 found += 1;
             }
@@ -246,10 +259,10 @@ fn write_key_pages(
 }
 
 fn keys(ctx: &mut Ctx<'_>) -> CmdResult {
-    let pattern = ctx.args.get(1);
+    let (pattern, readable) = (ctx.args.get(1), ctx.readable_keys);
     if !pattern.iter().any(|byte| matches!(byte, b'*' | b'?' | b'[' | b'\\')) {
         // A pattern without wildcards needs only one lookup.
-        let exists = ctx.ks.peek(ctx.db, HashedKey::new(pattern)).is_some();
+        let exists = is_listed(readable, pattern) && ctx.ks.peek(ctx.db, HashedKey::new(pattern)).is_some();
         ctx.reply.array(usize::from(exists));
         if exists {
             ctx.reply.bulk(pattern);
@@ -259,7 +272,7 @@ fn keys(ctx: &mut Ctx<'_>) -> CmdResult {
     let (pattern, inline) = (Some(pattern).filter(|pattern| *pattern != b"*"), ctx.inline_limit());
     let write = |reply: &mut Reply| {
         let (mark, mut found) = (reply.mark(), 0);
-        for entry in ctx.ks.entries(ctx.db) {
+        for entry in ctx.ks.entries(ctx.db).filter(|entry| is_listed(readable, entry.key())) {
             if reply.is_full() {
                 break;
             }
@@ -273,13 +286,46 @@ fn keys(ctx: &mut Ctx<'_>) -> CmdResult {
     if inline.try_list(ctx.ks.db(ctx.db).len(), ctx.reply, write) {
         return Ok(Outcome::Done);
     }
-    defer_listing(KeyQuery { pattern: pattern.map(Box::from), kind: None, scan: None })
+    defer_listing(KeyQuery {
+        pattern: pattern.map(Box::from),
+        readable: readable.cloned(),
+        ..KeyQuery::default()
+    })
 }
 
 fn randomkey(ctx: &mut Ctx<'_>) -> CmdResult {
+    if let Some(is_readable) = ctx.readable_keys {
+        return random_readable_key(ctx, is_readable);
+    }
     match ctx.ks.random_key(ctx.db) {
         Some(key) => ctx.reply.bulk(&key),
         None => ctx.reply.null(),
     }
     Ok(Outcome::Done)
+}
+
+/// A null must mean that the user has no key, and only a pass over the database can prove that.
+fn random_readable_key(ctx: &mut Ctx<'_>, is_readable: &ReadableKeys) -> CmdResult {
+    let (ks, db) = (&mut *ctx.ks, ctx.db);
+    let key_count = ks.db(db).len();
+    let mut draws = (0..key_count.min(MAX_DRAWS)).filter_map(|_| ks.draw_key(db));
+    if let Some(key) = draws.find(|key| is_readable(key)) {
+        ctx.reply.bulk(&key);
+        return Ok(Outcome::Done);
+    }
+    let (mut sample, inline) = (KeySample::new(ctx.ks.rng.next_u64()), ctx.inline_limit());
+    let write = |reply: &mut Reply| {
+        for entry in ctx.ks.entries(db).filter(|entry| is_readable(entry.key())) {
+            sample.offer(entry.key());
+        }
+        sample.write(reply);
+    };
+    if inline.try_list(key_count, ctx.reply, write) {
+        return Ok(Outcome::Done);
+    }
+    defer_listing(KeyQuery {
+        readable: Some(is_readable.clone()),
+        sample: Some(sample),
+        ..KeyQuery::default()
+    })
 }

@@ -10,6 +10,7 @@ use crate::{Appendfsync, Config, Engine, FsyncJournal, lookup};
 
 /// The options whose default under [`Defaults::Aikv`] differs from the one in the option table.
 const AIKV_DEFAULTS: &[(&str, &str)] = &[
+    ("acl-strict-keys", "yes"),
     ("appendfsync", "always"),
     ("cluster-wide-settings", "yes"),
     ("fsync-journal", "auto"),

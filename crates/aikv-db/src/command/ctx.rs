@@ -7,6 +7,7 @@ use super::cluster_scope::KeyFilter;
 use super::error::CmdError;
 use crate::budget::{Budget, Exceeded};
 use crate::keyspace::change_log::Subscribers;
+use crate::keyspace::listing::ReadableKeys;
 use crate::keyspace::room::{Eviction, PropagatedCopies};
 use crate::keyspace::{HashedKey, Keyspace};
 use crate::resp::{Args, OwnedArgs, Reply};
@@ -92,8 +93,8 @@ pub struct Ctx<'a> {
     /// present only if the shard may also hold keys that belong in another partial result.
     pub key_filter: Option<&'a KeyFilter>,
     /// Selects the keys that the ACL user may read. The filter is present only if the user lacks read access
-    /// to some keys, and only while the task of a `READS_OTHER_KEYS` command runs.
-    pub readable_keys: Option<&'a KeyFilter>,
+    /// to some keys, and only in a `LISTS_KEYS` command or in the task of a `READS_OTHER_KEYS` command.
+    pub readable_keys: Option<&'a ReadableKeys>,
 }
 
 /// The hash of one key argument, computed during prefetching so that the command need not compute it again.

@@ -195,7 +195,8 @@ fn defer(values: &[Option<&Entry>], kind: ReplyKind, write: Box<WriteReply>) -> 
 /// # Errors
 /// Never fails. The return type is that of a handler.
 pub fn defer_listing(query: KeyQuery) -> CmdResult {
-    Ok(Outcome::Defer(Box::new(LargeRead { kind: ReplyKind::Array, source: ReadSource::Keys(query) })))
+    let kind = if query.sample.is_some() { ReplyKind::Unknown } else { ReplyKind::Array };
+    Ok(Outcome::Defer(Box::new(LargeRead { kind, source: ReadSource::Keys(query) })))
 }
 
 impl<'a> Ctx<'a> {

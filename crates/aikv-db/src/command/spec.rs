@@ -295,6 +295,12 @@ bits! { Flags, FLAG_NAMES, "The flags and their names in COMMAND INFO. Internal 
     KEEPS_CACHING = 41, "";
     /// May read keys that are not among its arguments, which requires read access to all keys (SORT BY).
     READS_OTHER_KEYS = 42, "";
+    /// Lists key names. Under `acl-strict-keys`, the handler gets `Ctx::readable_keys`, and omits the others.
+    LISTS_KEYS = 36, "";
+    /// Under `acl-strict-keys`, the user needs read access to all keys of the command's databases.
+    READS_ALL_KEYS = 38, "";
+    /// Under `acl-strict-keys`, the user needs write access to all keys of the command's databases.
+    WRITES_ALL_KEYS = 39, "";
     /// The arguments are option-value pairs. The values of sensitive options are redacted.
     SENSITIVE_OPTIONS = 43, "";
     /// Serves as a health check, and therefore returns an error while writes to disk are failing.

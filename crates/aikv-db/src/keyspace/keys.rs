@@ -84,6 +84,14 @@ impl Keyspace {
         }
     }
 
+    /// Draws one key, and returns it if it is visible and has not expired. Deletes nothing.
+    pub fn draw_key(&mut self, db: usize) -> Option<Vec<u8>> {
+        let cutoff_ms = self.expiry_cutoff_ms();
+        let entry = self.dbs[db].random(&mut self.rng)?;
+        let is_live = entry.expiry().is_none_or(|at| at > cutoff_ms);
+        (is_live && !is_key_in_slots(&self.invisible_slots, entry.key())).then(|| entry.key().to_vec())
+    }
+
     /// Visits about `count` entries from `cursor` onward, which is 0 at the start. Skips the keys of
     /// invisible slots. Also skips expired keys, and deletes them if the expire policy allows it.
     pub fn scan(

@@ -16,13 +16,19 @@ use aikv_collections::dict::{Dict, ScanPosition};
 use aikv_collections::element::SetMember;
 use aikv_collections::hash::{hash_bytes, hash_key};
 use aikv_sys::alloc::ledger::{DeletedMemory, OutputMemory};
+use aikv_sys::util::rng::Rng;
+use std::sync::Arc;
 
 /// Number of entries between two checks of the clock.
 const ENTRIES_PER_STEP: usize = 256;
 /// The approximate memory of a skipped key, in addition to its name.
 const SKIPPED_KEY_BYTES: usize = 16;
 
+/// Returns true if an ACL user may read a key. A listing takes the filter to the thread that frees it.
+pub type ReadableKeys = Arc<dyn Fn(&[u8]) -> bool + Send + Sync>;
+
 /// The keys that a listing returns.
+#[derive(Default)]
 pub struct KeyQuery {
     /// A glob pattern. `None` matches every key.
     pub pattern: Option<Box<[u8]>>,
@@ -30,6 +36,40 @@ pub struct KeyQuery {
     pub kind: Option<Option<ValueType>>,
     /// `None` for KEYS.
     pub scan: Option<ScanRange>,
+    /// `None` if the user may list every key.
+    pub readable: Option<ReadableKeys>,
+    /// For RANDOMKEY, whose reply is one of the keys.
+    pub sample: Option<KeySample>,
+}
+
+/// Picks one of the keys of a pass, each with the same probability (reservoir sampling).
+pub struct KeySample {
+    rng: Rng,
+    offered: u64,
+    key: Option<Box<[u8]>>,
+}
+
+impl KeySample {
+    /// Creates a sample that has no key yet.
+    pub fn new(seed: u64) -> KeySample {
+        KeySample { rng: Rng::from_seed(seed), offered: 0, key: None }
+    }
+
+    /// Adds a candidate.
+    pub fn offer(&mut self, key: &[u8]) {
+        self.offered += 1;
+        if self.rng.below(self.offered) == 0 {
+            self.key = Some(key.into());
+        }
+    }
+
+    /// Writes the picked key, or a null if there was no candidate.
+    pub fn write(&self, reply: &mut Reply) {
+        match &self.key {
+            Some(key) => reply.bulk(key),
+            None => reply.null(),
+        }
+    }
 }
 
 /// The arguments of SCAN.
@@ -112,7 +152,8 @@ impl Listing {
 
     #[inline]
     fn is_unchanged_match(&self, key: &[u8]) -> bool {
-        self.query.pattern.as_ref().is_none_or(|pattern| self.budget.matches_glob(pattern, key))
+        self.query.readable.as_ref().is_none_or(|is_readable| is_readable(key))
+            && self.query.pattern.as_ref().is_none_or(|pattern| self.budget.matches_glob(pattern, key))
             && (self.skipped.is_empty() || !self.skipped.contains(hash_bytes(key), key))
     }
 
@@ -123,7 +164,10 @@ impl Listing {
             && self.query.kind.is_none_or(|kind| kind == Some(entry_type(entry)))
             && !is_key_in_slots(&self.invisible_slots, entry.key())
         {
-            self.reply.bulk(entry.key());
+            match &mut self.query.sample {
+                Some(sample) => sample.offer(entry.key()),
+                None => self.reply.bulk(entry.key()),
+            }
             self.found += 1;
         }
     }
@@ -180,6 +224,10 @@ impl Listing {
     /// Adds the header, and takes the reply.
     fn finish(&mut self, tables: &DbTables) -> ListingResult {
         self.budget.status()?;
+        if let Some(sample) = &self.query.sample {
+            sample.write(&mut self.reply);
+            return Ok(std::mem::take(&mut self.reply));
+        }
         self.reply.insert_header(ReplyMark::default(), |head| {
             if self.query.scan.is_some() {
                 head.array(2);

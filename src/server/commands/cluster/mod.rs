@@ -212,7 +212,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
         Spec {
             name: "cluster|flushslot",
             arity: -3,
-            flags: Flags::WRITE.with(Flags::ADMIN).with(Flags::NO_ASYNC_LOADING),
+            flags: Flags::WRITE.with(Flags::ADMIN).with(Flags::NO_ASYNC_LOADING).with(Flags::WRITES_ALL_KEYS),
             acl: Acl::KEYSPACE,
             since: "valkey 9.0.0",
             usage: "slot [ASYNC | SYNC]",
@@ -248,7 +248,8 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
         Spec {
             name: "cluster|getkeysinslot",
             arity: 4,
-            flags: SLOT_KEYS_READ,
+            // A resharding tool would take a filtered reply for all keys of the slot.
+            flags: SLOT_KEYS_READ.with(Flags::READS_ALL_KEYS),
             usage: "slot count",
             summary: "Returns the names of keys in a hash slot.",
             complexity: "O(N) where N is the number of keys requested.",
@@ -566,7 +567,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
         Spec {
             name: "cluster|trimslots",
             arity: -6,
-            flags: TOPOLOGY_WRITE.with(Flags::WRITE),
+            flags: TOPOLOGY_WRITE.with(Flags::WRITE).with(Flags::WRITES_ALL_KEYS),
             usage: "RANGES numranges start-slot end-slot [start-slot end-slot ...]",
             summary: "Deletes the keys in hash slots that this node does not serve.",
             complexity: O_SLOTS,

@@ -379,6 +379,9 @@ fn stats(ctx: &mut ServerCtx<'_>) -> CmdResult {
     if run.is_some_and(|run| matches!(run.target, ScriptTarget::Script(_))) {
         return Err(runner.busy_error());
     }
+    // The arguments after the name of the function hold the keys and values of another client.
+    let hides_keys = ctx.server.config.acl_strict_keys && !ctx.client.can_read_all_keys();
+    let shown_args = if hides_keys { 2 } else { usize::MAX };
     let reply = &mut ctx.client.reply;
     reply.map(2);
     reply.bulk_str("running_script");
@@ -389,7 +392,8 @@ fn stats(ctx: &mut ServerCtx<'_>) -> CmdResult {
             reply.bulk_str("name");
             reply.bulk(&runner.scripts.running_name());
             reply.bulk_str("command");
-            let args: Vec<&[u8]> = runner.suspended_args().map_or(Vec::new(), |args| args.iter().collect());
+            let args: Vec<&[u8]> =
+                runner.suspended_args().map_or(Vec::new(), |args| args.iter().take(shown_args).collect());
             reply.array(args.len());
             for arg in args {
                 reply.bulk(arg);
