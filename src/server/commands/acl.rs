@@ -599,7 +599,7 @@ fn dryrun(ctx: &mut ServerCtx<'_>) -> CmdResult {
     if !command.spec.accepts_argc(args.len()) {
         return Err(wrong_arity(command.spec.name));
     }
-    let request = ctx.client.acl_request(command, args, ctx.server.keyspace.databases());
+    let request = ctx.client.acl_request(command, args, ctx.server.keyspace.databases(), &ctx.server.config);
     let denied = user.check(&request).err();
     let server = &*ctx.server;
     let indexes =

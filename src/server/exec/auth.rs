@@ -40,6 +40,10 @@ pub(crate) fn denial_message(
     detail: DenialDetail,
 ) -> Vec<u8> {
     let kind = match denied.reason {
+        DenialReason::Key if denied.index == 0 => {
+            let text = format!(" needs access to all keys to run the '{}' command", command.spec.name);
+            return [b"User ", user.name.as_slice(), text.as_bytes()].concat();
+        }
         DenialReason::Key => "key",
         DenialReason::Channel => "channel",
         DenialReason::Database => {
@@ -217,7 +221,7 @@ impl Auth<'_> {
             // An earlier command of the transaction may have swapped or flushed databases.
             self.search.sync(self.keyspace);
         }
-        let request = client.acl_request(command, *args, self.keyspace.databases());
+        let request = client.acl_request(command, *args, self.keyspace.databases(), self.config);
         let denied = user.check(&request).err().or_else(|| {
             let key = command.has_flag(Flags::CARRIES_LINKS).then(|| HashedKey::new(args.get(1)))?;
             let entry = self.keyspace.peek(request.db(), key)?;
@@ -230,13 +234,7 @@ impl Auth<'_> {
         let indexes =
             IndexAccess { search: self.search, table: self.table, databases: self.keyspace.databases() };
         let denied = denied.or_else(|| indexes.find_denial(user, &request, command, args))?;
-        let object = match denied.reason {
-            DenialReason::Key | DenialReason::Channel => args.get(denied.index),
-            DenialReason::Database if denied.index > 0 => args.get(denied.index),
-            DenialReason::Database | DenialReason::Command | DenialReason::Auth => {
-                command.spec.name.as_bytes()
-            }
-        };
+        let object = if denied.index > 0 { args.get(denied.index) } else { command.spec.name.as_bytes() };
         let (object, user) = (object.to_vec(), user.name.clone());
         self.log_denial(client, args, denied.reason, context, object, user);
         Some(denied)

@@ -165,10 +165,17 @@ impl Server {
     ) -> (CmdResult, Propagate) {
         match command.handler {
             Handler::Data(run) => {
-                let restricted = client.active_checks().contains(AdmissionFlags::ACL)
-                    && command.has_flag(Flags::READS_OTHER_KEYS);
-                let reads_all_keys = !restricted
-                    || client.can_read_any_key(&client.acl_request(command, args, self.keyspace.databases()));
+                let is_restricted = client.active_checks().contains(AdmissionFlags::ACL);
+                let reads_all_keys = !(is_restricted && command.has_flag(Flags::READS_OTHER_KEYS))
+                    || client.can_read_any_key(&client.acl_request(
+                        command,
+                        args,
+                        self.keyspace.databases(),
+                        &self.config,
+                    ));
+                let is_filtered =
+                    is_restricted && command.has_flag(Flags::LISTS_KEYS) && self.config.acl_strict_keys;
+                let readable_keys = if is_filtered { client.readable_keys() } else { None };
                 let mut ctx = Ctx::new(
                     &mut self.keyspace,
                     &mut self.search,
@@ -181,6 +188,7 @@ impl Server {
                 );
                 ctx.hash_hint = hash_hint;
                 ctx.reads_all_keys = reads_all_keys;
+                ctx.readable_keys = readable_keys.as_ref();
                 ctx.in_script = client.role == ClientRole::Script;
                 ctx.may_defer = !self.unit.deny_blocking;
                 ctx.is_pipelined = self.unit.is_pipelined;

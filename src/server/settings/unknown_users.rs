@@ -59,7 +59,7 @@ fn admit_without_users(
     let is_listed = command.has_flag(Flags::WITHOUT_USERS);
     let is_harmless = command.has_flag(Flags::NO_AUTH) || (is_listed && !command.has_flag(Flags::ADMIN));
     let Some(user) = client.user().filter(|_| !is_harmless) else { return Ok(()) };
-    let request = client.acl_request(command, *args, server.keyspace.databases());
+    let request = client.acl_request(command, *args, server.keyspace.databases(), &server.config);
     let is_own = server.acl.is_allowed_without_cluster(user, &request);
     if is_own && server.config.cluster_ignore_replicated_acl {
         return Ok(());
