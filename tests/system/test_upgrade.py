@@ -60,6 +60,23 @@ def change_users(cluster, node):
     cluster.wait_for("equal users", lambda: len({tuple(other("ACL", "LIST")) for other in cluster.nodes}) == 1)
 
 
+def list_keys_as_restricted_user(cluster, node):
+    """Both releases store the same rules, and each node enforces them as its own release does."""
+    user = next(names)
+    rules = ["on", ">word", "~own:*", "+@all", "-@write"]
+    change_passwords(cluster, node, ["ACL", "SETUSER", user, *rules], user, ["word"])
+    cluster.wait_for("equal users", lambda: len({tuple(other("ACL", "LIST")) for other in cluster.nodes}) == 1)
+    key = next(key for key in names if serves(node, key))
+    cluster.call("SET", key, "hidden")
+    client = Client(node.client_port)
+    client("AUTH", user, "word")
+    assert client("KEYS", key) == ([key.encode()] if node.binary == OLD else [])
+    for other in cluster.nodes:
+        verdict = other("ACL", "DRYRUN", user, "VREM", "own:set", "element")
+        assert ("no permissions" in str(verdict)) == (other.binary == NEW), verdict
+    change_passwords(cluster, node, ["ACL", "DELUSER", user], user, None)
+
+
 def options_of(node):
     reply = node("CONFIG", "GET", "*")
     return dict(zip(reply[::2], reply[1::2], strict=True))
@@ -265,6 +282,7 @@ def use(cluster, node):
     undo_transaction(cluster, node)
     import_keys(cluster, node)
     change_users(cluster, node)
+    list_keys_as_restricted_user(cluster, node)
     change_options(cluster, node)
     change_definitions(cluster, node)
     change_dictionary(cluster, node)
