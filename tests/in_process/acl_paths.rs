@@ -703,7 +703,7 @@ fn flush_is_refused_and_logged_on_each_path() {
 /// Key specs cannot protect such a command, so its spec must say what does.
 #[test]
 fn each_data_command_without_keys_declares_its_key_permissions() {
-    const WITHOUT_KEY_NAMES: &str = "cluster|countkeysinslot dbsize ft._list ft.cursor|help \
+    const WITHOUT_KEY_NAMES: &str = "cluster|countkeysinslot dbsize ft._list ft.cursor|gc ft.cursor|help \
         ft.dictadd ft.dictdel ft.dictdump function|delete function|dump function|flush function|list \
         function|load function|restore lolwut";
     let touches_data = Flags::READONLY | Flags::WRITE | Flags::REVEALS_DATA;
