@@ -6,6 +6,7 @@ use aikv_testkit::port::free_port;
 use aikv_testkit::{LOG_FILE, ServerProcess, http_get, wait_until};
 use std::process::Command;
 
+const CACHE_AND_QUEUES: &str = include_str!("../../docs/guides/cache-and-queues.md");
 const CONTAINERS: &str = include_str!("../../docs/guides/containers.md");
 const DATA_TYPES: &str = include_str!("../../docs/guides/data-types.md");
 const DEPLOYMENT: &str = include_str!("../../docs/guides/deployment.md");
@@ -52,10 +53,10 @@ fn data_guides_show_the_exact_replies() {
 
 #[test]
 #[ignore = "needs redis-cli"]
-fn memory_guide_sets_up_a_cache_whose_user_cannot_flush_all() {
+fn memory_and_cache_guides_set_up_a_cache_whose_user_cannot_flush_all() {
     let server = start("");
     check_example(&server, MEMORY, "redis-cli CONFIG SET maxmemory 75%");
-    for example in &examples(MEMORY, "redis-cli")[1..] {
+    for example in [&examples(MEMORY, "redis-cli")[1..], &examples(CACHE_AND_QUEUES, "redis-cli")].concat() {
         assert_eq!(run(&server, example), "OK\n", "{example}");
     }
     assert_eq!(run(&server, "redis-cli --user cache --pass 'a long secret' -n 1 SET page html"), "OK\n");

@@ -57,6 +57,10 @@ row! {
     p50_us: f64,
     p99_us: f64,
     p999_us: f64,
+    /// Mean wait of the held replies, over the last ten seconds. 0 if there were none.
+    durability_wait_us: u64,
+    /// True if that wait is most of the latency.
+    is_wait_dominant: bool,
     /// Latency of the fsyncs of the AOF or the Raft WAL. 0 if there were none.
     fsync_p99_us: f64,
     /// Age of the fsync that is running. 0 if there is none.
@@ -259,6 +263,8 @@ fn read_snapshot(snapshot: &MetricsSnapshot) -> (Row, Totals) {
             "mem_not_counted_for_evict" => row.counted_bytes = row.used_memory_bytes.saturating_sub(number()),
             "used_memory_rss" => row.rss_bytes = number(),
             "current_fsync_usec" => row.running_fsync_us = number(),
+            "durability_wait_usec" => row.durability_wait_us = number(),
+            "durability_wait_dominates" => row.is_wait_dominant = number() == 1,
             "cold_keys" => row.cold_keys = number(),
             "cold_saved_bytes" => row.cold_saved_bytes = number(),
             "cold_memory_bytes" => row.cold_memory_bytes = number(),

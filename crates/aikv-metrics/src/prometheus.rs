@@ -389,6 +389,12 @@ fn add_waits(text: &mut MetricsWriter, info: &Info) {
     }
     let help = "Number of replies that are held until a write is durable.";
     text.add_value("aikv_held_replies", MetricType::Gauge, help, &[], info.get("held_replies"));
+    let help = "Mean time that the held replies of the last 10 seconds waited for the disk or the quorum.";
+    let wait = seconds(info.get("durability_wait_usec"), 1e6);
+    text.add_value("aikv_durability_wait_seconds", MetricType::Gauge, help, &[], wait.as_ref());
+    let help = "1 if the wait for the disk or the quorum is most of the latency, otherwise 0.";
+    let dominates = info.get("durability_wait_dominates");
+    text.add_value("aikv_durability_wait_dominates", MetricType::Gauge, help, &[], dominates);
     let help = "Age of the running fsync of the AOF or the Raft log in seconds, or 0 if none is running.";
     let age = seconds(info.get("current_fsync_usec"), 1e6);
     text.add_value("aikv_current_fsync_seconds", MetricType::Gauge, help, &[], age.as_ref());

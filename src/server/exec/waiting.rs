@@ -30,7 +30,7 @@ impl Server {
         let now_us = self.time.now.mono_ns / 1000;
         let elapsed_us = now_us.saturating_sub(std::mem::replace(&mut self.waits_measured_us, now_us));
         self.blocked.advance_wait_meters(elapsed_us);
-        self.clients.held_replies.advance(elapsed_us);
+        self.clients.held_replies.advance_after_commands(elapsed_us, self.unit.command_ns / 1000);
     }
 
     /// Leaves the client's next request in its query buffer, or suspends its task, until `cause` is woken.

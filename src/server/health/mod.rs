@@ -1,6 +1,7 @@
 //! Decides whether the server is healthy. `INFO health`, the health checks and the dashboard report the
 //! result. See `docs/reference/monitoring.md`.
 
+mod durability_wait;
 mod migrations;
 pub(super) mod overrides;
 mod replicas;

@@ -1,6 +1,7 @@
 //! The list of warnings. A periodic job derives it from statistics that the server keeps anyway, so a request
 //! pays nothing for it. Several alerts in `packaging/prometheus/alerts.yaml` fire on these warnings.
 
+use super::durability_wait::DurabilityWait;
 use super::migrations::MigrationWatch;
 use super::overrides::check_overrides;
 use super::replicas::ReplicaWatch;
@@ -88,6 +89,8 @@ pub(in crate::server) struct Warnings {
     refusals: [RefusalHistory; REFUSALS.len()],
     /// One entry for each update within [`RECENT_MS`], oldest first.
     fsyncs: VecDeque<FsyncTotals>,
+    /// Raises no warning, because the wait is the price of a setting, and not a fault.
+    pub durability_wait: DurabilityWait,
     placement: Option<Placement>,
     migrations: MigrationWatch,
     replicas: ReplicaWatch,
@@ -109,6 +112,7 @@ impl Server {
 
     /// Replaces the list of warnings. Runs once per second.
     pub(in crate::server) fn update_warnings(&mut self) {
+        self.sample_durability_wait();
         let (now, node, service) = (self.time.now, self.cluster.node(), self.cluster.service());
         let fsyncs = node.map_or(&self.persistence.aof.stats.fsync_durations, |node| &node.stats.wal_fsyncs);
         let running_fsync_ms = self.running_fsync_us() / 1000;

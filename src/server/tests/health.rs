@@ -258,6 +258,36 @@ fn slow_fsync_shows_while_it_holds_a_reply_and_afterward() {
 }
 
 #[test]
+fn wait_for_a_slow_disk_is_reported_with_its_options_but_is_no_warning() {
+    let mut env = TestEnv::new(&[("appendfsync", "always")]);
+    let (client, (release, gate)) = (env.client(), std::sync::mpsc::channel::<()>());
+    env.drain_background();
+    warnings_after(&mut env.server, 0);
+    env.server.background.submit_io(Box::new(move || gate.recv().map_err(std::io::Error::other)), 0);
+    env.send(client, &["SET a 1"]);
+    env.server.advance_ms(100);
+    env.server.begin_iteration();
+    release.send(()).unwrap();
+    env.drain_background();
+    let server = &mut env.server;
+    assert_eq!(warnings_after(server, 0), "");
+    assert_eq!(field(server, "durability_wait_usec"), "100000");
+    assert_eq!(field(server, "durability_wait_options"), "cache-databases,appendfsync");
+    let gauges = ["aikv_durability_wait_seconds", "aikv_durability_wait_dominates"];
+    assert_eq!(gauges.map(|name| metric(server, name)), [0.1, 1.0]);
+    for _ in 0..10 {
+        warnings_after(server, 1000);
+    }
+    assert_eq!(gauges.map(|name| metric(server, name)), [0.0, 0.0]);
+    assert!(!query(server, "INFO clients").contains("durability_wait_options"));
+}
+
+#[test]
+fn sharded_cluster_is_not_advised_to_use_cache_databases() {
+    assert_eq!(node().durability_wait_options(), "cluster-write-acks");
+}
+
+#[test]
 fn request_that_is_postponed_again_counts_as_one_wait() {
     let server = &mut TestServer::new(config_with(&[]));
     let client = server.connect();

@@ -390,6 +390,10 @@ pub enum ClientRole {
 }
 
 impl ClientRole {
+    fn is_replication_link(self) -> bool {
+        matches!(self, ClientRole::Replica | ClientRole::Primary)
+    }
+
     /// Returns true if the commands have run before, as those from the AOF or a primary. Their replies are
     /// only checked for errors.
     #[inline]

@@ -46,6 +46,7 @@ pub struct Clients {
     /// Clients with held output.
     held: BTreeSet<ClientIndex>,
     /// Counts the held ranges. A reply that only queues behind a held one has no range of its own.
+    /// Replication links do not count, because no request waits for their output.
     pub held_replies: WaitMeter,
     /// The candidates for [`Clients::take_lingering`].
     lingering: BTreeSet<ClientIndex>,
@@ -397,7 +398,7 @@ impl Clients {
         }
         let ranges_before = client.held.len();
         client.hold(held);
-        if client.held.len() > ranges_before {
+        if client.held.len() > ranges_before && !client.role.is_replication_link() {
             self.held_replies.begin();
         }
     }
@@ -405,6 +406,7 @@ impl Clients {
     /// Also runs periodically, because a range can end without a release, as when its client is closed.
     pub(super) fn recount_held_replies(&mut self) {
         let clients = self.held.iter().filter_map(|index| self.get(*index));
+        let clients = clients.filter(|client| !client.role.is_replication_link());
         let remaining = clients.map(|client| client.held.len() as u64).sum();
         self.held_replies.set_current(remaining);
     }
@@ -538,6 +540,24 @@ mod tests {
             clients.check_in(client);
         }
         assert_eq!(pending_writes(&mut clients), [index]);
+    }
+
+    #[test]
+    fn held_stream_of_a_replica_is_not_a_waiting_reply() {
+        let mut clients = Clients::default();
+        for role in [ClientRole::Normal, ClientRole::Replica, ClientRole::Primary] {
+            let index = clients.add(ConnInfo::default(), MonoMs::default());
+            let mut client = clients.check_out(index).unwrap();
+            client.role = role;
+            clients
+                .hold(&mut client, HeldReply { output_offset: 0, repl_offset: ReplOffset(1), wrote: false });
+            clients.check_in(client);
+        }
+        clients.recount_held_replies();
+        assert_eq!(
+            (clients.held_count(), clients.held_replies.count(), clients.held_replies.current()),
+            (3, 1, 1)
+        );
     }
 
     #[test]

@@ -8,6 +8,8 @@ pub struct WaitMeter {
     current: u64,
     /// The waits that have ended since the last [`WaitMeter::advance`].
     ended: u64,
+    /// The waits that have begun since then.
+    begun: u64,
     count: u64,
     total_us: u64,
 }
@@ -30,6 +32,7 @@ impl WaitMeter {
 
     pub(super) fn begin(&mut self) {
         self.count += 1;
+        self.begun += 1;
         self.resume();
     }
 
@@ -47,12 +50,38 @@ impl WaitMeter {
     /// Adds the time since the previous call.
     #[inline]
     pub fn advance(&mut self, elapsed_us: u64) {
-        self.total_us += (self.current + self.ended) * elapsed_us;
-        self.ended = 0;
+        self.advance_after_commands(elapsed_us, 0);
+    }
+
+    /// Like [`WaitMeter::advance`], but the new waits omit `command_us`, the part of the time in which
+    /// commands ran. Otherwise, a slow script that writes would look like a slow disk.
+    #[inline]
+    pub fn advance_after_commands(&mut self, elapsed_us: u64, command_us: u64) {
+        // Each wait in `begun` is also in `current` or `ended`.
+        self.total_us += (self.current + self.ended) * elapsed_us - self.begun * command_us.min(elapsed_us);
+        (self.ended, self.begun) = (0, 0);
     }
 
     /// Implements CONFIG RESETSTAT.
     pub fn reset(&mut self) {
         (self.count, self.total_us) = (0, 0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_new_wait_omits_the_time_of_the_commands() {
+        let mut meter = WaitMeter::default();
+        meter.begin();
+        meter.advance_after_commands(50, 40);
+        assert_eq!(meter.total_us(), 10);
+        meter.begin();
+        meter.set_current(0);
+        // A suspended script reports its time in its last iteration.
+        meter.advance_after_commands(100, 9000);
+        assert_eq!(meter.total_us(), 110);
     }
 }

@@ -2,13 +2,14 @@
 // `unit` formats a value, `headline` returns [value, caption] for a row, and each series is [column, label].
 // Optional: `log` selects a logarithmic axis, `limit` draws a line, and `minTop` is the lowest axis maximum.
 // `relayNote` replaces `note` on a node that relays its clients to the leader.
+// `advice` returns a sentence to show below the plot, or nothing.
 // A plot with `needs` is hidden while that column is 0.
 const PLOTS = [
   { title: "Throughput", unit: rate, headline: r => [rate(r.commands), "ops/s"],
     relayNote: "without relayed commands", series: [["commands", "commands"]] },
-  { title: "Latency", unit: duration, log: true, note: "execution time",
-    headline: r => r.p99_us ? [duration(r.p99_us), "p99"] : ["–", "no commands"],
-    series: [["p50_us", "p50"], ["p99_us", "p99"], ["p999_us", "p99.9"]] },
+  { title: "Latency", unit: duration, log: true, note: "execution time, and mean wait",
+    headline: latencyHeadline, advice: waitAdvice,
+    series: [["p50_us", "p50"], ["p99_us", "p99"], ["p999_us", "p99.9"], ["durability_wait_us", "wait"]] },
   { title: "Errors", unit: rate, minTop: 1, headline: r => [rate(r.errors), "errors/s"],
     series: [["errors", "errors"], ["redirects", "redirects"], ["refusals", "refused"]] },
   { title: "Memory", unit: bytes, limit: () => maxmemory(),
@@ -49,7 +50,7 @@ const PLOTS = [
     headline: r => [rate(r.tier_reads), "from disk"],
     series: [["tier_reads", "disk"], ["thaws", "all"], ["tier_blocking_reads", "blocking"]] },
 ];
-const COLORS = ["var(--series-1)", "var(--series-2)", "var(--series-3)"];
+const COLORS = ["var(--series-1)", "var(--series-2)", "var(--series-3)", "var(--series-4)"];
 const HISTORY_MS = 600e3;
 
 /** The distance between two labels of the time axis, by the range of the plots. Both are in seconds. */
@@ -57,6 +58,18 @@ const TIME_STEPS = { 60: 20, 180: 60, 600: 180 };
 
 let rangeSeconds = 180, hover = null;
 const maxmemory = () => Number(info.maxmemory) || 0;
+
+function latencyHeadline(r) {
+  const wait = duration(r.durability_wait_us), cause = info.raft_role ? "the quorum" : "the disk";
+  if (r.is_wait_dominant) return [wait, "waiting for " + cause];
+  if (!r.p99_us) return ["–", "no commands"];
+  return [duration(r.p99_us), r.durability_wait_us ? `p99, plus ${wait} for ${cause}` : "p99"];
+}
+
+function waitAdvice() {
+  const options = info.durability_wait_options?.replace(",", " or ");
+  return options && `This wait is most of the latency. For data that you can afford to lose, see ${options}.`;
+}
 
 const plots = PLOTS.map(plot => {
   const card = addElement("section", document.getElementById("plots"));
@@ -78,6 +91,7 @@ const plots = PLOTS.map(plot => {
     item.append(name + " ");
     return addElement("b", item);
   });
+  plot.footnote = addElement("div", card, undefined, "note");
   plot.box.addEventListener("pointermove", event => {
     const box = plot.svg.getBoundingClientRect();
     hover = Math.min(1, (event.clientX - box.left) / box.width);
@@ -170,6 +184,7 @@ function drawPlot(plot, shown, selected, time) {
     element.parentNode.hidden = !fields[i];
     element.textContent = !fields[i] || plot.log && !value ? "–" : plot.unit(value);
   });
+  setText(plot.footnote, plot.advice?.());
   const note = plot === plots[0] && failovers.length
     ? `┆ new ${roleName("primary")} at ${timeOfDay(failovers.at(-1))}`
     : info.service_state === "relaying" && plot.relayNote || plot.note || "";

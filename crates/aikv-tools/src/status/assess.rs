@@ -82,10 +82,15 @@ pub(super) struct NodeStats {
     /// 0 means no limit.
     pub maxmemory_bytes: u64,
     pub disk_free_bytes: Option<u64>,
+    /// The mean time that recent replies were held for the disk or the quorum. 0 if none was.
+    pub durability_wait_us: u64,
+    /// The options that avoid that wait. Empty unless the wait is most of the latency.
+    pub durability_wait_options: Vec<String>,
 }
 
 impl NodeStats {
     fn new(info: &Info) -> NodeStats {
+        let options = info.field("durability_wait_options").split_terminator(',');
         NodeStats {
             version: info.field("aikv_version").to_owned(),
             process_id: info.number("process_id"),
@@ -95,6 +100,8 @@ impl NodeStats {
             used_memory_bytes: info.number("used_memory"),
             maxmemory_bytes: info.number("maxmemory"),
             disk_free_bytes: info.field("data_dir_free_bytes").parse().ok(),
+            durability_wait_us: info.number("durability_wait_usec"),
+            durability_wait_options: Vec::from_iter(options.map(str::to_owned)),
         }
     }
 }
@@ -405,6 +412,7 @@ mod tests {
     use super::*;
     use crate::connection::AddressKind;
     use crate::status::groups;
+    use crate::status::render::render;
 
     /// The cluster sees both nodes online at `commit_index`. `applied_index` is from the follower's INFO.
     fn survey(commit_index: u64, applied_index: Option<u64>) -> Survey {
@@ -485,6 +493,26 @@ mod tests {
         assert!(judge.assess(&survey(10, Some(5))).is_only_behind);
         assert_eq!(judge.assess(&survey(20, Some(9))).problems[0].to_string(), "b:1: 1 log entry behind");
         assert_eq!(judge.assess(&survey(30, Some(10))).verdict, Verdict::Ok);
+    }
+
+    #[test]
+    fn longest_wait_for_the_quorum_is_shown_but_is_no_finding() {
+        let report = |wait_fields: &str| {
+            let mut survey = survey(10, Some(10));
+            let info = format!("health_status:ok\n{wait_fields}");
+            survey.replies.insert("b".to_owned(), Ok(Info::from(info)));
+            let status = Judge::new(Goal::Health).assess(&survey);
+            assert_eq!((status.verdict, status.warnings.len()), (Verdict::Ok, 0));
+            render(&status)
+        };
+        assert!(!report("durability_wait_usec:0").contains("Latency"));
+        let short = report("durability_wait_usec:250");
+        assert!(
+            short.ends_with("Latency: replies wait 0.25 ms on average for the quorum, on b:1."),
+            "{short}"
+        );
+        let long = report("durability_wait_usec:175000\ndurability_wait_options:one,two");
+        assert!(long.contains("wait 175.00 ms") && long.ends_with("to lose, see one or two."), "{long}");
     }
 
     #[test]

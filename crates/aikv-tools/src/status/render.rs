@@ -12,6 +12,7 @@ pub(super) fn render(status: &Status) -> String {
     let mut paragraphs = vec![headline(status), table(&status.nodes)];
     paragraphs.extend(status.standby.as_ref().map(standby_line));
     paragraphs.extend(status.data.as_ref().map(data_line));
+    paragraphs.extend(latency_line(status));
     paragraphs.extend(status.overrides.as_ref().map(overrides_line));
     let errors: Vec<String> = status.nodes.iter().filter_map(|node| node.error.clone()).collect();
     for (title, lines) in [
@@ -117,6 +118,27 @@ fn data_line(data: &Data) -> String {
         None => "no times recorded".to_owned(),
     };
     format!("Data: {}. Last backup: {backup}. Undo: {undo}.", count(data.keys, "key"))
+}
+
+/// Describes the node with the longest wait, but prefers one whose wait dominates.
+fn latency_line(status: &Status) -> Option<String> {
+    let nodes = status.nodes.iter().filter_map(|node| Some((&node.address, node.stats.as_ref()?)));
+    let (address, stats) = nodes
+        .filter(|(_, stats)| stats.durability_wait_us > 0)
+        .max_by_key(|(_, stats)| (!stats.durability_wait_options.is_empty(), stats.durability_wait_us))?;
+    let cause = match status.failures_tolerated {
+        Some(_) => format!("the quorum, on {address}"),
+        None => "the disk".to_owned(),
+    };
+    let wait_ms = stats.durability_wait_us as f64 / 1000.0;
+    let mut line = format!("Latency: replies wait {wait_ms:.2} ms on average for {cause}.");
+    if !stats.durability_wait_options.is_empty() {
+        let options = stats.durability_wait_options.join(" or ");
+        line += &format!(
+            "\nThis wait is most of the latency. For data that you can afford to lose, see {options}."
+        );
+    }
+    Some(line)
 }
 
 fn overrides_line(Overrides { users, options, names }: &Overrides) -> String {

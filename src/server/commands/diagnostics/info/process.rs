@@ -105,6 +105,12 @@ pub(super) fn clients(s: &Server, f: &mut Fields) {
     };
     f.add("total_waits_by_cause", totals(WaitMeter::count));
     f.add("total_wait_usec_by_cause", totals(WaitMeter::total_us));
+    let wait = &s.warnings.durability_wait;
+    f.add("durability_wait_usec", wait.mean_us());
+    f.add("durability_wait_dominates", u8::from(wait.is_dominant()));
+    if wait.is_dominant() {
+        f.add("durability_wait_options", s.durability_wait_options());
+    }
 }
 
 /// Adds event-loop statistics for developers.
