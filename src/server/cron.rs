@@ -8,6 +8,7 @@ use super::scheduler::Scheduler;
 use crate::cluster::Cluster;
 use crate::environment::NetOp;
 use crate::lifecycle::{Pause, PauseReason};
+use crate::server::settings::unknown_users::UsersDoubt;
 use aikv_clients::client::CloseMode;
 use aikv_clients::client::waiting::WaitCause;
 use aikv_config::Config;
@@ -62,6 +63,7 @@ const JOBS: &[CronJob] = &[
     (100, Server::check_session_pause),
     (100, Server::reader_port_cron),
     (100, Server::release_clients_if_cut_off),
+    (100, Server::users_doubt_cron),
     (100, |server| server.if_node(|node, ctx| node.settings_cron(ctx))),
     (100, |server| server.if_node(|node, _| node.replay_cron())),
     (1000, |server| server.if_node(|node, ctx| node.replica_migration_cron(ctx))),
@@ -95,6 +97,8 @@ pub(crate) struct CronState {
     pub(super) is_exposed: bool,
     /// The last result of [`Server::release_clients_if_cut_off`].
     pub(super) is_cut_off: bool,
+    /// The last result of [`Server::users_doubt_cron`].
+    pub(super) users_doubt: Option<UsersDoubt>,
     pub(super) snapshot_pacing: ScanPacing,
     pub(super) erasure: Erasure,
     pub(super) scheduler: Scheduler,

@@ -42,7 +42,7 @@ impl Server {
         let checks = [
             (AdmissionFlags::LOADING, self.lifecycle.is_loading()),
             (AdmissionFlags::NO_CLUSTER, self.cluster.is_waiting_for_cluster()),
-            (AdmissionFlags::USERS, self.is_recovering_users()),
+            (AdmissionFlags::USERS, self.may_lack_users()),
             (AdmissionFlags::CLUSTER, self.cluster.is_enabled()),
             (AdmissionFlags::UPGRADE, self.cluster.is_upgrading()),
             (AdmissionFlags::ASYNC_LOADING, self.lifecycle.is_async_loading()),

@@ -50,8 +50,9 @@ impl Server {
         let access = HttpAccess {
             password: self.config.metrics_password.clone(),
             protected: self.config.protected_mode || self.acl.must_authenticate(),
-            show_keys: (has_plain_port && is_dataset_public(&self.acl, &self.table))
-                || !self.config.metrics_password.is_empty(),
+            show_keys: self.knows_users()
+                && ((has_plain_port && is_dataset_public(&self.acl, &self.table))
+                    || !self.config.metrics_password.is_empty()),
         };
         let redact = |entry: &SlowLogEntry| {
             let args = entry.args.iter().take(if access.show_keys { usize::MAX } else { 1 });

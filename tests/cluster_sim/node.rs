@@ -165,7 +165,9 @@ impl SimServer {
     fn client_index(&mut self, connection: u64) -> ClientIndex {
         let (server, host) = (&mut self.server, &self.host);
         *self.client_indexes.entry(connection).or_insert_with(|| {
-            let from = world(|world| world.client_host(connection));
+            let remote_host = world(|world| world.connections.get(&connection)?.remote_host.clone());
+            let is_local = remote_host.is_none();
+            let from = remote_host.unwrap_or_else(|| world(|world| world.client_host(connection)));
             let (addr, laddr) =
                 (format!("{from}:{}", 10_000 + connection % 50_000), format!("{host}:{PORT}"));
             // Workers bypass the relay, so only a primary has them on its service port.
@@ -174,7 +176,7 @@ impl SimServer {
             let is_misrouted = !is_primary && port == Some(PortKind::Service);
             let port = port.filter(|_| !is_misrouted).unwrap_or_default();
             let index = server
-                .accept(ConnInfo { addr, laddr, port, is_local: true, ..ConnInfo::default() })
+                .accept(ConnInfo { addr, laddr, port, is_local, ..ConnInfo::default() })
                 .expect("maxclients is not reached");
             if is_misrouted && world(|world| world.needs_service_port(connection)) {
                 server.close_client(index, CloseMode::Now);

@@ -4,6 +4,7 @@ import contextlib
 import hashlib
 import itertools
 import json
+import signal
 import tempfile
 import unittest
 from pathlib import Path
@@ -388,14 +389,54 @@ class Strangers(unittest.TestCase):
         wait_until_listed(start("moved", free_port(), NEW).port)
 
 
+def is_refused(client):
+    try:
+        client("CONFIG", "GET", "requirepass")
+    except ErrorReply as error:
+        assert "does not know the current users" in str(error), error
+        return True
+    return False
+
+
+def doubt_users(cluster):
+    """A new node stops and resumes by the heartbeats and reports of its peers, and old nodes read its own."""
+    new, *others = cluster.nodes
+    cluster.replace(new, NEW)
+    cluster.call("SET", "key", "value")
+    log_in(cluster.nodes[1].client_port)("CONFIG", "SET", "cluster-node-timeout", 1000)
+    cluster.wait_for("the option", lambda: new("CONFIG", "GET", "cluster-node-timeout")[1] == b"1000")
+    client = log_in(new.port)
+    for node in others:
+        node.server.process.send_signal(signal.SIGSTOP)
+    cluster.wait_for("the refusal", lambda: is_refused(client))
+    assert client.info("health")["health_ready"] == "0"
+    for node in others:
+        node.server.process.send_signal(signal.SIGCONT)
+    cluster.wait_for("the users", lambda: not is_refused(client))
+    cluster.wait_until_well()
+
+    # An old shard does not report whether it needs a password.
+    if not cluster.is_ha:
+        cluster.replace(others[0], NEW)
+    users = cluster.directory / "users.acl"
+    users.write_text(users.read_text().replace(">default-password", "nopass"))
+    new.stop()
+    new.start(NEW)
+    cluster.wait_for("the reason", lambda: "lacks the password" in str(new("INFO", "health")))
+    assert is_refused(Client(new.port)) and not any(is_refused(log_in(node.port)) for node in others)
+    cluster.write_users("first")
+    cluster.replace(new, NEW)
+    assert cluster.call("GET", "key") == b"value"
+
+
 class Upgrade(unittest.TestCase):
-    def run_upgrade(self, size, options):
+    def run_upgrade(self, size, options, scenario=upgrade):
         directory = self.enterContext(tempfile.TemporaryDirectory())
         self.addCleanup(kill_servers)
         # No config.toml of the caller may apply.
         self.enterContext(contextlib.chdir(directory))
         try:
-            upgrade(Cluster(directory, size, options))
+            scenario(Cluster(directory, size, options))
         except (AssertionError, OSError, ErrorReply) as error:
             raise AssertionError(with_logs(error)) from error
 
@@ -427,6 +468,13 @@ class Upgrade(unittest.TestCase):
             self.assertEqual((client("DBSIZE"), client("ACL", "USERS")), (2, [b"default", user]))
         client("ACL", "SAVE")
         self.assertEqual(start(OLD)("ACL", "USERS"), [b"default", b"unsaved"])
+
+
+    def test_unknown_users_in_ha_mode(self):
+        self.run_upgrade(3, "--cluster-mode ha", doubt_users)
+
+    def test_unknown_users_on_shards(self):
+        self.run_upgrade(4, "--cluster-mode sharded --cluster-shards 2 --cluster-wide-settings yes", doubt_users)
 
     def test_lists_of_released_versions_are_unchanged(self):
         git, lists = ["git", "-C", FIXTURES], [path.name for path in FIXTURES.glob("cluster-version-*.txt")]

@@ -137,11 +137,15 @@ impl ClusterState {
         self.is_in_data_shard() && self.has_applied_log() && (self.is_primary() || !lifecycle.is_loading())
     }
 
-    /// Returns true if the default user of another running node needs a password.
+    /// Returns true if the default user of another running node needs a password. A minority cannot tell
+    /// which nodes run, so there the last report of each node counts.
     pub(crate) fn has_peer_with_password(&self) -> bool {
         let health = self.raft_status.health();
-        let peers = health.running_nodes().into_iter().filter(|id| id != self.my_id());
-        peers.filter_map(|id| health.nodes.get(&id)?.default_user).any(|user| user.needs_password)
+        let running = health.running_nodes();
+        let is_minority = 2 * running.len() <= self.topology().nodes.len();
+        let is_peer = |id: &NodeId| id != self.my_id() && (is_minority || running.contains(id));
+        let peers = health.nodes.iter().filter(|(id, _)| is_peer(id));
+        peers.filter_map(|(_, report)| report.default_user).any(|user| user.needs_password)
     }
 
     /// Returns true if this node is the primary of the shard that holds the data of an HA cluster.

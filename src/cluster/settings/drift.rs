@@ -113,11 +113,14 @@ impl ClusterState {
     /// Reports the default user to the Raft thread, and exchanges the other settings when that is due.
     pub(crate) fn settings_cron(&mut self, ctx: &ClusterCtx<'_>) {
         let is_current = self.has_applied_log() && !ctx.lifecycle.is_loading();
-        if ctx.config.is_ha_mode() {
-            let is_current = is_current && !matches!(ctx.acl.stored, StoredUsers::Recovering(_));
-            let needs_password = ctx.acl.must_authenticate();
-            self.raft_status.set_default_user(DefaultUser { needs_password, is_current });
-        }
+        let has_users = if ctx.config.is_ha_mode() {
+            Some(is_current && !matches!(ctx.acl.stored, StoredUsers::Recovering(_)))
+        } else {
+            ctx.config.cluster_wide_settings.then(|| self.has_caught_up_with_settings())
+        };
+        let needs_password = ctx.acl.must_authenticate();
+        self.raft_status
+            .set_default_user(has_users.map(|is_current| DefaultUser { needs_password, is_current }));
         let now = ctx.time.now.mono();
         if now >= self.drift.send_at {
             self.drift.send_at = now.plus_ms(SEND_INTERVAL_MS);

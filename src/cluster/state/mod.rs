@@ -390,6 +390,16 @@ impl ClusterState {
         self.raft_status.is_stale.load(Ordering::Relaxed)
     }
 
+    /// See [`SharedRaftStatus::has_stale_users`].
+    pub(crate) fn has_stale_users(&self) -> bool {
+        self.raft_status.has_stale_users.load(Ordering::Relaxed)
+    }
+
+    /// Returns true if a reason why this node should not lead has lasted for a second.
+    pub(crate) fn is_unfit(&self) -> bool {
+        self.raft_status.health().unfit_nodes.contains_key(&self.my_id)
+    }
+
     /// Returns true if the leader lease is valid at `now_us`, the time since boot. If the lease is valid, a
     /// read that completed before `now_us` is linearizable.
     pub(super) fn has_valid_lease(&self, now_us: u64) -> bool {

@@ -22,7 +22,8 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
         Spec {
             name: "multi",
             arity: 1,
-            flags: TRANSACTION.with(Flags::FAST),
+            // If this were refused, the rest of a pipelined transaction could run outside it.
+            flags: TRANSACTION.with(Flags::FAST).with(Flags::WITHOUT_USERS),
             acl: Acl::TRANSACTION,
             group: "transactions",
             since: "1.2.0",
@@ -57,7 +58,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
         Spec {
             name: "discard",
             arity: 1,
-            flags: TRANSACTION.with(Flags::FAST),
+            flags: TRANSACTION.with(Flags::FAST).with(Flags::WITHOUT_USERS),
             acl: Acl::TRANSACTION,
             group: "transactions",
             since: "2.0.0",

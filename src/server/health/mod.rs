@@ -80,7 +80,7 @@ impl Server {
         let reason = reasons.into_iter().find(|(applies, _)| *applies).map(|(_, reason)| reason.to_owned());
         reason
             .or_else(|| self.cluster.node_failure(&self.config, &self.lifecycle))
-            .or_else(|| (!self.knows_users()).then(|| "the cluster's users are not known yet".to_owned()))
+            .or_else(|| self.users_doubt().map(|doubt| doubt.reason().to_owned()))
             .or_else(|| self.search.unready_reason().map(str::to_owned))
     }
 }

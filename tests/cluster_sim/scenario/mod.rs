@@ -25,6 +25,7 @@ mod size;
 mod slowness;
 mod standby;
 mod swarm;
+mod unknown_users;
 mod upgrades;
 mod waiting_clients;
 

@@ -63,6 +63,13 @@ impl Conn {
         Conn(world(|world| world.connect_to_port(idx, port, ConnOwner::Operator)))
     }
 
+    /// Connects to the node port, and not through loopback.
+    pub fn open_from(host: &str, idx: usize) -> Conn {
+        let conn = Conn::open(idx, PortKind::Node);
+        world(|world| world.connections.get_mut(&conn.0).unwrap().remote_host = Some(host.to_owned()));
+        conn
+    }
+
     pub fn send(self, lines: &str) -> Conn {
         world(|world| world.send_request(self.0, format!("{lines}\r\n").into_bytes()));
         self

@@ -210,7 +210,7 @@ fn restarted_node_serves_no_data_until_it_knows_its_users_and_only_its_own_can_r
         "ACL LIST",
         "SUBSCRIBE news",
         "MONITOR",
-        "MULTI",
+        "DBSIZE",
     ];
     const IGNORE: &str = "CONFIG SET cluster-ignore-replicated-acl yes";
     run(|files| {

@@ -122,6 +122,8 @@ pub struct Connection {
     incarnation: u64,
     pub owner: ConnOwner,
     pub port: PortKind,
+    /// The address of a client that does not count as local. Must be set before the first request.
+    pub remote_host: Option<String>,
     pub input: Vec<u8>,
     pub ended: bool,
     /// The connection of a standby has lost bytes, and delivers no more. Both ends must time out.

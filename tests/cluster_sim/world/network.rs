@@ -97,7 +97,17 @@ impl World {
         self.last_connection += 1;
         let incarnation = self.nodes[to].incarnation;
         let (input, ended, has_gap) = (Vec::new(), false, false);
-        let connection = Connection { to, incarnation, owner, port, input, ended, has_gap, last_reply_at: 0 };
+        let connection = Connection {
+            to,
+            incarnation,
+            owner,
+            port,
+            remote_host: None,
+            input,
+            ended,
+            has_gap,
+            last_reply_at: 0,
+        };
         self.connections.insert(self.last_connection, connection);
         self.last_connection
     }

@@ -16,7 +16,7 @@ pub enum Unfitness {
     /// Keys would expire too early or too late.
     #[error("its clock disagrees with the clocks of the majority")]
     Clock,
-    /// The whole cluster would serve anonymous clients, or deny all remote clients in protected mode.
+    /// The node serves no data, because it would admit anonymous clients.
     #[error("its default user needs no password, unlike that of another node")]
     NoPassword,
     /// The followers could relay no new clients to it.
@@ -24,7 +24,7 @@ pub enum Unfitness {
     Undialable,
 }
 
-/// The state of the `default` user on one node of an HA cluster.
+/// The state of the `default` user on one node of a cluster that shares its users.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DefaultUser {
     /// New connections must authenticate.

@@ -2,8 +2,8 @@
 //!
 //! A node is a member of only a few groups, and the topology cannot record an outage of the metadata group.
 //! Every node therefore sends a [`NodeReport`] to all others, outside of Raft. The reports serve monitoring,
-//! show a leader which disks are full and which nodes are unfit, and carry `cluster-election-timeout`. Safety
-//! never depends on them.
+//! show a leader which disks are full and which nodes are unfit, and carry `cluster-election-timeout`. The
+//! safety of Raft never depends on them.
 //!
 //! - `assess`: derives a group's state from the reports.
 //! - `clock_skew`: compares the wall clocks.
@@ -136,7 +136,7 @@ pub struct NodeReport {
     pub fsync_ms: u64,
     /// See [`SharedRaftStatus::is_unobserved`](crate::multi_raft::SharedRaftStatus::is_unobserved).
     pub is_unobserved: bool,
-    /// `None` in a sharded cluster, whose clients choose their node.
+    /// `None` on a shard without `cluster-wide-settings`, whose users are its own.
     pub default_user: Option<DefaultUser>,
     /// The node's `replica-priority`. `None` until its main thread has supplied it.
     pub priority: Option<u32>,

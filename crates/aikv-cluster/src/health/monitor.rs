@@ -60,9 +60,12 @@ impl HealthMonitor {
     }
 
     /// Stores a node's report. Returns true if there was no recent report from that node, because the node is
-    /// new or was down.
+    /// new or was down. A changed default user counts too, because it shows even a quick restart, after which
+    /// the node must learn whether others need a password before it serves.
     pub(crate) fn record(&mut self, node_id: &NodeId, report: Arc<NodeReport>, now_us: u64) -> bool {
+        let default_user = report.default_user;
         let old = self.reports.insert(node_id.clone(), ReceivedReport { report, received_us: now_us });
+        let old = old.filter(|old| old.report.default_user == default_user);
         old.is_none_or(|old| now_us >= old.received_us + self.timing.scale(REPORT_TIMEOUT_US))
     }
 

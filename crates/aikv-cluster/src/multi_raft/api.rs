@@ -91,6 +91,8 @@ pub enum ClusterRequest {
     Failover(FailoverMode),
     /// Invites the replicas to take over from this primary, which is about to shut down.
     HandOver,
+    /// Invites the fit replicas to take over from this primary, which serves no data.
+    YieldToFitMember,
     /// Hands over on behalf of `FAILOVER`. Exactly one [`ClusterEvent::LeaderChangeEnded`] follows, and the
     /// request must not be repeated before that event.
     ChangeLeader {
@@ -310,6 +312,9 @@ pub struct SharedRaftStatus {
     pub is_topology_stale: AtomicBool,
     /// The shard has had no reachable leader for seconds, so the data may be outdated.
     pub is_stale: AtomicBool,
+    /// For `cluster-node-timeout`, and for longer than an election, this node has not been in step with the
+    /// group that holds the users: the shard in HA mode, and otherwise the metadata group.
+    pub has_stale_users: AtomicBool,
     /// This node is the leader, or its data lags the primary's by at most a few seconds.
     pub has_caught_up: AtomicBool,
     /// The cluster has removed this node (`CLUSTER FORGET`).
@@ -366,9 +371,9 @@ impl SharedRaftStatus {
         self.health.lock().unwrap_or_else(std::sync::PoisonError::into_inner).clone()
     }
 
-    /// Passes on the state of the default user for the node's report. Only for HA mode.
-    pub fn set_default_user(&self, user: DefaultUser) {
-        *self.default_user.lock().unwrap_or_else(std::sync::PoisonError::into_inner) = Some(user);
+    /// Passes on the state of the default user for the node's report, if the nodes share their users.
+    pub fn set_default_user(&self, user: Option<DefaultUser>) {
+        *self.default_user.lock().unwrap_or_else(std::sync::PoisonError::into_inner) = user;
     }
 
     /// Passes on `replica-priority` for the node's report.

@@ -59,6 +59,10 @@ impl FailureDetector {
         }
     }
 
+    pub(crate) fn node_timeout_us(&self) -> u64 {
+        self.node_timeout_us
+    }
+
     pub(crate) fn set_node_timeout(&mut self, node_timeout_us: u64) {
         self.node_timeout_us = node_timeout_us;
     }

@@ -43,16 +43,11 @@ impl MetaGroup {
         MetaGroup { id, group, topology: Arc::new(topology), applied_index: LogIndex::ZERO, recovered_index }
     }
 
-    /// Returns true if the member has applied the log as far as its leader knew it a moment ago.
-    pub(super) fn is_current(&self) -> bool {
-        if self.group.is_leader() { self.group.is_serving() } else { self.group.has_caught_up() }
-    }
-
     /// Returns true once, when the member is current and has applied all that it had before its restart. A
     /// delayed heartbeat could satisfy the first condition alone.
     pub(super) fn take_caught_up(&mut self) -> bool {
         let is_applied = |index: LogIndex| self.applied_index >= index.min(self.group.last_index());
-        let is_caught_up = self.recovered_index.is_some_and(is_applied) && self.is_current();
+        let is_caught_up = self.recovered_index.is_some_and(is_applied) && self.group.is_current();
         self.recovered_index.take_if(|_| is_caught_up).is_some()
     }
 

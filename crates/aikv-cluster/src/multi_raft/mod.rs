@@ -323,6 +323,7 @@ impl MultiRaft {
         }
         if gap_us > self.timing.scale(LEADERLESS_TIMEOUT_US) {
             self.groups.data_mut().reset_staleness_probe();
+            self.groups.meta_mut().group.reset_staleness_probe();
         }
         self.now_us = now_us;
         self.groups.align_heartbeats();
@@ -555,6 +556,10 @@ impl MultiRaft {
             ClusterRequest::Failover(mode) => self.start_failover(mode, ready),
             ClusterRequest::HandOver => {
                 let successors = self.successors_before_stop();
+                self.invite(successors, ready);
+            }
+            ClusterRequest::YieldToFitMember => {
+                let successors = self.groups.data_mut().preferred_successors();
                 self.invite(successors, ready);
             }
             ClusterRequest::ChangeLeader { to, timeout_us } => {

@@ -92,7 +92,7 @@ impl MultiRaft {
         self.groups.mark_assigned(topology.shards.values().filter_map(|shard| shard.seeded_from));
         // After a restart, the topology may be outdated. Start witnesses and change shard memberships only
         // once the topology is current.
-        self.topology_is_current |= self.groups.meta().is_current();
+        self.topology_is_current |= self.groups.meta().group.is_current();
         let topology_is_current = self.topology_is_current;
         if topology_is_current && is_listed {
             // If the node crashed while joining, it may still have the data member of its provisional

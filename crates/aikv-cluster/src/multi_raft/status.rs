@@ -22,11 +22,18 @@ pub(super) struct StatusTimes {
     meta_leader_seen_us: u64,
     /// When the shard last had a reachable leader.
     shard_leader_seen_us: u64,
+    /// When this node was last in step with the group that holds the users.
+    users_current_us: u64,
 }
 
 impl StatusTimes {
     pub(super) fn new(now_us: u64) -> StatusTimes {
-        StatusTimes { refresh_due_us: 0, meta_leader_seen_us: now_us, shard_leader_seen_us: now_us }
+        StatusTimes {
+            refresh_due_us: 0,
+            meta_leader_seen_us: now_us,
+            shard_leader_seen_us: now_us,
+            users_current_us: now_us,
+        }
     }
 
     /// Refreshes the shared status before the main thread receives the events of this iteration.
@@ -57,6 +64,19 @@ impl MultiRaft {
             self.reported_fsyncs = offsets.clone();
             ready.events.push(ClusterEvent::WalFsynced(offsets));
         }
+    }
+
+    /// Contact with a leader is not enough, because the revocation may be among the entries that this node
+    /// has yet to apply.
+    fn publish_user_staleness(&mut self, status: &SharedRaftStatus) {
+        let is_sharded = self.topology().mode.is_sharded();
+        let group = if is_sharded { &self.groups.meta().group } else { self.groups.data() };
+        if group.has_leader() && group.is_current() {
+            self.status_times.users_current_us = self.now_us;
+        }
+        let timeout_us = self.detector.node_timeout_us().max(self.extend_timeout_us(LEADERLESS_TIMEOUT_US));
+        let is_stale = self.now_us.saturating_sub(self.status_times.users_current_us) > timeout_us;
+        status.has_stale_users.store(is_stale, Ordering::Relaxed);
     }
 
     /// Refreshes the status that the main thread reads, and emits events for write stalls and follower
@@ -93,6 +113,7 @@ impl MultiRaft {
             if is_stale {
                 self.groups.data_mut().reset_staleness_probe();
             }
+            self.publish_user_staleness(status);
             status.leader_id.store(MemberId::to_raw(self.groups.data().live_leader_id()), Ordering::Relaxed);
             let nodes = &self.groups.meta().topology().nodes;
             let is_other = |node_id: &NodeId| *node_id != self.node_id && nodes.contains_key(node_id);

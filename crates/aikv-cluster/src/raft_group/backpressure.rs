@@ -315,6 +315,11 @@ impl RaftGroup {
             && (self.is_leader() || (self.staleness.was_on_time && !self.is_sample_overdue()))
     }
 
+    /// Returns true if the member has applied the log as far as its leader knew it a moment ago.
+    pub(crate) fn is_current(&self) -> bool {
+        if self.is_leader() { self.is_serving() } else { self.has_caught_up() }
+    }
+
     /// Discards the staleness sample after contact with the leader was lost. The old sample no longer shows
     /// how far this replica lags.
     pub(crate) fn reset_staleness_probe(&mut self) {

@@ -164,7 +164,7 @@ fn start_after_rollback(machines: &Machines) {
 fn take_over(machines: &Machines) {
     restore_roles(machines);
     run_on_each(machines, &NODES[..3], CRASH);
-    let takeover = step("Recover from the loss of a majority").replace("-h db-1 -p 7000", "-p 7001");
+    let takeover = step("Recover from the loss of a majority").replace("-p 7000", "-p 7001");
     run_on_each(machines, &NODES[3..], &takeover);
     wait_until("the cluster to serve", || machines.reports(NODES[3], "CLUSTER INFO", "cluster_state:ok"));
 }

@@ -1,7 +1,8 @@
-//! A node without the cluster's password is the last choice as the leader.
+//! A node without the cluster's password serves no data, and is the last choice as the leader.
 
 use super::{ServiceCluster, ok, text};
-use aikv_testkit::{Reply, ServerProcess, wait_until};
+use aikv_testkit::port::free_port;
+use aikv_testkit::{Reply, ServerProcess, http_get, wait_until};
 
 const WARNING: &str = "is unfit to lead, because its default user needs no password";
 const PASSWORD: [&str; 2] = ["--requirepass", "first"];
@@ -44,7 +45,13 @@ impl Nodes {
         self.0.cluster.nodes[index].signal(libc::SIGTERM);
         assert!(self.0.cluster.nodes[index].wait_for_exit().success());
         self.0.restart(index, args);
-        wait_until("the node to be ready", || run_at(self.0.service_ports[index], "PING").is_some());
+        // A node without the password is never ready, and so keeps its service port closed.
+        let lacks_password = || {
+            let health = run_at(self.0.cluster.nodes[index].port, "INFO health");
+            health.is_some_and(|health| text(health).contains("lacks the password"))
+        };
+        let is_ready = || run_at(self.0.service_ports[index], "PING").is_some();
+        wait_until("the node to catch up", || is_ready() || lacks_password());
     }
 
     /// Waits until each node reports all others as working, and exactly `unfit` as unfit.
@@ -67,11 +74,13 @@ fn password_is_added_rotated_and_removed_with_rolling_restarts() {
     let [second, third] = [(first + 1) % 3, (first + 2) % 3];
     nodes.restart(second, &PASSWORD);
     nodes.expect_unfit(&[first, third]);
-    assert_eq!(nodes.leader(), first);
+    wait_until("the handover", || nodes.leader() == second);
+    nodes.run_on_service_port("SET key value");
+    nodes.run(first, "KEYS *").assert_error("LOADING");
     assert!(nodes.0.cluster.nodes.iter().all(|node| node.log().contains(WARNING)));
     nodes.run(third, "CLUSTER FAILOVER").assert_error("ERR Failover rejected: this node is unfit to lead");
     let line = format!("FAILOVER TO 127.0.0.1 {}", nodes.0.service_ports[third]);
-    run_at(nodes.0.service_ports[first], &line).expect("the leader replies").assert_error(WARNING);
+    run_at(nodes.0.service_ports[second], &line).expect("the leader replies").assert_error(WARNING);
 
     nodes.restart(first, &PASSWORD);
     assert_eq!(nodes.leader(), second);
@@ -85,6 +94,18 @@ fn password_is_added_rotated_and_removed_with_rolling_restarts() {
     nodes.restart(second, &[]);
     assert_ne!(nodes.leader(), second);
     nodes.expect_unfit(&[]);
+}
+
+#[test]
+fn http_port_of_a_node_without_the_password_is_unready_and_shows_no_keys() {
+    let mut nodes = Nodes::start();
+    let (node, port) = ((nodes.leader() + 1) % 3, free_port());
+    nodes.restart(node, &["--metrics-port", &port.to_string()]);
+    wait_until("the keys", || http_get(port, "/data").contains(r#""show_keys":true"#));
+    nodes.restart((node + 1) % 3, &PASSWORD);
+    wait_until("the reason", || http_get(port, "/readyz").contains("lacks the password of the others"));
+    assert!(http_get(port, "/data").contains(r#""show_keys":false"#));
+    assert!(http_get(port, "/livez").ends_with("alive\n"));
 }
 
 #[test]
