@@ -5,7 +5,7 @@
 //! - `users`: changes of users.
 //! - `stored_copy`: the file in which the node keeps those users for its next start.
 //! - `declarations`: reads the node's own files again for ACL UNSET.
-//! - `unknown_users`: limits the clients of a node that has not caught up with those changes.
+//! - `unknown_users`: limits the clients of a node that may have missed those changes.
 //! - `shards`: the users and options in the topology of a sharded cluster.
 //! - `standalone`, `overrides_file`: the overrides of a standalone server, and their file.
 
