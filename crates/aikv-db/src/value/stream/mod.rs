@@ -84,20 +84,18 @@ pub struct StreamMeta {
     pub first_id: StreamId,
     /// The highest ID ever added, or the ID set by `XSETID`.
     pub last_id: StreamId,
-    /// The highest ID deleted by `XDEL`.
+    /// The highest ID deleted by `XDEL`, or by a trim that kept an older entry.
     pub max_deleted_id: StreamId,
     /// Number of entries ever added. Never less than `len`, or than the `entries_read` of any group.
     pub entries_added: u64,
 }
 
 impl StreamMeta {
-    /// Returns true if an entry with an ID of at least `start` may have been deleted. Redis:
-    /// `streamRangeHasTombstones`.
-    fn has_tombstones_from(&self, start: StreamId) -> bool {
-        self.len > 0
-            && self.max_deleted_id != StreamId::MIN
-            && self.first_id <= self.max_deleted_id
-            && start <= self.max_deleted_id
+    /// Returns true if an entry after a group's last ID may have been deleted. Unlike in Redis
+    /// (`streamRangeHasTombstones`), the entry with that ID does not count: the group has read it, so its
+    /// deletion leaves the read counter valid. `ACKED` and `XACKDEL` often delete exactly that entry.
+    fn has_tombstones_after(&self, last_id: StreamId) -> bool {
+        self.len > 0 && self.first_id <= self.max_deleted_id && last_id < self.max_deleted_id
     }
 
     /// Returns the number of entries ever added up to and including `id`, or `None` if it cannot be
@@ -127,7 +125,7 @@ impl StreamMeta {
             return Some(self.len as i64);
         }
         let read = match group.entries_read {
-            Some(read) if !self.has_tombstones_from(group.last_id) => read,
+            Some(read) if !self.has_tombstones_after(group.last_id) => read,
             _ => self.entries_up_to(group.last_id)?,
         };
         Some(self.entries_added.wrapping_sub(read) as i64)
@@ -136,7 +134,7 @@ impl StreamMeta {
     /// Updates a group's last ID and read counter for a delivered entry.
     fn advance(&self, group: &mut ConsumerGroup, id: StreamId) {
         match &mut group.entries_read {
-            Some(read) if group.last_id >= self.first_id && !self.has_tombstones_from(group.last_id) => {
+            Some(read) if group.last_id >= self.first_id && !self.has_tombstones_after(group.last_id) => {
                 *read = self.entries_added.min(*read + 1)
             }
             read if self.entries_added > 0 => *read = self.entries_up_to(id),

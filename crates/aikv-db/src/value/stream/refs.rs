@@ -148,7 +148,7 @@ impl Stream {
     }
 
     /// Updates the metadata after a trim. If the trim kept an entry and deleted a newer one, updates the
-    /// maximum deleted ID, as `XDEL` does. The computation of a group's lag depends on that ID.
+    /// maximum deleted ID, because replicas receive such a trim as `XDEL`.
     fn finish_trim(&mut self, removed: RemovedIds) -> RemovedIds {
         if let Some(last) = removed.entries.last() {
             if removed.has_holes {

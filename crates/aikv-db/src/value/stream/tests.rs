@@ -222,6 +222,41 @@ fn consumer_group_matches_model() {
     }
 }
 
+#[test]
+fn lag_stays_exact_when_read_entries_are_deleted() {
+    let mut random = Random::from_env();
+    let (mut stream, limits) = (Stream::default(), StreamLimits { node_max_bytes: 0, node_max_entries: 7 });
+    let names = [b"a", b"b"];
+    for name in names {
+        stream.create_group(name, StreamId::MIN, None).unwrap().create_consumer(b"c", 0).unwrap();
+    }
+    for ms in 1..2_000 {
+        stream.append(&limits, StreamId::new(ms, 0), [(&b"f"[..], &b"v"[..])].into_iter());
+        for name in names {
+            let consumer = stream.group(name).unwrap().find_consumer(b"c");
+            if ms > 50 {
+                stream.deliver(name, consumer, 1, 0, &mut |_, _| {});
+            }
+            let group = stream.group_mut(name).unwrap();
+            let pending: Vec<StreamId> = group.pending(StreamId::MIN).map(|(id, _)| id).collect();
+            if pending.len() == 5 {
+                group.acknowledge(pending[random.below(5) as usize]);
+            }
+        }
+        let last_read = stream.group(b"a").unwrap().last_id;
+        let strategy = [TrimStrategy::MaxLen(0), TrimStrategy::MinId(last_read)][random.below(2) as usize];
+        if random.below(4) == 0 {
+            stream.delete(last_read);
+            stream.update_first_id();
+        } else {
+            stream.trim_with_policy(strategy, TrimPrecision::Exact, RefPolicy::Acked);
+        }
+        for group in stream.groups() {
+            assert_eq!(stream.meta().lag(group), Some((ms - group.last_id.ms) as i64), "after entry {ms}");
+        }
+    }
+}
+
 fn hex(text: &str) -> Vec<u8> {
     (0..text.len() / 2).map(|i| u8::from_str_radix(&text[2 * i..2 * i + 2], 16).unwrap()).collect()
 }
