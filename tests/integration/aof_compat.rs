@@ -173,3 +173,25 @@ fn clients_get_replies_while_aof_replays_slow_script() {
     assert!(loading > 1 && busy > 1, "{loading} LOADING and {busy} BUSY replies during the load");
     assert_eq!((client.line("MGET k after"), client.line("PING")), (loaded, Reply::Text("PONG".into())));
 }
+
+#[test]
+fn json_path_with_leading_space_gives_the_same_data_after_a_replay() {
+    let dir = tempfile::TempDir::new().unwrap();
+    let old_log: [&[&str]; 4] = [
+        &["JSON.SET", "k", "$", r#"{"a":0," a":0,"b":0," b":0}"#],
+        &["JSON.SET", "k", "$[' a']", "1"],
+        &["JSON.NUMINCRBY", "k", "$[' a']", "1"],
+        &["JSON.DEL", "k", "$[' b']"],
+    ];
+    let aof: Vec<u8> = old_log.into_iter().flat_map(aikv_testkit::encode_request).collect();
+    std::fs::write(dir.path().join("appendonly.aof"), aof).unwrap();
+    let options = ["--appendonly", "yes", "--enable-debug-command", "yes"];
+    let server = ServerProcess::aikv(dir.path(), &options);
+    let mut client = server.connect();
+    assert_eq!(client.line("JSON.GET k"), Reply::Text(r#"{"a":2," a":0," b":0}"#.into()));
+    client.line("EXPIREAT k 99999999999");
+    client.call(&[b"JSON.SET", b"k", b"$[' a']", b"7"]);
+    assert_eq!(client.line("DEBUG LOADAOF"), Reply::Text("OK".into()));
+    assert_eq!(client.line("JSON.GET k"), Reply::Text(r#"{"a":2," a":7," b":0}"#.into()));
+    assert_eq!(client.inline("EXPIRETIME k").trim(), ":99999999999");
+}

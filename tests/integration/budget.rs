@@ -150,7 +150,7 @@ const SHARED_KEYS: &str = "JSON.SET k $ [[«0,»999null]] ; JSON.SET k $[0][*] {
 fn amplifying_json_commands_fail_and_change_nothing() {
     assert_all_fail_cleanly(&[
         case(NESTED_TEXT, "JSON.GET k $«TEN»4[0][0]", MEMORY),
-        case(NESTED_TEXT, "JSON.GET k $«TEN»6", WORK),
+        case(NESTED_TEXT, "JSON.GET k $«TEN»6", EITHER),
         case(NESTED_TEXT, "JSON.GET k« $TENTENTENTEN.x»300", WORK),
         case(NESTED_TEXT, "JSON.MGET« k»1000 $«TEN»4.x", WORK),
         case(NESTED_TEXT, "JSON.MGET« k»1000 $", EITHER),
@@ -160,6 +160,13 @@ fn amplifying_json_commands_fail_and_change_nothing() {
         case(NESTED_TEXT, "JSON.GET k $..[?(@=~\"a[ab]{2000}[^ab]\")]", WORK),
         case(NESTED_TEXT, "JSON.GET k $..[?(@=~\"(?i)«\\\\p{Any}»50\")]", WORK),
         case(NESTED_TEXT, "JSON.GET k $..[?(«@=~\"y\"||»4000@==1)]", WORK),
+        case(NESTED_TEXT, "JSON.GET k $[?(«@.a==1||»50000@)]", MEMORY),
+        case(NESTED_TEXT, "JSON.DEL k $[?(«@&&»50000@)]", MEMORY),
+        case(NESTED_TEXT, "JSON.SET k $[«'a',»300000'a'] 1", MEMORY),
+        case(NESTED_TEXT, "FT.CREATE i ON JSON SCHEMA $[?(«@||»50000@)] AS t TAG", MEMORY),
+        case(NESTED_TEXT, "FT.CREATE i ON JSON SCORE_FIELD $[?(«@||»50000@)] SCHEMA $.t TAG", MEMORY),
+        case(SHARED_KEYS, "JSON.ARRAPPEND k $[?(@[0]!='~')] 1", MEMORY),
+        case(GRID, "JSON.SET k $[*][?(@!='~')] {\"«x»20000\":0}", MEMORY),
         case(NESTED_TEXT, "JSON.DEL k $«TEN»6", WORK),
         case(NESTED_TEXT, "JSON.CLEAR k $«TEN»5", WORK),
         case(NESTED_TEXT, "JSON.MSET« k $TENTENTEN 1»100", EITHER),

@@ -6,13 +6,15 @@ use aikv_db::budget::{Budget, Estimate, Exceeded};
 use aikv_db::command::Ctx;
 use aikv_db::command::args::is_keyword;
 use aikv_db::command::error::CmdError;
+use aikv_db::keyspace::HashedKey;
 use aikv_db::keyspace::change_log::{EventClass, KeyspaceEvent};
+use aikv_db::resp::OwnedArgs;
 use aikv_db::value::json::NodeExt;
 use aikv_db::value::json::{self, DEPTH_MAX, Found, JsonError, JsonPath, Node, NodeLocation};
 use aikv_db::value::{Entry, Object};
 use std::borrow::Cow;
 use std::cmp::Reverse;
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 
 const OTHER_TYPE: CmdError = CmdError::new("Existing key has wrong Redis type");
 pub(super) const NO_KEY: CmdError =
@@ -68,14 +70,19 @@ impl<'a> PathArg<'a> {
         self.path == "$"
     }
 
-    pub(crate) fn compile(&self) -> Result<JsonPath, CmdError> {
-        Ok(JsonPath::parse(&self.path)?)
+    pub(crate) fn compile(&self, budget: &Budget) -> Result<JsonPath, CmdError> {
+        Ok(JsonPath::parse_within(&self.path, Some(budget))?)
+    }
+
+    /// Like [`PathArg::compile`], for a write from the AOF or the primary.
+    pub(super) fn compile_logged(&self) -> Result<JsonPath, CmdError> {
+        Ok(JsonPath::parse_logged(&self.path)?)
     }
 
     /// Like [`PathArg::compile`], but refuses a path that seems to use an operator of Redis 8.10. Such a path
     /// is also valid in Redis 8.8, where the sign is part of a name, so it is accepted if it matches.
     pub(super) fn compile_for(&self, document: &Node, budget: &Budget) -> Result<JsonPath, CmdError> {
-        let path = self.compile()?;
+        let path = self.compile(budget)?;
         if path.has_newer_operator() && path.select(document, budget)?.is_empty() {
             return Err(NEWER_OPERATOR);
         }
@@ -89,7 +96,7 @@ impl<'a> PathArg<'a> {
         budget: &Budget,
         is_applying: bool,
     ) -> Result<JsonPath, CmdError> {
-        if is_applying { self.compile() } else { self.compile_for(document, budget) }
+        if is_applying { self.compile_logged() } else { self.compile_for(document, budget) }
     }
 
     /// Returns the "does not exist" error, quoting the JSONPath form of the path.
@@ -100,6 +107,54 @@ impl<'a> PathArg<'a> {
     /// Returns the error for a path that matches nothing or only values of the wrong type.
     pub(crate) fn missing_or(&self, other: &str) -> CmdError {
         missing_or(&self.path, other)
+    }
+}
+
+/// The keys whose resulting documents a write propagates in place of its command. A path with a leading space
+/// requires this, because a log would give it another meaning ([`JsonPath::parse_logged`]).
+#[must_use]
+pub(super) struct RewrittenKeys<'a>(BTreeSet<&'a [u8]>);
+
+impl<'a> RewrittenKeys<'a> {
+    /// Returns all keys of the command if one of its paths requires it, and otherwise none. Each path has its
+    /// key, at the index that it has in JSON.MSET.
+    ///
+    /// # Errors
+    /// Fails if the text of the results may exceed the budget, so call this before the first change.
+    pub(super) fn plan(ctx: &Ctx<'a>, paths: &[PathArg<'_>]) -> Result<RewrittenKeys<'a>, CmdError> {
+        let has_leading_space = |arg: &PathArg<'_>| {
+            (arg.raw.contains("' ") || arg.raw.contains("\" "))
+                && arg.compile(ctx.budget).is_ok_and(|path| path.has_leading_space())
+        };
+        let (mut keys, mut bytes, mut matches) = (BTreeSet::new(), 0, 1);
+        if ctx.is_applying || !ctx.is_propagating() || !paths.iter().any(has_leading_space) {
+            // A path that exceeded the budget may have a leading space.
+            ctx.budget.status()?;
+            return Ok(RewrittenKeys(keys));
+        }
+        for (path_arg, at) in paths.iter().zip((1..).step_by(3)) {
+            let is_new = keys.insert(ctx.args.get(at));
+            let Some(entry) = ctx.ks.peek(ctx.db, ctx.key(at)) else { continue };
+            let document = of(&entry)?;
+            bytes += if is_new { json::cost::text_bytes(document) } else { 0 };
+            matches = path_arg.compile(ctx.budget)?.select(document, ctx.budget)?.len().max(matches);
+        }
+        // Each match can receive a copy of the new values.
+        let value_bytes: usize = ctx.args.iter().skip(3).map(<[u8]>::len).sum();
+        ctx.budget.reserve((bytes + matches * value_bytes) * (1 + ctx.rewritten_copies()))?;
+        Ok(RewrittenKeys(keys))
+    }
+
+    /// Propagates the documents that still exist. Setting the root keeps the TTL of a key.
+    pub(super) fn propagate(self, ctx: &mut Ctx<'_>) {
+        for key in self.0 {
+            if let Some(entry) = ctx.ks.peek(ctx.db, HashedKey::new(key))
+                && let Ok(document) = of(&entry)
+            {
+                let text = json::print::to_json_text(document);
+                ctx.propagate.extend([OwnedArgs::from_slices(&[b"JSON.SET", key, b"$", &text])]);
+            }
+        }
     }
 }
 

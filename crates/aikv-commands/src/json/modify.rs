@@ -1,8 +1,8 @@
 //! JSON commands that modify numbers, Booleans, strings and arrays in place.
 
 use super::common::{
-    self, NO_KEY, NOT_ON_RESP2, PathArg, ReplyFormat, Update, VisitOrder, WRONG_FORMAT, check_depth,
-    expected, missing_or, modify_each, text, value, with_code,
+    self, NO_KEY, NOT_ON_RESP2, PathArg, ReplyFormat, RewrittenKeys, Update, VisitOrder, WRONG_FORMAT,
+    check_depth, expected, missing_or, modify_each, text, value, with_code,
 };
 use super::read::{expand, parse_index, reply_text};
 use aikv_db::budget::{Estimate, Exceeded};
@@ -27,6 +27,7 @@ fn modify_matches<T>(
     modify: impl FnMut(&mut Node) -> Result<T, CmdError>,
 ) -> Result<Vec<Option<T>>, CmdError> {
     let key = ctx.key(1);
+    let rewritten = RewrittenKeys::plan(ctx, std::slice::from_ref(path_arg))?;
     let mut entry = ctx.ks.write(ctx.db, key);
     let document = entry.as_deref_mut().map(common::of_mut).transpose()?.ok_or(NO_KEY)?;
     let path = path_arg.compile_for_write(document, ctx.budget, ctx.is_applying)?;
@@ -34,6 +35,7 @@ fn modify_matches<T>(
     drop(entry);
     if results.iter().any(Option::is_some) {
         ctx.ks.record_write(ctx.db, key.bytes, common::event(update.event));
+        rewritten.propagate(ctx);
     }
     Ok(results)
 }

@@ -255,7 +255,7 @@ pub(super) fn expand(node: &Node, format: ReplyFormat, layout: &PrintOptions<'_>
 pub(super) fn mget(ctx: &mut Ctx<'_>) -> CmdResult {
     let last = ctx.args.len() - 1;
     let path_arg = PathArg::new(ctx.args.get(last))?;
-    let (path, budget) = (path_arg.compile()?, ctx.budget);
+    let (path, budget) = (path_arg.compile(ctx.budget)?, ctx.budget);
     let layout = PrintOptions { budget: Some(budget), ..PrintOptions::default() };
     ctx.reply.array(last - 1);
     for at in 1..last {

@@ -1,6 +1,6 @@
 //! JSON commands that add, replace and delete values: SET, MSET, MERGE and DEL.
 
-use super::common::{self, PathArg, check_depth, check_format, event, value};
+use super::common::{self, PathArg, RewrittenKeys, check_depth, check_format, event, value};
 use super::precision::FloatType;
 use aikv_collections::entry::NewPayload;
 use aikv_db::budget::{Budget, Estimate, Exceeded};
@@ -68,7 +68,8 @@ fn target(
         _ if path_arg.is_root() => Ok(Target::Root),
         None => Err(NOT_THE_ROOT),
         Some(document) => {
-            let path = path_arg.compile()?;
+            let path =
+                if ctx.is_applying { path_arg.compile_logged() } else { path_arg.compile(ctx.budget) }?;
             if condition != SetCondition::IfMissing {
                 let locations = find_locations(&path, document, ctx.budget)?;
                 if !locations.is_empty() || condition == SetCondition::IfExists {
@@ -203,11 +204,13 @@ fn store(
     let target = target(ctx, key, path_arg, condition)?;
     let has_no_target = matches!(&target, Target::Existing(locations) if locations.is_empty());
     check(ctx, key, &target, &value, mode, &mut Estimate::new(ctx.budget))?;
+    let rewritten = RewrittenKeys::plan(ctx, std::slice::from_ref(path_arg))?;
     if has_no_target || !apply(ctx, key, &target, value, mode)? {
         ctx.reply.null();
         return Ok(Outcome::Done);
     }
     ctx.ks.record_write(ctx.db, key.bytes, if mode == WriteMode::Merge { MERGE } else { SET });
+    rewritten.propagate(ctx);
     ctx.reply.ok();
     Ok(Outcome::Done)
 }
@@ -254,19 +257,23 @@ pub(super) fn mset(ctx: &mut Ctx<'_>) -> CmdResult {
         return Err(wrong_arity(ctx.name));
     }
     let (mut all, mut estimate) = (Vec::with_capacity(argc / 3), Estimate::new(ctx.budget));
+    let mut paths = Vec::with_capacity(argc / 3);
     for at in (1..argc).step_by(3) {
         let path_arg = PathArg::new(ctx.args.get(at + 1))?;
         let target = target(ctx, ctx.key(at), &path_arg, SetCondition::Always)?;
         let value = value(ctx, at + 2)?;
         check(ctx, ctx.key(at), &target, &value, WriteMode::Replace, &mut estimate)?;
         all.push((at, target, value));
+        paths.push(path_arg);
     }
+    let rewritten = RewrittenKeys::plan(ctx, &paths)?;
     for (at, target, value) in all {
         let key = ctx.key(at);
         if apply(ctx, key, &target, value, WriteMode::Replace)? {
             ctx.ks.record_write(ctx.db, key.bytes, MSET);
         }
     }
+    rewritten.propagate(ctx);
     ctx.reply.ok();
     Ok(Outcome::Done)
 }
@@ -361,6 +368,7 @@ fn delete_at(document: &mut Node, mut locations: Vec<NodeLocation>) -> usize {
 pub(super) fn del(ctx: &mut Ctx<'_>) -> CmdResult {
     let path_arg = PathArg::or_root(ctx.args.try_get(2))?;
     let key = ctx.key(1);
+    let rewritten = RewrittenKeys::plan(ctx, std::slice::from_ref(&path_arg))?;
     let mut entry = ctx.ks.write(ctx.db, key);
     let mut is_emptied = false;
     let count = match entry.as_deref_mut().map(common::of_mut).transpose()? {
@@ -387,6 +395,7 @@ pub(super) fn del(ctx: &mut Ctx<'_>) -> CmdResult {
     }
     if count > 0 {
         ctx.ks.record_write(ctx.db, key.bytes, DEL);
+        rewritten.propagate(ctx);
     }
     ctx.reply.len_int(count);
     Ok(Outcome::Done)

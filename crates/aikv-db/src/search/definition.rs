@@ -2,7 +2,8 @@
 //! configuration, so a definition that was accepted once can always be loaded again.
 
 use super::Definition;
-use super::document::parse_path;
+use super::document::{parse_path, parse_path_within};
+use crate::budget::{Budget, Exceeded};
 use aikv_search::args::{ArgError, Arguments, Code, Problem, parse_count, parse_number, quoted};
 use aikv_search::schema::{
     CoordinateSystem, DistanceMetric, Field, FieldFlags, FieldKind, IndexFlags, KeyType, Language,
@@ -58,6 +59,19 @@ pub fn parse(args: &[Vec<u8>]) -> Result<Schema, ArgError> {
 /// Returns the error reply for invalid arguments.
 pub fn parse_added_fields(schema: &Schema, args: &[Vec<u8>]) -> Result<Vec<Field>, ArgError> {
     parse_fields(Arguments::new(&borrow_all(args)), schema)
+}
+
+/// Checks that the parsed paths of a JSON index and of its new `fields` fit in the budget together.
+///
+/// # Errors
+/// Fails if the paths need too much memory.
+pub fn check_path_memory(schema: &Schema, fields: &[Field], budget: &Budget) -> Result<(), Exceeded> {
+    let others = [&schema.language_field, &schema.score_field, &schema.payload_field];
+    let paths = fields.iter().map(|field| &field.path).chain(others.into_iter().flatten());
+    if schema.key_type == KeyType::Json {
+        let _parsed: Vec<_> = paths.map(|path| parse_path_within(path, Some(budget))).collect();
+    }
+    budget.status()
 }
 
 /// Checks the fields that a client adds to the index `name`. [`parse`] accepts more, because it also reads

@@ -80,8 +80,14 @@ impl SchemaPaths {
 
 /// Parses a JSONPath or a path in the legacy syntax. Unlike in JSON commands, `$name` means `$.name`.
 pub(super) fn parse_path(bytes: &[u8]) -> Option<JsonPath> {
+    parse_path_within(bytes, None)
+}
+
+/// Like [`parse_path`], but also returns `None` if the path exceeds the memory of the budget.
+pub(super) fn parse_path_within(bytes: &[u8], budget: Option<&Budget>) -> Option<JsonPath> {
     let text = std::str::from_utf8(bytes).ok()?;
-    JsonPath::parse(&if text.starts_with('$') { text.into() } else { json::path::from_any_syntax(text) }).ok()
+    let path = if text.starts_with('$') { text.into() } else { json::path::from_any_syntax(text) };
+    JsonPath::parse_within(&path, budget).ok()
 }
 
 #[derive(Clone, Copy)]
@@ -145,7 +151,7 @@ impl<'a> KeyDocument<'a> {
         let value = match self.content() {
             Content::Hash(view) => Some(view.get(identifier)?.to_vec()),
             Content::Json(root) => {
-                let matches = self.select(&parse_path(identifier)?, root).ok()?;
+                let matches = self.select(&parse_path_within(identifier, self.budget)?, root).ok()?;
                 let first = matches.first()?;
                 match format {
                     JsonFormat::FirstValue => self.format_value(first),

@@ -3,6 +3,7 @@
 
 use super::cost::lookup_steps;
 use super::keys::ObjectKeys;
+use super::path_parser::LeadingSpaces;
 use super::regex::FilterRegex;
 use super::text::JsonString;
 use super::{Elements, Found, JsonError, JsonView, Node, path_parser};
@@ -26,6 +27,7 @@ const PASSES_PER_SEGMENT: usize = 3;
 pub struct JsonPath {
     pub(super) steps: Vec<Selector>,
     pub(super) has_newer_operator: bool,
+    pub(super) has_leading_space: bool,
 }
 
 /// One selector of a JSONPath, which maps a node to zero or more nodes.
@@ -206,7 +208,29 @@ impl JsonPath {
     /// # Errors
     /// Fails if `text` is not a valid JSONPath.
     pub fn parse(text: &str) -> Result<JsonPath, JsonError> {
-        path_parser::parse(text)
+        JsonPath::parse_within(text, None)
+    }
+
+    /// Like [`JsonPath::parse`], for a request. The result can be dozens of times as large as `text`.
+    ///
+    /// # Errors
+    /// Also fails if the result exceeds the memory of the budget.
+    pub fn parse_within(text: &str, budget: Option<&Budget>) -> Result<JsonPath, JsonError> {
+        path_parser::parse(text, LeadingSpaces::Keep, budget)
+    }
+
+    /// Parses the path of a write from a log or a primary. AiKv 0.2.0 and Redis 8.12 drop the leading spaces
+    /// of a quoted string, and an AOF has no version, so every log keeps that meaning.
+    ///
+    /// # Errors
+    /// Fails if `text` is not a valid JSONPath.
+    pub fn parse_logged(text: &str) -> Result<JsonPath, JsonError> {
+        path_parser::parse(text, LeadingSpaces::Drop, None)
+    }
+
+    /// Returns true if a quoted string starts with a space, so that the path has another meaning in a log.
+    pub fn has_leading_space(&self) -> bool {
+        self.has_leading_space
     }
 
     /// Returns true if Redis 8.10 could read a name in this path as an expression, as in `[?(@.x+1==2)]`.

@@ -5,6 +5,7 @@
 
 use super::path::{Condition, Filter, JsonPath, Operand, Operator, Selector};
 use super::{JsonError, JsonString};
+use crate::budget::Budget;
 
 /// Maximum nesting depth of filters and parentheses.
 const NESTED_MAX: usize = 256;
@@ -89,15 +90,32 @@ impl Rule {
     }
 }
 
-/// Parses a path that starts with `$`.
-pub(super) fn parse(text: &str) -> Result<JsonPath, JsonError> {
-    let mut parser = PathParser { text: text.as_bytes(), ..PathParser::default() };
+/// The meaning of the spaces at the start of a quoted string.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum LeadingSpaces {
+    #[default]
+    Keep,
+    Drop,
+}
+
+/// Parses a path that starts with `$`. Without a budget, the memory of the result has no limit.
+pub(super) fn parse(
+    text: &str,
+    spaces: LeadingSpaces,
+    budget: Option<&Budget>,
+) -> Result<JsonPath, JsonError> {
+    let mut parser = PathParser { text: text.as_bytes(), spaces, budget, ..PathParser::default() };
     let steps = parser.query();
     if parser.is_too_long {
+        budget.map_or(Ok(()), Budget::status)?;
         return Err(TOO_LONG);
     }
     let steps = steps.ok_or_else(|| parser.syntax_error(text))?;
-    Ok(JsonPath { steps, has_newer_operator: parser.has_newer_operator })
+    Ok(JsonPath {
+        steps,
+        has_newer_operator: parser.has_newer_operator,
+        has_leading_space: parser.has_leading_space,
+    })
 }
 
 /// Returns true if an unquoted name, such as `x+1`, could be an expression of Redis 8.10. A hyphen does not
@@ -110,6 +128,8 @@ fn is_expression(name: &[u8], is_in_filter: bool) -> bool {
 #[derive(Default)]
 struct PathParser<'t> {
     text: &'t [u8],
+    spaces: LeadingSpaces,
+    budget: Option<&'t Budget>,
     at: usize,
     /// The farthest offset at which a rule failed. `tried` lists the rules that failed there.
     farthest: usize,
@@ -118,8 +138,10 @@ struct PathParser<'t> {
     filters: usize,
     /// The selectors that lead to the current position.
     steps: usize,
+    /// True once the path has exceeded a fixed limit or the budget.
     is_too_long: bool,
     has_newer_operator: bool,
+    has_leading_space: bool,
 }
 
 impl<'t> PathParser<'t> {
@@ -274,6 +296,12 @@ impl<'t> PathParser<'t> {
         self.is_too_long |= self.steps > STEPS_MAX;
     }
 
+    /// Checks that the budget covers the path so far, and a list of `bytes` that may double.
+    fn reserve(&mut self, bytes: usize) -> Option<()> {
+        self.is_too_long |= self.budget.is_some_and(|budget| budget.reserve(bytes).is_err());
+        (!self.is_too_long).then_some(())
+    }
+
     fn literal(&mut self) -> Option<Selector> {
         let accepts = |byte: u8| byte.is_ascii_alphanumeric() || b"-_`~+#%$^/:".contains(&byte);
         self.rule(Rule::Literal, |r| {
@@ -343,6 +371,7 @@ impl<'t> PathParser<'t> {
             let next = self.attempt(|r| {
                 r.skip_spaces();
                 r.token_and_spaces(",")?;
+                r.reserve(size_of_val(all.as_slice()))?;
                 read(r)
             });
             match next {
@@ -398,14 +427,17 @@ impl<'t> PathParser<'t> {
     fn string(&mut self) -> Option<JsonString> {
         for (quote, plain) in [("'", true), ("\"", true), ("\"", false), ("'", false)] {
             let found = self.attempt(|r| {
-                r.token_and_spaces(quote)?;
+                r.token(quote)?;
+                if r.spaces == LeadingSpaces::Drop {
+                    r.skip_spaces();
+                }
                 let text = if plain {
                     JsonString::new(r.take_while(|byte| !b"\"\\'".contains(&byte)))
                 } else {
                     r.escaped(quote.as_bytes()[0])
                 };
-                r.skip_spaces();
                 r.token(quote)?;
+                r.has_leading_space |= text.bytes().starts_with(b" ");
                 Some(text)
             });
             if found.is_some() {
@@ -437,6 +469,7 @@ impl<'t> PathParser<'t> {
         let filter = self.rule(Rule::Filter, |r| {
             let mut any = vec![vec![r.condition()?]];
             loop {
+                r.reserve(size_of_val(any.as_slice()).max(size_of_val(any.last()?.as_slice())))?;
                 let next = r.attempt(|r| {
                     r.skip_spaces();
                     let and = r.rule(Rule::And, |r| r.token("&&")).is_some();

@@ -204,6 +204,25 @@ fn path_results_match_model() {
 }
 
 #[test]
+fn leading_spaces_are_dropped_only_in_logs() {
+    let node = read(r#"{"a":1," a":2,"'":3," '":4,"list":[""," "]}"#);
+    let found = |path: JsonPath| path.select(&node, &budget()).unwrap()[0].clone().into_owned();
+    for (text, kept, dropped) in [
+        ("$[' a']", "2", "1"),
+        (r#"$[ " a" , "a" ]"#, "2", "1"),
+        (r#"$[" '"]"#, "4", "3"),
+        (r"$[' \'']", "4", "3"),
+        ("$.list[?(@ == ' ')]", r#"" ""#, r#""""#),
+    ] {
+        let path = JsonPath::parse(text).unwrap();
+        assert!(path.has_leading_space(), "{text}");
+        assert_eq!(found(path), read(kept), "{text}");
+        assert_eq!(found(JsonPath::parse_logged(text).unwrap()), read(dropped), "{text}");
+    }
+    assert!(!JsonPath::parse("$[?(@.a == 'x ' && @.b == 'y')]").unwrap().has_leading_space());
+}
+
+#[test]
 fn random_and_hostile_paths_never_panic() {
     let mut rng = rng();
     let node = read(r#"{"a":[1,{"b":[{"c":"x"},2]},"y"],"b":{"a":null}}"#);
