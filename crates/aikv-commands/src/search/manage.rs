@@ -17,7 +17,7 @@ use aikv_db::command::{CmdError, CmdResult, Ctx, DataFn, Outcome, Propagate};
 use aikv_db::resp::{Args, OwnedArgs};
 use aikv_db::search::{Definition, Goal, IndexId, Readiness, SearchError, definition, delete_keys};
 use aikv_search::args::{Arguments, Code, quoted};
-use aikv_search::schema::{Field, FieldKind, IndexFlags, KeyType};
+use aikv_search::schema::{Field, FieldKind, IndexFlags, Schema};
 use aikv_sys::util::hash_slot::key_slot;
 use std::collections::BTreeMap;
 
@@ -180,7 +180,7 @@ fn create(ctx: &mut Ctx<'_>) -> CmdResult {
         if schema.flags.contains(IndexFlags::NO_FIELDS | IndexFlags::MAX_TEXT_FIELDS) && !ctx.is_applying {
             return Err(Code::Query.error("MAXTEXTFIELDS cannot be used with NOFIELDS").into());
         }
-        check_fields(ctx, schema.key_type, &schema.fields)?;
+        check_fields(ctx, schema, &schema.fields)?;
     }
     let id = ctx.search.create(ctx.ks, ctx.db, ctx.args.get(1), definition, ctx.config)?;
     if schema.is_some_and(|schema| schema.flags.contains(IndexFlags::SKIP_INITIAL_SCAN)) {
@@ -196,11 +196,12 @@ fn check_flushed(ctx: &mut Ctx<'_>) -> CmdResult {
     Ok(Outcome::Done)
 }
 
-fn check_fields(ctx: &Ctx<'_>, key_type: KeyType, fields: &[Field]) -> Result<(), CmdError> {
+fn check_fields(ctx: &Ctx<'_>, schema: &Schema, fields: &[Field]) -> Result<(), CmdError> {
     if ctx.is_applying {
         return Ok(());
     }
-    definition::check_new_fields(ctx.args.get(1), key_type, fields)?;
+    definition::check_path_memory(schema, fields, ctx.budget)?;
+    definition::check_new_fields(ctx.args.get(1), schema.key_type, fields)?;
     let max = ctx.config.search_max_dimensions;
     let is_too_large = |field: &&Field| matches!(&field.kind, FieldKind::Vector(it) if it.dimensions > max);
     match fields.iter().find(is_too_large) {
@@ -271,7 +272,7 @@ fn parse_alteration(ctx: &mut Ctx<'_>) -> Result<Alteration, CmdError> {
 fn alter(ctx: &mut Ctx<'_>) -> CmdResult {
     let Alteration { id, skips_scan, fields } = parse_alteration(ctx)?;
     let entry = index_entry(ctx, id)?;
-    check_fields(ctx, entry.schema().key_type, &definition::parse_added_fields(entry.schema(), &fields)?)?;
+    check_fields(ctx, entry.schema(), &definition::parse_added_fields(entry.schema(), &fields)?)?;
     ctx.search.alter(id, &fields)?;
     if skips_scan {
         return finish_change(ctx);
