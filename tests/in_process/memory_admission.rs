@@ -224,7 +224,8 @@ fn pop_may_use_the_memory_that_its_pipeline_has_freed() {
 #[test]
 fn no_command_runs_after_any_limit_of_the_budget() {
     let heap = "EVAL \"pcall(string.rep, 'x', 2e7) redis.call('incr', 'b')\" 0";
-    for failing in ["SETBIT bits 200000000 1", "LCS 1 1 LEN", heap] {
+    // After a command without keys, the size of a string is not checked in advance.
+    for failing in ["PING; SETBIT bits 200000000 1", "LCS 1 1 LEN", heap] {
         let mut test = Fixture::with_data(1, "r('set', i, v)");
         test.run(&format!("CONFIG SET request-work-limit 100000; MULTI; INCR a; {failing}; INCR b"));
         assert!(test.request("EXEC").contains("\r\n-"), "{failing}");
@@ -240,6 +241,41 @@ fn unit_that_has_written_may_use_nearly_all_free_memory() {
         let mut test = Fixture::with_data(0, "");
         let reply = test.request(&format!("MULTI; INCR a; {large}; INCR b; EXEC"));
         assert!(reply.ends_with(":1\r\n") && !test.is_interrupted(), "{reply}");
+    }
+}
+
+#[test]
+fn transaction_whose_padding_cannot_fit_is_refused_before_its_first_write() {
+    for (setup, steps) in [
+        ("PING", "SETBIT bits 200000000 1"),
+        ("PING", "SETRANGE text 25000000 x; DEL text"),
+        ("PING", "BITFIELD bits SET u8 0 1 INCRBY u8 #25000000 1"),
+        ("PING", "SETBIT day 64000000 1; EXPIRE day 9; SETBIT week 64000000 1"),
+        ("CONFIG SET request-memory-limit 9mb", "SETBIT bits 80000000 1"),
+    ] {
+        let mut test = Fixture::with_data(0, "");
+        let reply = test.request(&format!("{setup}; MULTI; INCR a; SET at 1; {steps}; EXEC"));
+        assert!(reply.contains("-EXECABORT") && reply.contains(NO_MEMORY), "{steps}: {reply}");
+        assert_eq!(test.request("DBSIZE"), ":0\r\n", "{steps}");
+    }
+}
+
+#[test]
+fn transaction_is_not_refused_for_padding_that_fits_or_never_happens() {
+    for steps in [
+        "SETBIT old 159000000 1",
+        "RENAME old new; SETBIT new 159000000 1",
+        "DEL old; SETBIT new 159000000 1",
+        "FLUSHALL SYNC; SETBIT new 159000000 1",
+        "EVAL \"redis.call('rename', 'old', 'new')\" 0; SETBIT new 159000000 1",
+        "SETBIT new 64000000 1; SETBIT new 64000001 1",
+        "SETBIT day 64000000 1; DEL day; SETBIT week 64000000 1",
+        "BITFIELD new GET u8 4000000000; SETRANGE new 500000000 \"\"",
+        "SETBIT new 5000000000 1; SETRANGE new 600000000 x",
+    ] {
+        let mut test = Fixture::with_data(1, "r('setrange', 'old', 20000000, 'x')");
+        let reply = test.request(&format!("MULTI; INCR a; {steps}; INCR b; EXEC"));
+        assert!(reply.ends_with(":1\r\n") && !reply.contains(NO_MEMORY), "{steps}: {reply}");
     }
 }
 

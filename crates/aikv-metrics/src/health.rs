@@ -63,6 +63,8 @@ pub enum WarningKind {
     MemoryNearLimit,
     /// Data that cannot be evicted nearly fills `maxmemory`.
     MaxmemoryNearLimit,
+    /// A transaction or script was recently undone by a reload of the data.
+    TransactionUndone,
     /// The connections approach `maxclients`.
     ClientsNearLimit,
     /// The fsyncs of the AOF or the Raft log are slow.
@@ -114,13 +116,14 @@ pub enum WarningKind {
 }
 
 impl WarningKind {
-    pub(crate) const ALL: [WarningKind; 30] = [
+    pub(crate) const ALL: [WarningKind; 31] = [
         Self::WritesRefused,
         Self::ClientsPaused,
         Self::ImportMode,
         Self::DiskFilling,
         Self::MemoryNearLimit,
         Self::MaxmemoryNearLimit,
+        Self::TransactionUndone,
         Self::ClientsNearLimit,
         Self::SlowFsync,
         Self::AofRewriteFailing,
@@ -156,6 +159,7 @@ impl WarningKind {
             WarningKind::DiskFilling => "disk_filling",
             WarningKind::MemoryNearLimit => "memory_near_limit",
             WarningKind::MaxmemoryNearLimit => "maxmemory_near_limit",
+            WarningKind::TransactionUndone => "transaction_undone",
             WarningKind::ClientsNearLimit => "clients_near_limit",
             WarningKind::SlowFsync => "slow_fsync",
             WarningKind::AofRewriteFailing => "aof_rewrite_failing",

@@ -448,7 +448,8 @@ pub fn short_lived_keys(stage: &mut Stage<'_>) -> Option<Vec<Actor>> {
 pub const BALANCES: [&str; 2] = ["debit", "credit"];
 
 /// Alternates units that fit with a transaction and a script that need more than the container has. Each
-/// `{i}` makes another unit, which is undone once and then refused.
+/// `{i}` makes another unit, which is undone once and then refused. A transaction is refused in advance,
+/// unless a command without keys comes first.
 pub fn transfers(_: &mut Stage<'_>) -> Option<Vec<Actor>> {
     let ([debit, credit], offset) = (BALANCES, 2 * (CONTAINER_MB << 20));
     let transaction =
@@ -460,6 +461,7 @@ pub fn transfers(_: &mut Stage<'_>) -> Option<Vec<Actor>> {
     let batches = vec![
         transaction("GET small"),
         transaction(&format!("SETRANGE large:{{i}} {offset} x; DEL large:{{i}}")),
+        transaction(&format!("PING; SETRANGE large:{{i}} {offset} x; DEL large:{{i}}")),
         transaction("GET small"),
         vec![Template::script(&source, "1 large:{i}")],
     ];

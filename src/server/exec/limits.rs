@@ -11,11 +11,12 @@ use aikv_clients::client::multi::MultiQueue;
 use aikv_clients::client::{AdmissionFlags, Client, ClientRole, Clients, CloseMode, ReplyMode};
 use aikv_config::Config;
 use aikv_db::budget::{Budget, Exceeded};
-use aikv_db::command::spec::Flags;
+use aikv_db::command::key_specs::find_keys;
+use aikv_db::command::spec::{Flags, access};
 use aikv_db::command::table::Command;
 use aikv_db::command::{CmdError, CmdResult};
-use aikv_db::keyspace::Keyspace;
 use aikv_db::keyspace::room::PropagatedCopies;
+use aikv_db::keyspace::{HashedKey, Keyspace};
 use aikv_db::propagation::ReplStream;
 use aikv_db::resp::{Args, ReplyMark, request_len};
 use aikv_db::stats::Stats;
@@ -24,6 +25,7 @@ use aikv_sys::alloc::thresholds::GUARANTEED_BYTES;
 use aikv_sys::alloc::{self, headroom};
 use aikv_sys::background::Background;
 use aikv_sys::log;
+use std::collections::HashMap;
 
 /// Under `request-memory-limit`, a transaction gets this many extra bytes for each byte that it has queued.
 /// The extra bytes cover storing and propagating its writes.
@@ -268,6 +270,43 @@ impl RequestLimiter<'_> {
         usage.transaction_bytes = queue.used_bytes();
         usage.spare_input_bytes = client.spare_input_bytes() + queue.spare_bytes();
         usage.transaction_db = client.db;
+    }
+
+    /// Returns false if a transaction would pad strings beyond the memory that it can get, as with a mistyped
+    /// offset of SETBIT. The estimate is a lower bound, so that no transaction that would finish is refused.
+    pub(crate) fn has_room_for_padding(&mut self, client: &Client, queue: &MultiQueue) -> bool {
+        let len_max = self.config.proto_max_bulk_len;
+        let padded_len = |command: &Command, args: &Args<'_>| (command.spec.padded_len?)(args, len_max);
+        // A script, or a command such as FLUSHALL or SELECT, makes all later sizes unknown.
+        let known = queue.iter().take_while(|(command, _)| {
+            !command.spec.keys.is_empty() && !command.has_flag(Flags::SCRIPT_RUNNER)
+        });
+        if self.budget.is_exempt()
+            || queue.iter().all(|(command, args)| padded_len(command, &args).is_none_or(headroom::is_small))
+        {
+            return true;
+        }
+        let (mut lens, mut total_bytes, mut peak_bytes) = (HashMap::new(), 0usize, 0);
+        for (command, args) in known {
+            let mut keys = Vec::new();
+            find_keys(command.spec, &args, &mut keys);
+            for (at, flags) in keys {
+                let len = lens.entry(args.get(at)).or_insert(0);
+                let is_freed = flags & (access::DELETE | access::OW) != 0;
+                let new_len = if is_freed { 0 } else { padded_len(command, &args).unwrap_or(0).max(*len) };
+                total_bytes = total_bytes.saturating_sub(*len).saturating_add(new_len);
+                (*len, peak_bytes) = (new_len, total_bytes.max(peak_bytes));
+            }
+        }
+        // Each value that the transaction names may be a padded string already, or be deleted before.
+        let values = lens.keys().filter_map(|key| self.keyspace.peek(client.db, HashedKey::new(key)));
+        let bytes = peak_bytes.saturating_sub(values.map(|value| value.memory_bytes()).sum());
+        let spare_bytes = client.spare_input_bytes() + queue.spare_bytes();
+        let request = headroom::Request { has_written: true, spare_bytes, owed_bytes: 0 };
+        match self.budget.configured_memory_limit() {
+            Some(limit) => bytes.saturating_sub(queue.used_bytes() * FREE_BYTES_PER_QUEUED_BYTE) <= limit,
+            None => headroom::is_small(bytes) || self.try_make_fit(request, bytes),
+        }
     }
 
     /// Returns the database that was selected when the running transaction started.

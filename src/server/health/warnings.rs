@@ -47,6 +47,8 @@ const PAUSED: &str = "a long CLIENT PAUSE blocks writes; if this server is the s
     stop it and do not unpause it, and otherwise run CLIENT UNPAUSE";
 const IMPORTING: &str = "import-mode is on, so no keys expire or are evicted; unless an import is running, \
     run CONFIG SET import-mode no";
+const UNDONE: &str = "a transaction or script has caused a reload of the data in the last five minutes; \
+    find its client in the log of the server that has reloaded, and split the request";
 
 /// An error code with which the server refuses a valid write.
 struct Refusal {
@@ -123,6 +125,9 @@ impl Server {
         found.extend(check_saves(&self.persistence, &self.config).into_iter().flatten());
         found.extend(check_resident_memory(self.stats.memory.rss, self.resources.memory_limit_bytes()));
         found.extend(self.warnings.check_maxmemory(&mut self.keyspace, &self.config, now.mono()));
+        if self.unit_undo.is_recent(now.unix()) {
+            found.push(WarningKind::TransactionUndone.warn(UNDONE.to_owned()));
+        }
         let limit = client_limit(self.max_clients(), &self.config, &ConnInfo::default());
         found.extend(check_clients(self.clients.len() + service.relay_connections(), limit));
         found.extend(self.warnings.check_fsyncs(fsyncs, running_fsync_ms, now.mono()));

@@ -16,6 +16,7 @@ use crate::cluster::private_record::PrivateRecord;
 use aikv_clients::client::multi::MultiQueue;
 use aikv_clients::client::{Client, CloseMode, ReplyMode};
 use aikv_cluster::ids::Term;
+use aikv_config::ClusterVersion;
 use aikv_db::budget::Exceeded;
 use aikv_db::command::CmdError;
 use aikv_db::command::spec::Flags;
@@ -26,8 +27,9 @@ use aikv_persistence::manager::Persistence;
 use aikv_persistence::manager::aof::load::AofSource;
 use aikv_persistence::manager::aof::rewrite::AofRewrite;
 use aikv_persistence::manager::child::ChildKind;
+use aikv_sys::clock::UnixMs;
 use aikv_sys::log;
-use refusals::{Refusals, UnitDigest};
+use refusals::{Refusals, UndoDigests, UnitIdentity};
 
 /// A log that has every write before the stopped unit.
 enum Log {
@@ -41,9 +43,9 @@ enum Phase {
     #[default]
     Idle,
     /// The unit was discarded, but the keyspace still has its writes.
-    Due(UnitDigest, Log),
+    Due(UndoDigests, Log),
     /// The AOF is loading, or the node is stepping down.
-    Restoring(UnitDigest),
+    Restoring(UndoDigests),
 }
 
 /// The progress of an undo, and what the server remembers for later ones.
@@ -52,7 +54,7 @@ pub(crate) struct UnitUndo {
     phase: Phase,
     refusals: Refusals,
     /// The last transaction that a limit has stopped. EXEC has freed its queue when the unit ends.
-    stopped_transaction: UnitDigest,
+    stopped_transaction: UnitIdentity,
     /// The AOF lacks a write until this many rewrites have succeeded.
     required_rewrites: u64,
 }
@@ -68,6 +70,11 @@ impl UnitUndo {
         !self.refusals.is_empty()
     }
 
+    /// Returns true for five minutes after an undo on this server, or on the leader of its Raft group.
+    pub(super) fn is_recent(&self, now: UnixMs) -> bool {
+        self.refusals.has_recent(now)
+    }
+
     /// Records a change that was not propagated, and that a reload would lose. A running rewrite misses it.
     #[cold]
     pub(super) fn record_unlogged_write(&mut self, rewrite: &AofRewrite) {
@@ -79,8 +86,7 @@ impl Server {
     /// Records the commands of a transaction that a limit has stopped. `db` was selected at its start.
     #[cold]
     pub(super) fn record_stopped_transaction(&mut self, db: usize, queue: &MultiQueue) {
-        self.unit_undo.stopped_transaction =
-            UnitDigest::new(&self.config, db, queue.iter().map(|(_, args)| args));
+        self.unit_undo.stopped_transaction = UnitIdentity::new(&self.config, db, queue.iter());
     }
 
     /// Ends a unit that was stopped after a write: discards it, replaces its reply with an error, and closes
@@ -102,12 +108,12 @@ impl Server {
             self.limits().report_partial_unit(client, interruption);
             return false;
         };
-        let digest = if command.has_flag(Flags::EXEC) {
+        let unit = if command.has_flag(Flags::EXEC) {
             self.unit_undo.stopped_transaction
         } else {
-            UnitDigest::new(&self.config, client.db, std::iter::once(args))
+            UnitIdentity::new(&self.config, client.db, std::iter::once((command, args)))
         };
-        self.unit_undo.phase = Phase::Due(digest, log);
+        self.unit_undo.phase = Phase::Due(self.unit_undo.refusals.digests_for_undo(unit, client), log);
         self.discard_unit(client);
         self.unit.client_id = call_start.outer_client_id;
         client.reply.discard_since(call_start.mark);
@@ -163,13 +169,13 @@ impl Server {
 
     #[cold]
     fn start_restore(&mut self) {
-        let Phase::Due(digest, log) = std::mem::take(&mut self.unit_undo.phase) else { return };
-        self.unit_undo.phase = Phase::Restoring(digest);
-        self.refuse_unit(digest, self.time.now.unix());
+        let Phase::Due(digests, log) = std::mem::take(&mut self.unit_undo.phase) else { return };
+        self.unit_undo.phase = Phase::Restoring(digests);
+        self.refuse_retries(digests);
         self.clients.release_held_replies(self.repl_stream.durable_offset());
         match log {
             Log::Aof(sources) => self.restore_from_aof(sources),
-            Log::Raft(term) => self.restore_from_raft_log(digest, term),
+            Log::Raft(term) => self.restore_from_raft_log(digests, term),
         }
     }
 
@@ -195,10 +201,13 @@ impl Server {
 
     /// Stops serving at once. The Raft thread keeps the leadership until the earlier writes are committed,
     /// and then makes this node load its snapshot.
-    fn restore_from_raft_log(&mut self, digest: UnitDigest, term: Term) {
+    fn restore_from_raft_log(&mut self, digests: UndoDigests, term: Term) {
         if self.cluster.expect_node().is_primary() {
-            let record = PrivateRecord::Undone { digest: digest.0, at: self.time.now.unix() };
-            record.append_to(&mut self.repl_stream);
+            let shape = (self.cluster.version() >= ClusterVersion::V7).then_some(digests.shape);
+            for digest in std::iter::once(digests.requests).chain(shape) {
+                let record = PrivateRecord::Undone { digest: digest.0, at: self.time.now.unix() };
+                record.append_to(&mut self.repl_stream);
+            }
         }
         self.abandon_term(term);
         self.unit_undo.phase = Phase::Idle;
@@ -213,15 +222,16 @@ impl Server {
 
     /// Resumes normal operation after the AOF has been loaded again.
     pub(super) fn on_aof_restored(&mut self) {
-        if let Phase::Restoring(digest) = std::mem::take(&mut self.unit_undo.phase) {
+        if let Phase::Restoring(digests) = std::mem::take(&mut self.unit_undo.phase) {
             // A long load must not use up the time of the refusal.
-            self.refuse_unit(digest, self.time.now.unix());
+            self.refuse_retries(digests);
         }
         self.serve_blocked_after_load();
     }
 }
 
-fn undone_error(command: &Command, limit: Exceeded) -> CmdError {
+/// Returns the reply to a transaction or script that `limit` has left without any effect.
+pub(super) fn undone_error(command: &Command, limit: Exceeded) -> CmdError {
     if command.has_flag(Flags::EXEC) {
         let reason = limit.message().trim_start_matches("ERR ");
         CmdError::text(format!("EXECABORT Transaction discarded because of: {reason}"))

@@ -2,7 +2,7 @@
 
 use super::{number, run};
 use crate::cluster::ha::ServiceCluster;
-use crate::cluster::harness::{Cluster, call};
+use crate::cluster::harness::{Cluster, call, text};
 use crate::start;
 use aikv_testkit::{Client, Reply, ServerProcess, encode_request, wait_until};
 
@@ -12,10 +12,26 @@ const TOO_MUCH_WORK: &str = "TOPK.RESERVE {t}top 200000000";
 const TOO_MUCH_MEMORY: &str = "SETRANGE {t}large 200000000 x";
 const LIMIT_MEMORY: &str = "DEBUG SNAPSHOT HEADROOM 30000000";
 const REFUSED: &str = "refused for five minutes";
+const SHAPE_REFUSED: &str = "the same script or command names";
 const OPEN_ACCOUNTS: &str = "MSET {t}a 100 {t}b 0";
 
 fn transfer(step: &str) -> String {
     format!("MULTI ; DECRBY {{t}}a 10 ; {step} ; INCRBY {{t}}b 10 ; EXEC")
+}
+
+/// A transfer that is undone, and whose bytes differ for each `attempt`.
+fn timed_transfer(attempt: usize) -> String {
+    transfer(&format!("SET {{t}}at {attempt} ; {TOO_MUCH_WORK}"))
+}
+
+/// Has the shape of [`timed_transfer`], and stays within the limits.
+fn harmless_transfer() -> String {
+    transfer("SET {t}at 0 ; TOPK.RESERVE {t}top 1")
+}
+
+fn wait_for_warning(server: &ServerProcess) {
+    let is_raised = || text(server.connect().line("INFO health")).contains("transaction_undone");
+    wait_until("the warning", is_raised);
 }
 
 fn pair(a: &str, b: &str) -> Reply {
@@ -62,6 +78,32 @@ fn stopped_unit_is_undone_once_and_then_refused() {
         run(client, &format!("{} ; DEBUG LOADAOF", transfer("PING")));
         assert_eq!(balances(&server), pair("90", "10"));
     }
+}
+
+#[test]
+fn second_undo_refuses_the_shape_but_not_its_replay() {
+    let server = start_with_accounts("");
+    run(&mut server.connect(), &harmless_transfer());
+    run(&mut server.connect(), "DEL {t}top ; ACL SETUSER other on nopass allkeys +@all");
+    for attempt in [1, 2] {
+        assert_undone(server.connect(), &timed_transfer(attempt), "request-work-limit");
+        assert_eq!(balances(&server), pair("90", "10"));
+        wait_for_warning(&server);
+    }
+    let client = &mut server.connect();
+    run(client, &timed_transfer(3)).assert_error(SHAPE_REFUSED);
+    run(client, &harmless_transfer()).assert_error(SHAPE_REFUSED);
+    run(client, &transfer("SET {t}at 0"));
+    run(client, &format!("AUTH other x ; {}", harmless_transfer()));
+    assert_eq!((balances(&server), number(client, "undone_transactions")), (pair("70", "30"), 2));
+}
+
+#[test]
+fn known_size_is_refused_without_a_reload() {
+    let server = start_with_accounts("");
+    let client = &mut server.connect();
+    run(client, &transfer(TOO_MUCH_MEMORY)).assert_error("request-memory-limit");
+    assert_eq!((balances(&server), number(client, "undone_transactions")), (pair("100", "0"), 0));
 }
 
 #[test]
@@ -202,6 +244,42 @@ fn leader_hands_over_and_its_successor_refuses_the_unit() {
         assert_ne!(reply, pair("90", "0"));
         reply == pair("100", "1")
     });
+}
+
+#[test]
+fn undos_on_two_leaders_refuse_the_shape_on_the_next_one() {
+    let service = ServiceCluster::start(&[]);
+    let mut leader = service.leader(&[0, 1, 2]);
+    run(&mut service.connect(leader), OPEN_ACCOUNTS);
+    for attempt in [1, 2] {
+        assert_undone(service.connect(leader), &timed_transfer(attempt), "request-work-limit");
+        leader = service.leader(&[(leader + 1) % 3, (leader + 2) % 3]);
+        wait_for_warning(&service.cluster.nodes[leader]);
+    }
+    let client = &mut service.connect(leader);
+    run(client, &harmless_transfer()).assert_error(SHAPE_REFUSED);
+    assert_eq!(run(client, &format!("{} ; MGET {{t}}a {{t}}b", transfer("PING"))), pair("90", "10"));
+}
+
+#[test]
+fn undos_on_two_primaries_of_a_shard_refuse_the_shape() {
+    let cluster = Cluster::with_replicas(1);
+    let primary = || {
+        let mut port = cluster.nodes[0].port;
+        wait_until("a primary", || {
+            matches!(call(&cluster.ports(), &mut port, &[b"INCR", b"{t}probe"]), Some(Reply::Int(_)))
+        });
+        cluster.nodes.iter().find(|node| node.port == port).unwrap().connect()
+    };
+    run(&mut primary(), OPEN_ACCOUNTS);
+    for attempt in [1, 2] {
+        assert_undone(primary(), &timed_transfer(attempt), "request-work-limit");
+    }
+    run(&mut primary(), &harmless_transfer()).assert_error(SHAPE_REFUSED);
+    assert_eq!(primary().line("MGET {t}a {t}b"), pair("100", "0"));
+    for node in &cluster.nodes {
+        wait_for_warning(node);
+    }
 }
 
 #[test]

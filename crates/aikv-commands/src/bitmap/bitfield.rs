@@ -29,6 +29,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
             usage: "key [<GET encoding offset | [OVERFLOW <WRAP | SAT | FAIL>] \
                     <SET encoding offset value | INCRBY encoding offset increment>> ...]",
             get_keys: Some(bitfield_keys),
+            padded_len: Some(|args, len_max| parse(*args, len_max).ok()?.1.map(len_for_bit)),
             ..BITMAP
         },
         |ctx| bitfield(ctx, Access::ReadWrite),
@@ -145,10 +146,10 @@ impl FieldType {
 }
 
 /// Parses the operations. Also returns the offset of the highest bit written, or `None` if all are GETs.
-fn parse(ctx: &Ctx<'_>) -> Result<(Vec<Op>, Option<u64>), CmdError> {
+fn parse(args: Args<'_>, len_max: usize) -> Result<(Vec<Op>, Option<u64>), CmdError> {
     let (mut ops, mut last) = (Vec::new(), None);
     let mut overflow = Overflow::Wrap;
-    let mut cursor = ArgCursor::new(ctx.args, 2);
+    let mut cursor = ArgCursor::new(args, 2);
     while !cursor.is_done() {
         let arg = cursor.take()?;
         let operands = cursor.remaining();
@@ -165,7 +166,7 @@ fn parse(ctx: &Ctx<'_>) -> Result<(Vec<Op>, Option<u64>), CmdError> {
             _ => return Err(error::SYNTAX),
         };
         let field = FieldType::parse(cursor.take()?)?;
-        let at = parse_offset(cursor.take()?, field, ctx.max_value_bytes())?;
+        let at = parse_offset(cursor.take()?, field, len_max)?;
         let action = match write {
             Some(action) => {
                 last = last.max(Some(at + u64::from(field.width) - 1));
@@ -187,7 +188,7 @@ fn parse_offset(text: &[u8], field: FieldType, len_max: usize) -> Result<u64, Cm
 }
 
 fn bitfield(ctx: &mut Ctx<'_>, access: Access) -> CmdResult {
-    let (ops, last) = parse(ctx)?;
+    let (ops, last) = parse(ctx.args, ctx.max_value_bytes())?;
     let key = ctx.key(1);
     let Some(last) = last else {
         let entry = check_type(ctx.ks.read(ctx.db, key), ValueType::String)?;

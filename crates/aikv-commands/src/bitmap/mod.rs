@@ -38,6 +38,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
             since: "2.2.0",
             summary: "Writes one bit of a string, which grows as needed.",
             usage: "key offset value",
+            padded_len: Some(|args, len_max| parse_bit_offset(args.get(2), 1, len_max).ok().map(len_for_bit)),
             ..BITMAP
         },
         setbit,

@@ -65,6 +65,10 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
             complexity: "O(M) where M is the length of the value argument, plus the time to copy a string \
                 that has to grow.",
             usage: "key offset value",
+            padded_len: Some(|args, len_max| {
+                let (offset, len) = (usize::try_from(int(args.get(2)).ok()?).ok()?, args.get(3).len());
+                (len > 0 && check_len(offset, len, len_max).is_ok()).then(|| offset + len)
+            }),
             ..STRING
         },
         setrange,

@@ -58,6 +58,8 @@ pub struct Spec {
     pub on_timeout: OnTimeout,
     /// A function that finds the keys if the key specs cannot describe them, as for the STORE option of SORT.
     pub get_keys: Option<GetKeys>,
+    /// Set if a short request can pad the string in its only key to a length that the arguments give.
+    pub padded_len: Option<PaddedLen>,
     /// The nodes that run the command in a sharded cluster. A scope other than `Node` is valid only for a
     /// data command that has no keys and has the `MODULE` flag.
     pub cluster_scope: ClusterScope,
@@ -90,6 +92,7 @@ pub const SPEC: Spec = Spec {
     history: &[],
     on_timeout: OnTimeout::Null,
     get_keys: None,
+    padded_len: None,
     cluster_scope: ClusterScope::Node,
 };
 
@@ -170,6 +173,10 @@ pub enum OnTimeout {
 /// A custom key finder, like `getkeys_proc` in Redis. Appends the argument index and the access flags of each
 /// key to the vector. Returns false if the arguments are malformed.
 pub type GetKeys = fn(&crate::resp::Args<'_>, &mut Vec<(usize, u32)>) -> bool;
+
+/// Returns the least length in bytes that a command leaves its string with. The second parameter is the
+/// maximum length of a string. Returns `None` if the arguments are invalid, or write nothing.
+pub type PaddedLen = fn(&crate::resp::Args<'_>, usize) -> Option<usize>;
 
 /// A set of command flags.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -3,6 +3,7 @@
 
 mod role_changes;
 mod standby;
+mod undo;
 
 use crate::fuzz_persistence::generator::{Generator, Request, Timeouts};
 use aikv::testing::server::cluster::NodeBootstrap;
