@@ -1,7 +1,9 @@
 //! Transactions: MULTI, EXEC, DISCARD, WATCH, UNWATCH.
 
+use crate::server::unit_undo::undone_error;
 use crate::server::{ServerCtx, ServerHandler};
 use aikv_clients::client::ReplyMode;
+use aikv_db::budget::Exceeded;
 use aikv_db::command::args::is_keyword;
 use aikv_db::command::error::{self, CmdError, CmdResult};
 use aikv_db::command::spec::{Acl, Flags, SPEC, Spec, access, range};
@@ -218,6 +220,9 @@ fn exec(ctx: &mut ServerCtx<'_>) -> CmdResult {
     }
     if ctx.server.cluster.may_change_topology(&multi.queue) {
         return Ok(ctx.server.exec_topology_transaction(ctx.client, multi.queue));
+    }
+    if !ctx.server.limits().has_room_for_padding(ctx.client, &multi.queue) {
+        return Err(undone_error(ctx.command, Exceeded::Memory));
     }
     if ctx.client.reply_mode != ReplyMode::Off {
         ctx.client.reply.array(multi.queue.len());
