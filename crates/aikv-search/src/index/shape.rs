@@ -236,8 +236,11 @@ fn parse_coordinates(text: &str, system: CoordinateSystem) -> Result<Coord, Shap
     };
     let is_in_range = match system {
         CoordinateSystem::Flat => x.abs() <= MAX_FLAT_COORDINATE && y.abs() <= MAX_FLAT_COORDINATE,
-        CoordinateSystem::Spherical => x.abs() <= 180.0 && y.abs() <= 90.0,
+        CoordinateSystem::Spherical => x.is_finite() && y.abs() <= 90.0,
     };
+    // A map that shows the 180th meridian continues its longitudes beyond it. Bounding boxes need one range.
+    let is_beyond = system == CoordinateSystem::Spherical && x.abs() > 180.0;
+    let x = if is_beyond { (x % 360.0 + 540.0) % 360.0 - 180.0 } else { x };
     // Adding zero turns a negative zero into a positive one.
     if is_in_range { Ok(Coord { x: x + 0.0, y: y + 0.0 }) } else { Err(ShapeError::Coordinate) }
 }

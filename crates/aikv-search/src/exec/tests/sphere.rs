@@ -60,6 +60,30 @@ fn edges_are_great_circles_and_enclose_the_smaller_side() {
 }
 
 #[test]
+fn longitudes_continue_beyond_the_180th_meridian() {
+    let mut db = world();
+    db.set("border", &[("s", "POLYGON((179 70, 180.00000000000006 70, 180.00000000000006 71, 179 71))")]);
+    db.set("samoa", &[("s", "POINT(188 -14)")]);
+    for (relation, shape, expected) in [
+        ("CONTAINS", "POINT(179.5 70.5)", "border"),
+        ("CONTAINS", "POINT(181 -18)", "fiji"),
+        ("CONTAINS", "POINT(-182 -18)", "fiji"),
+        ("CONTAINS", "POINT(540 40)", "dateline"),
+        ("CONTAINS", "POINT(-816 52)", "usa"),
+        ("CONTAINS", "POINT(-172 -14)", "samoa"),
+        ("WITHIN", "POLYGON((170 -30, 190 -30, 190 0, 170 0))", "fiji samoa"),
+        ("WITHIN", "POLYGON((-190 -30, -170 -30, -170 0, -190 0))", "fiji samoa"),
+        ("WITHIN", "POLYGON((372 51, 374 51, 374 53, 372 53))", "desk"),
+    ] {
+        assert_eq!(db.ranked(request(&db, relation, shape)), expected, "{relation} {shape}");
+    }
+    for shape in ["POINT(inf 0)", "POINT(nan 0)", "POINT(0 91)"] {
+        let error = Shape::parse(shape.as_bytes(), CoordinateSystem::Spherical).err();
+        assert_eq!(error, Some(ShapeError::Coordinate), "{shape}");
+    }
+}
+
+#[test]
 fn polygon_without_a_definite_inside_is_invalid() {
     let db = world();
     for shape in [
