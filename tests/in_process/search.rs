@@ -86,6 +86,47 @@ fn query_nested_as_deeply_as_redis_allows_is_answered() {
 }
 
 #[test]
+fn last_return_counts_unless_nocontent_is_given() {
+    let mut fixture = Fixture::with_index();
+    for (options, expected) in [
+        ("RETURN 1 t RETURN 1 n", "*3 :1 d:7 *2 n 7"),
+        ("RETURN 0 RETURN 1 n", "*3 :1 d:7 *2 n 7"),
+        ("RETURN 1 n RETURN 0", "*2 :1 d:7"),
+        ("NOCONTENT RETURN 1 n", "*2 :1 d:7"),
+        ("RETURN 1 n NOCONTENT", "*2 :1 d:7"),
+    ] {
+        assert_eq!(fixture.call(&format!("FT.SEARCH i word INKEYS 1 d:7 {options}")), expected, "{options}");
+    }
+}
+
+#[test]
+fn limit_on_aggregate_results_does_not_apply_to_a_cursor() {
+    let mut fixture = Fixture::with_index();
+    fixture.call("FT.CONFIG SET MAXAGGREGATERESULTS 100");
+    assert!(fixture.call("FT.AGGREGATE i * LOAD 1 n").contains("search-max-aggregate-results"));
+    let (mut page, mut rows) = (fixture.call("FT.AGGREGATE i * LOAD 1 n WITHCURSOR COUNT 70"), 0);
+    loop {
+        rows += page.matches(" n ").count();
+        match page.rsplit_once(':').unwrap() {
+            (_, "0") => break,
+            (_, cursor) => page = fixture.call(&format!("FT.CURSOR READ i {cursor}")),
+        }
+    }
+    assert_eq!(rows, DOCUMENTS);
+}
+
+#[test]
+fn old_option_that_raises_the_expansions_of_redis_does_not_lower_ours() {
+    let mut fixture = Fixture::new();
+    let default = Config::default().search_max_prefix_expansions;
+    for (value, expected) in [(199, 199), (200, default), (default + 1, default + 1), (default - 1, default)]
+    {
+        assert_eq!(fixture.call(&format!("FT.CONFIG SET MAXEXPANSIONS {value}")), "+OK");
+        assert_eq!(fixture.server.config.search_max_prefix_expansions, expected);
+    }
+}
+
+#[test]
 fn long_query_lets_other_clients_run_and_counts_as_one_call() {
     let mut fixture = Fixture::with_index();
     fixture.start(&format!("{LOWEST}\r\nECHO next"));

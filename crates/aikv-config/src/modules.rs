@@ -8,6 +8,7 @@ use super::spec::OptionSpec;
 use super::{OPTIONS, lossy};
 use aikv_sys::util::num::parse_i64;
 use aikv_sys::util::text::{eq_ignore_case, lowercase};
+use std::ops::Range;
 use std::path::Path;
 
 /// The old names that cannot be derived from the option name. To derive the old name of any other option,
@@ -34,6 +35,11 @@ const IRREGULAR_NAMES: &[(&str, &str)] = &[
 /// The options for which a negative value selects [`UNLIMITED`].
 const RESULT_LIMITS: [&str; 2] = ["search-max-aggregate-results", "search-max-search-results"];
 const UNLIMITED: &str = "2147483648";
+
+/// The values from Redis' default of `search-max-prefix-expansions` up to ours. Under an old name, they
+/// select our default. They were chosen to find more, and at the limit a query fails where Redis truncates.
+const RAISED_EXPANSIONS: Range<i64> = 200..100_000;
+const DEFAULT_EXPANSIONS: &str = "100000";
 
 /// An option of a module under one of its old names.
 pub struct OldOption {
@@ -66,6 +72,10 @@ impl OldOption {
             b"no"
         } else if RESULT_LIMITS.contains(&self.spec.name) && parse_i64(value).is_some_and(|n| n < 0) {
             UNLIMITED.as_bytes()
+        } else if self.spec.name == "search-max-prefix-expansions"
+            && parse_i64(value).is_some_and(|n| RAISED_EXPANSIONS.contains(&n))
+        {
+            DEFAULT_EXPANSIONS.as_bytes()
         } else {
             value
         }
@@ -84,25 +94,28 @@ pub(super) fn load(
     args: &[&[u8]],
     location: &Location,
 ) -> Result<(), ConfigError> {
-    let Some((feature, prefixes)) = built_in_module(path) else {
+    let Some((reason, prefixes)) = built_in_module(path) else {
         let error = ValueError::new(format!(
             "{path} cannot be loaded: modules are not supported, and this one is not built in. Remove this \
              directive if you do not use the module"
         ));
         return Err(ConfigError::about("loadmodule", None, &error, location));
     };
-    loader.warn(location, "loadmodule", format!("{path} is not loaded, because {feature} is built in"));
+    loader.warn(location, "loadmodule", format!("{path} is not loaded, because {reason}"));
     let options = Vec::from_iter(prefixes.iter().flat_map(|prefix| OldOption::with_prefix(prefix)));
     let find = |word: &[u8]| options.iter().find(|option| eq_ignore_case(word, &option.name));
     let is_name = |word: &[u8]| {
         find(word).is_some() || has_password(word) || word.iter().all(|b| matches!(b, b'A'..=b'Z' | b'_'))
     };
+    // An option on an earlier line wins. One on a later line wins by replacing the value.
+    let open = Vec::from_iter(options.iter().map(|it| it.spec.name).filter(|name| !loader.is_set(name)));
     let mut words = args.iter().copied().peekable();
     while let Some(word) = words.next() {
         if let Some(option) = find(word).filter(|option| option.spec.note.is_none()) {
             let value = words.next().map(|value| option.convert(value));
-            // An option on a later line wins by replacing the value.
-            if !loader.is_set(option.spec.name) {
+            // Of a repeated argument, RedisTimeSeries takes the first, and the other modules take the last.
+            let name = option.spec.name;
+            if open.contains(&name) && !(name.starts_with("ts-") && loader.is_set(name)) {
                 loader.set(option.spec, &option.name, value.as_slice(), location)?;
             }
             continue;
@@ -121,18 +134,19 @@ pub(super) fn has_password(text: &[u8]) -> bool {
     lowercase(text).contains("password")
 }
 
-/// Returns the name of the built-in feature that replaces the module at `path`, and the prefixes of the
-/// options that the module takes as arguments. Returns `None` if AiKv has no such feature.
+/// Returns why the module at `path` is not needed, and the prefixes of the options that the module takes as
+/// arguments. Returns `None` if AiKv has nothing in its place.
 fn built_in_module(path: &str) -> Option<(&'static str, &'static [&'static str])> {
     let file = Path::new(path).file_name()?.to_str()?.to_ascii_lowercase();
     // Release archives append the platform and version, as in `rejson.Linux-x86_64.2.8.4.so`.
     let name = file.strip_prefix("lib").unwrap_or(&file).split(['.', '-', '_']).next()?;
     match name {
-        "rejson" | "redisjson" | "json" | "valkeyjson" => Some(("JSON", &[])),
-        "redisearch" | "search" | "valkeysearch" => Some(("search", &["search-"])),
-        "redisbloom" | "rebloom" => Some(("RedisBloom", &["bf-", "cf-max-expansions"])),
-        "redistimeseries" => Some(("RedisTimeSeries", &["ts-"])),
-        "valkeylua" => Some(("Lua", &[])),
+        "rejson" | "redisjson" | "json" | "valkeyjson" => Some(("JSON is built in", &[])),
+        "redisearch" | "search" | "valkeysearch" => Some(("search is built in", &["search-"])),
+        "redisbloom" | "rebloom" => Some(("RedisBloom is built in", &["bf-", "cf-max-expansions"])),
+        "redistimeseries" => Some(("RedisTimeSeries is built in", &["ts-"])),
+        "valkeylua" => Some(("Lua is built in", &[])),
+        "rediscompat" => Some(("it has no commands, and serves only old files of RedisGraph", &[])),
         _ => None,
     }
 }

@@ -132,6 +132,24 @@ fn module_arguments_apply_unless_the_option_is_set() {
 }
 
 #[test]
+fn module_arguments_of_redis_stack_keep_their_meaning() {
+    let conf = "loadmodule /opt/redis-stack/lib/rediscompat.so\n\
+        loadmodule redisearch.so MAXSEARCHRESULTS 10000 MAXPREFIXEXPANSIONS 1000 MAXSEARCHRESULTS 50000\n\
+        loadmodule redistimeseries.so RETENTION_POLICY 9 RETENTION_POLICY 5\n\
+        loadmodule redisbloom.so INITIAL_SIZE 7 INITIAL_SIZE 8\n";
+    let dir = dir_with(&[("a.conf", conf)]);
+    let server = start_command(dir.path(), aikv(&["a.conf"], &[]));
+    for (option, value) in [
+        ("search-max-search-results", "50000"),
+        ("search-max-prefix-expansions", "100000"),
+        ("ts-retention-policy", "9"),
+        ("bf-initial-size", "8"),
+    ] {
+        assert_eq!(get(&mut server.connect(), option), value, "{option}");
+    }
+}
+
+#[test]
 fn toml_boolean_is_no_text() {
     for toml in [
         "[security]\nrequirepass = true",

@@ -144,7 +144,7 @@ impl AggregateCall {
     pub(super) fn start(self, ctx: &mut Ctx<'_>, input: Option<PipelineInput>) -> CmdResult {
         let format = self.request.options.json_format(ctx.config);
         let query = input.is_none().then(|| LocalQuery::new(self.id, self.engine_request(ctx), format));
-        let mut aggregation = new_aggregation(ctx, self.id, self.plan)?;
+        let mut aggregation = new_aggregation(ctx, self.id, self.plan, &self.request)?;
         if let Some(input) = input {
             aggregation.set_input(input);
         }

@@ -200,7 +200,7 @@ impl HybridTask {
         let page = match &mut self.page {
             Some(page) => page,
             empty => {
-                let mut aggregation = new_aggregation(ctx, *id, plan.clone())?;
+                let mut aggregation = new_aggregation(ctx, *id, plan.clone(), request)?;
                 aggregation.set_input(clauses.fuse(self.candidates.take_rows(), plan).into());
                 empty.insert(Page::first(ctx, aggregation, None))
             }
@@ -227,11 +227,11 @@ impl HybridTask {
         options: CursorOptions,
         warnings: &[String],
     ) -> Result<(), CmdError> {
-        let HybridCall { id, clauses, plan, .. } = &self.call;
+        let HybridCall { id, clauses, request, plan, .. } = &self.call;
         let mut cursors = Vec::new();
         let bytes_per_cursor = ctx.budget.command_bytes() / Ranking::ALL.len();
         for rows in clauses.separate(self.candidates.take_rows(), plan) {
-            let mut aggregation = new_aggregation(ctx, *id, plan.clone())?;
+            let mut aggregation = new_aggregation(ctx, *id, plan.clone(), request)?;
             aggregation.set_input(rows.into());
             ctx.search.cursors.reserve(&mut aggregation, bytes_per_cursor, ctx.budget)?;
             cursors

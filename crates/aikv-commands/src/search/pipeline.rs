@@ -105,9 +105,15 @@ fn parse_cursor_options(args: &mut Arguments<'_>, config: &Config) -> Result<Cur
     }
 }
 
-pub(super) fn new_aggregation(ctx: &Ctx<'_>, id: IndexId, plan: Plan) -> Result<Aggregation, CmdError> {
+pub(super) fn new_aggregation(
+    ctx: &Ctx<'_>,
+    id: IndexId,
+    plan: Plan,
+    request: &PipelineRequest,
+) -> Result<Aggregation, CmdError> {
     let limits = Limits {
-        max_rows: ctx.config.search_max_aggregate_results,
+        // As in Redis, a cursor is the way to read more rows than one reply may have.
+        max_rows: request.cursor.map_or(ctx.config.search_max_aggregate_results, |_| usize::MAX),
         max_groups: ctx.config.search_max_aggregate_groups,
         max_memory_bytes: ctx.budget.bytes_left(),
         seed: ctx.now_ms().cast_unsigned() ^ ctx.search.stats.queries,

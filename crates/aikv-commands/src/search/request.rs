@@ -53,6 +53,8 @@ pub(crate) struct SearchRequest {
     pub(crate) limit: usize,
     pub(crate) sort_by: Option<SortBy>,
     pub(crate) content: Content,
+    /// NOCONTENT overrides RETURN, in either order.
+    has_no_content: bool,
     pub(crate) with_scores: bool,
     pub(crate) explains_scores: bool,
     pub(crate) with_payloads: bool,
@@ -96,8 +98,8 @@ impl SearchRequest {
     fn parse_option(&mut self, cursor: &mut Arguments<'_>, config: &Config) -> Result<(), CmdError> {
         let start = *cursor;
         match cursor.take().unwrap_or_default().to_ascii_uppercase().as_slice() {
-            b"NOCONTENT" => self.content = Content::None,
-            b"RETURN" => self.add_projections(cursor.list("RETURN")?)?,
+            b"NOCONTENT" => (self.content, self.has_no_content) = (Content::None, true),
+            b"RETURN" => self.set_projections(cursor.list("RETURN")?)?,
             b"WITHSCORES" => self.with_scores = true,
             b"EXPLAINSCORE" => self.explains_scores = true,
             b"WITHPAYLOADS" => self.with_payloads = true,
@@ -126,13 +128,9 @@ impl SearchRequest {
         Ok(())
     }
 
-    /// RETURN may be repeated, and NOCONTENT overrides it.
-    fn add_projections(&mut self, mut args: Arguments<'_>) -> Result<(), CmdError> {
-        let mut fields = match std::mem::replace(&mut self.content, Content::None) {
-            Content::None => return Ok(()),
-            Content::All => Vec::new(),
-            Content::Fields(fields) => fields,
-        };
+    /// As in Redis, the last RETURN counts.
+    fn set_projections(&mut self, mut args: Arguments<'_>) -> Result<(), CmdError> {
+        let mut fields = Vec::new();
         while let Some(source) = args.take() {
             let missing =
                 CmdError::new("SEARCH_PARSE_ARGS RETURN path AS name - must be accompanied with NAME");
@@ -142,9 +140,8 @@ impl SearchRequest {
             }
             fields.push(Projection { source: source.to_vec(), name: name.to_vec() });
         }
-        if !fields.is_empty() {
-            self.content = Content::Fields(fields);
-        }
+        self.content =
+            if fields.is_empty() || self.has_no_content { Content::None } else { Content::Fields(fields) };
         Ok(())
     }
 }
