@@ -137,3 +137,95 @@ fn health_warns_while_an_index_lacks_a_valid_document() {
         wait_until("the end of the warning", || !has_warning(&mut client));
     }
 }
+
+/// Creates an index in which [`write_large`] needs 80 MB. The fixed limits allow that.
+pub fn create_wide_index(client: &mut Client) {
+    let vector = "v VECTOR FLAT 6 TYPE INT8 DIM 1 DISTANCE_METRIC L2";
+    let copies = copies(40, "TEXT SORTABLE UNF NOINDEX");
+    run(client, &format!("FT.CREATE i PREFIX 1 doc: SCHEMA g TAG {vector} {copies}"));
+}
+
+pub fn write_large(client: &mut Client) -> Reply {
+    run(client, "HSET doc:walnut g x f «a»2000000")
+}
+
+pub fn set_headroom(client: &mut Client, megabytes: usize) {
+    let reply = client.line(&format!("DEBUG SNAPSHOT HEADROOM {}", megabytes * 1_000_000));
+    assert!(!matches!(reply, Reply::Error(_)), "{reply:?}");
+}
+
+pub const STARVED: &str = "too little memory to index the key 'doc:walnut'";
+
+fn count(documents: i64) -> Reply {
+    Reply::Array(vec![Reply::Int(documents)])
+}
+
+#[test]
+fn every_query_fails_while_memory_keeps_a_document_out() {
+    let metrics_port = free_port();
+    let server = start(&format!("--metrics-port {metrics_port}"));
+    let mut client = server.connect();
+    create_wide_index(&mut client);
+    run(&mut client, "HSET doc:1 g x ; HSET doc:2 g x ; FT.CREATE other PREFIX 1 doc: SCHEMA g TAG");
+    let Reply::Array(page) = client.line("FT.AGGREGATE i * WITHCURSOR COUNT 1") else { panic!("a page") };
+    let Reply::Int(cursor) = page[1] else { panic!("a cursor") };
+    set_headroom(&mut client, 120);
+    assert_eq!(write_large(&mut client), Reply::Int(2));
+    for query in [
+        COUNT,
+        "FT.SEARCH i * TIMEOUT 100000",
+        "FT.AGGREGATE i *",
+        &format!("FT.CURSOR READ i {cursor}"),
+        "FT.HYBRID i SEARCH * VSIM @v $v PARAMS 2 v a",
+        "FT.PROFILE i SEARCH QUERY *",
+        "FT.TAGVALS i g",
+        "FT.SPELLCHECK i word",
+        "FT.GET i doc:walnut",
+        "EVAL return~redis.call('FT.SEARCH','i','*') 0",
+    ] {
+        run(&mut client, query).assert_error(STARVED);
+    }
+    assert_eq!(client.line("FT.SEARCH other * LIMIT 0 0"), count(3));
+    assert_eq!(client.info("search_number_of_unavailable_indexes"), "1");
+    wait_until("the report", || http_get(metrics_port, "/health").contains("a search index needs"));
+    wait_until("the warning", || client.line("INFO health").text().contains("index_incomplete"));
+    assert!(http_get(metrics_port, "/readyz").contains("200 OK"));
+    assert!(!server.log().contains("walnut") && !http_get(metrics_port, "/health").contains("walnut"));
+
+    let mut stranger = server.connect();
+    run(&mut stranger, "ACL SETUSER u on nopass +@all ~doc:1* ; AUTH u any");
+    stranger.line(COUNT).assert_error("NOPERM");
+
+    assert_eq!(run(&mut client, &format!("DEL doc:walnut ; {COUNT}")), count(2));
+    write_large(&mut client);
+    assert_eq!(run(&mut client, "FT.DROPINDEX i DD ; DBSIZE"), Reply::Int(0));
+}
+
+#[test]
+fn replica_retries_a_document_only_when_it_has_more_memory() {
+    let (primary, replica) = (start(""), start(""));
+    let mut client = replica.connect();
+    client.line(&format!("REPLICAOF 127.0.0.1 {}", primary.port));
+    wait_until("the link", || client.info("master_link_status") == "up");
+    set_headroom(&mut client, 120);
+    create_wide_index(&mut primary.connect());
+    write_large(&mut primary.connect());
+    assert_eq!(primary.connect().line(COUNT), count(1));
+    wait_until("the key", || client.line("DBSIZE") == Reply::Int(1));
+    let mut fail_with = |megabytes| {
+        set_headroom(&mut client, megabytes);
+        client.line(COUNT).assert_error(STARVED);
+        let Reply::Array(info) = client.line("FT.INFO i") else { panic!("an array") };
+        let name = Reply::Text("hash_indexing_failures".into());
+        let Some(Reply::Int(failures)) = info.into_iter().skip_while(|item| *item != name).nth(1) else {
+            panic!("a number")
+        };
+        failures
+    };
+    let first = fail_with(120);
+    assert_eq!([140, 155, 155].map(fail_with), [first, first + 1, first + 1]);
+    // No query is needed.
+    set_headroom(&mut client, 400);
+    wait_until("the retry", || client.info("search_number_of_unavailable_indexes") == "0");
+    assert_eq!(client.line(COUNT), count(1));
+}

@@ -13,6 +13,8 @@ pub const MAX_DOCUMENT_BYTES: usize = 64 << 20;
 const COST_PER_CONTENT_BYTE: usize = 64;
 /// Indexing a document cannot pause, so even the largest may take only this multiple of the base limit.
 const MAX_BASE_MULTIPLE: usize = 8;
+/// The headroom for each byte of a limit. The analysis and the finished postings exist at the same time.
+const HEADROOM_MULTIPLE: usize = 2;
 
 /// About 0.1 ms. A caller that has a clock gives a task this many steps repeatedly, until the time slice
 /// ends. One step is the cost of reading one posting or one column value.
@@ -26,6 +28,12 @@ pub enum Progress {
     Done,
     /// The budget ran out. Call the task again.
     Pending,
+}
+
+/// Returns the memory for the next attempt at a document that has not fitted in `bytes`. An attempt blocks
+/// all clients. This growth keeps their number below 20, between the base limit and the highest one.
+pub fn next_attempt_bytes(bytes: usize) -> usize {
+    bytes.saturating_add(bytes / 8)
 }
 
 /// The limit for each stage of indexing a document. The stages are the FILTER, reading the fields and
@@ -43,14 +51,19 @@ impl DocumentLimit {
     /// The limit of a document of any size.
     pub const BASE: DocumentLimit = DocumentLimit { steps: MAX_DOCUMENT_STEPS, bytes: MAX_DOCUMENT_BYTES };
 
-    /// Returns the limit that grows with a document. Only a node that would otherwise run out of memory
-    /// grants less than the others.
+    /// Returns the limit that grows with a document.
     pub(crate) fn for_content(content_bytes: usize) -> DocumentLimit {
         let cost = content_bytes.saturating_mul(COST_PER_CONTENT_BYTE);
-        let scale = |cost: usize, base: usize| cost.clamp(base, MAX_BASE_MULTIPLE * base);
-        // The analysis and the finished postings exist at the same time.
-        let bytes = cost.min(headroom::for_buffers() / 2);
-        DocumentLimit { steps: scale(cost, MAX_DOCUMENT_STEPS), bytes: scale(bytes, MAX_DOCUMENT_BYTES) }
+        let scale = |base: usize| cost.clamp(base, MAX_BASE_MULTIPLE * base);
+        DocumentLimit { steps: scale(MAX_DOCUMENT_STEPS), bytes: scale(MAX_DOCUMENT_BYTES) }
+    }
+
+    /// Returns the part of this limit for which the node has memory. If that is not all of it, also returns
+    /// the headroom in bytes from which another attempt is worthwhile.
+    pub(crate) fn within_headroom(self) -> (DocumentLimit, Option<usize>) {
+        let bytes = (headroom::for_buffers() / HEADROOM_MULTIPLE).clamp(MAX_DOCUMENT_BYTES, self.bytes);
+        let retry_bytes = HEADROOM_MULTIPLE * next_attempt_bytes(bytes).min(self.bytes);
+        (DocumentLimit { bytes, ..self }, (bytes < self.bytes).then_some(retry_bytes))
     }
 
     /// Runs one stage, and spends its cost on `work`.

@@ -188,7 +188,8 @@ fn describe_index(ctx: &mut Ctx<'_>) -> Result<Pairs, CmdError> {
     }
     let mut errors = describe_failures(ctx, index.failures());
     if let Item::Map(errors) = &mut errors {
-        let lacks_memory = entry.is_building() && ctx.search.pause() == Some(Pause::OutOfMemory);
+        let lacks_memory =
+            entry.is_starved() || (entry.is_building() && ctx.search.pause() == Some(Pause::OutOfMemory));
         errors.push((
             "background indexing status".into(),
             status(if lacks_memory { "OOM failure" } else { "OK" }),

@@ -247,7 +247,8 @@ impl Catalog {
 
     /// Returns true if the queries of an index fail until memory is free.
     pub fn lacks_memory(&self) -> bool {
-        !self.iter().all(CatalogEntry::can_answer) && self.pause() == Some(Pause::OutOfMemory)
+        self.iter().any(CatalogEntry::is_starved)
+            || (!self.iter().all(CatalogEntry::can_answer) && self.pause() == Some(Pause::OutOfMemory))
     }
 
     fn has_unready_scan(&self) -> bool {
@@ -390,7 +391,8 @@ impl Catalog {
         while builder.build(ks, id, Goal::Complete, &Budget::unlimited()) == Ok(Readiness::Building) {}
         let index = self.entries[&id].index();
         let ids = std::iter::successors(index.next_document(None), |last| index.next_document(Some(*last)));
-        ids.map(|id| index.key(id).to_vec()).collect()
+        // The result must not depend on the memory of this node.
+        ids.map(|id| index.key(id)).chain(self.entries[&id].starved_keys(ks)).map(<[u8]>::to_vec).collect()
     }
 
     fn builder(&mut self) -> Builder<'_> {
@@ -585,6 +587,7 @@ impl Catalog {
     ///
     /// # Errors
     /// Fails if the index cannot reach `goal`, because indexing is paused or a scan would block too long.
+    /// For a query, also fails if the memory of this node keeps a document out.
     pub fn prepare(
         &mut self,
         ks: &mut Keyspace,
@@ -607,6 +610,12 @@ impl Catalog {
                 return Err(SearchError::Building);
             }
         }
+        if goal != Goal::Complete
+            && readiness == Readiness::Ready
+            && let Some(key) = self.entries[&id].starved_keys(ks).next()
+        {
+            return Err(SearchError::Starved(key.to_vec()));
+        }
         Ok(Some(readiness))
     }
 
@@ -614,13 +623,16 @@ impl Catalog {
     /// read the key yet, the key is indexed first.
     ///
     /// # Errors
-    /// Fails if the key cannot be indexed, because indexing is paused.
+    /// Fails if the key cannot be indexed, because indexing is paused or this node has too little memory.
     pub fn has_indexed(&mut self, ks: &Keyspace, id: IndexId, key: &[u8]) -> Result<bool, SearchError> {
         let work = self.work();
         let entry = self.entries.get_mut(&id).ok_or(SearchError::UnknownIndex)?;
         if entry.backlog.may_contain(key) && self.prefixes.matches(key).any(|other| other == id) {
             self.throttle.pause().map_or(Ok(()), Err)?;
             entry.try_refresh(ks, key, &mut self.throttle, &work);
+        }
+        if entry.starved_keys(ks).any(|starved| starved == key) {
+            return Err(SearchError::Starved(key.to_vec()));
         }
         Ok(entry.index().doc_id(key).is_some())
     }

@@ -17,11 +17,12 @@ use aikv_search::document::{Attribute, Document, Value};
 use aikv_search::expr::Expr;
 use aikv_search::index::{Index, IndexSettings, IndexingError};
 use aikv_search::schema::{Field, FieldKind, IndexFlags, Schema};
-use aikv_search::work::{DocumentLimit, Progress};
+use aikv_search::work::{DocumentLimit, Progress, next_attempt_bytes};
+use aikv_sys::alloc::headroom;
 use aikv_sys::clock::MonoMs;
 use aikv_sys::crash::{Excerpt, Report, with_activity, with_key};
 use aikv_sys::util::num;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// An index with its name, its definition and its database.
@@ -37,6 +38,9 @@ pub struct CatalogEntry {
     prefixes: Arc<[Vec<u8>]>,
     /// The keys that the index lacks only because of its limits. May include keys of dropped hash slots.
     left_out: BTreeSet<Box<[u8]>>,
+    /// The keys in `left_out` that only the memory of this node keeps out, each with the headroom in bytes at
+    /// which it is tried again. Other nodes may have these documents, so queries fail meanwhile.
+    starved: BTreeMap<Box<[u8]>, usize>,
     filter: Option<Expr>,
     pub(super) backlog: Backlog,
     field_expiry: FieldExpiry,
@@ -79,6 +83,7 @@ impl CatalogEntry {
             paths: SchemaPaths::new(&schema),
             prefixes: schema.prefixes.clone().into(),
             left_out: BTreeSet::new(),
+            starved: BTreeMap::new(),
             index: Index::new(schema, settings),
             filter,
             backlog: Backlog::default(),
@@ -161,7 +166,19 @@ impl CatalogEntry {
         while self.left_out.first().is_some_and(|key| !self.is_stored(ks, key)) {
             self.left_out.pop_first();
         }
+        let documents = KeyDocuments::new(ks, self.db, self.index.schema().key_type, &self.paths);
+        self.starved.retain(|key, _| documents.get_stored(key).is_some());
         !self.left_out.is_empty()
+    }
+
+    /// Returns the existing keys that the index lacks only because of this node's memory.
+    pub(super) fn starved_keys<'a>(&'a self, ks: &'a Keyspace) -> impl Iterator<Item = &'a [u8]> {
+        self.starved.keys().map(|key| &**key).filter(move |key| self.document(ks, key).is_some())
+    }
+
+    /// Returns true if queries fail, because this node has too little memory to index a document.
+    pub fn is_starved(&self) -> bool {
+        !self.starved.is_empty()
     }
 
     /// Appends fields that [`definition::parse_added_fields`] has returned for `args`.
@@ -183,6 +200,7 @@ impl CatalogEntry {
         }
         self.field_expiry = FieldExpiry::default();
         self.left_out.clear();
+        self.starved.clear();
         self.is_flushed = true;
         std::mem::replace(&mut self.index, empty)
     }
@@ -279,6 +297,10 @@ impl CatalogEntry {
                 None
             }
         };
+        match error {
+            Some(IndexingError::NoHeadroom { retry_bytes }) => self.starved.insert(key.into(), retry_bytes),
+            _ => self.starved.remove(key),
+        };
         if error.is_some_and(|error| error.is_due_to_limit()) {
             self.left_out.insert(key.into());
         } else {
@@ -335,6 +357,11 @@ impl CatalogEntry {
         !self.backlog.blocks_queries()
     }
 
+    /// Returns false if a query would have to wait or would fail, for any reason.
+    pub fn is_available(&self) -> bool {
+        self.can_answer() && !self.is_starved()
+    }
+
     /// Returns the fraction of the keys that has been scanned, from 0 to 1.
     pub fn scan_fraction(&self) -> f64 {
         self.backlog.scan_fraction()
@@ -347,7 +374,27 @@ impl CatalogEntry {
     }
 
     fn has_keys_to_read(&self) -> bool {
-        self.backlog.has_updates() || self.index.has_misplaced() || self.index.needs_encoding()
+        self.backlog.has_updates()
+            || self.index.has_misplaced()
+            || self.index.needs_encoding()
+            || self.next_retry().is_some()
+    }
+
+    /// Returns a starved key for which there may be enough memory now.
+    fn next_retry(&self) -> Option<(&[u8], usize)> {
+        let due = self.starved.iter().find(|(_, bytes)| headroom::for_buffers() >= **bytes);
+        due.map(|(key, bytes)| (&**key, *bytes))
+    }
+
+    fn retry_next(&mut self, ks: &Keyspace, work: &Budget) {
+        let Some((key, due_bytes)) = self.next_retry().map(|(key, bytes)| (key.to_vec(), bytes)) else {
+            return;
+        };
+        self.refresh(ks, &key, work);
+        // The attempt measures the headroom anew, and may find less. The retries must end even then.
+        if let Some(bytes) = self.starved.get_mut(&key[..]) {
+            *bytes = next_attempt_bytes(due_bytes).max(*bytes);
+        }
     }
 
     /// Continues to encode the vectors of a field whose axis has changed.
@@ -375,7 +422,8 @@ impl CatalogEntry {
                 }
                 Goal::Complete => self.is_building(),
             };
-            if expired.is_none() && !is_behind {
+            let can_retry = self.next_retry().is_some() && throttle.pause().is_none();
+            if expired.is_none() && !is_behind && !can_retry {
                 return Ok(BuildStop::At(Readiness::Ready));
             }
             if work.is_exhausted() {
@@ -385,6 +433,7 @@ impl CatalogEntry {
                 (true, _, _) => throttle.measure(|| self.remove_next(ks, work)),
                 (_, Some(pause), _) => return Err(pause),
                 (_, _, Some(key)) => throttle.measure(|| self.refresh(ks, &key, work)),
+                (_, _, None) if !is_behind => throttle.measure(|| self.retry_next(ks, work)),
                 (_, _, None) if self.backlog.needs_keys() => return Ok(BuildStop::NeedsKeys),
                 (_, _, None) => throttle.measure(|| self.update_next(ks, work)),
             }

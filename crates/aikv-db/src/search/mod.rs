@@ -30,7 +30,7 @@ pub use document::{JsonFormat, KeyDocument, KeyDocuments, ReturnedField};
 pub use entry::CatalogEntry;
 pub use throttle::Pause;
 
-use aikv_search::args::ArgError;
+use aikv_search::args::{ArgError, quoted};
 use aikv_search::expr::ExprError;
 
 /// The arguments of FT.CREATE after the index name, followed by the fields that FT.ALTER has added.
@@ -61,4 +61,12 @@ pub enum SearchError {
     /// The index is not up to date and cannot catch up.
     #[error(transparent)]
     Paused(#[from] Pause),
+    /// The memory of this node keeps this key out of the index. Whoever may query an index may read all of
+    /// its keys, so the reply can name the key. The server log must not.
+    #[error(
+        "OOM The index is incomplete, because the server has too little memory to index the key '{}'. Add \
+         memory, or split or delete the key",
+        quoted(.0)
+    )]
+    Starved(Vec<u8>),
 }

@@ -92,13 +92,20 @@ pub enum IndexingError {
     /// The document exceeds the limit on memory.
     #[error("The document needs too much memory to index")]
     TooMuchMemory,
+    /// The document may be within the limits, but this node has too little memory to index it.
+    #[error("The document needs more memory to index than this server has free")]
+    NoHeadroom {
+        /// The headroom from which another attempt is worthwhile.
+        retry_bytes: usize,
+    },
 }
 
 impl IndexingError {
     /// Returns true if the document is valid, and Redis would index it.
     pub fn is_due_to_limit(&self) -> bool {
-        use IndexingError::{Shape, TooMuchMemory, TooMuchWork, VectorRange};
-        matches!(self, TooMuchWork | TooMuchMemory | VectorRange | Shape(ShapeError::TooLarge))
+        use IndexingError::{NoHeadroom, Shape, TooMuchMemory, TooMuchWork, VectorRange};
+        matches!(self, TooMuchWork | TooMuchMemory | NoHeadroom { .. } | VectorRange)
+            || *self == Shape(ShapeError::TooLarge)
     }
 }
 

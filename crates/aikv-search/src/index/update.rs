@@ -89,7 +89,13 @@ impl Index {
             && let limit = DocumentLimit::for_content(document.content_bytes(work))
             && limit != DocumentLimit::BASE
         {
+            let (limit, retry_bytes) = limit.within_headroom();
             result = self.try_update(key, document, limit, work);
+            if let (Err(Failure { error, .. }), Some(retry_bytes)) = (&mut result, retry_bytes)
+                && *error == IndexingError::TooMuchMemory
+            {
+                *error = IndexingError::NoHeadroom { retry_bytes };
+            }
         }
         result.map_err(|Failure { error, field }| {
             if let Some(field) = field {

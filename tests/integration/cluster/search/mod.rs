@@ -6,6 +6,7 @@ mod model;
 use super::harness::{Cluster, call, text};
 use crate::AIKV;
 use crate::search_files::{assert_indexes, create_indexes};
+use crate::search_limits::{STARVED, create_wide_index, set_headroom, write_large};
 use aikv_testkit::{Client, Reply, ServerProcess, wait_until};
 use std::process::Command;
 
@@ -116,6 +117,28 @@ fn cluster_without_indexing_changes_definitions_and_builds_them_later() {
         cluster.run_ok(node, "CONFIG SET search-indexing yes");
     }
     assert_same_replies(&cluster.nodes[0], &reference);
+}
+
+#[test]
+fn query_fails_on_every_node_while_one_shard_has_no_memory_for_a_document() {
+    let cluster = Cluster::start(2, &["--cluster-enabled", "yes", "--enable-debug-command", "yes"]);
+    cluster.meet();
+    cluster.assign_slots(2);
+    let mut clients: Vec<Client> = cluster.nodes.iter().map(ServerProcess::connect).collect();
+    create_wide_index(&mut clients[0]);
+    for client in &mut clients {
+        set_headroom(client, 120);
+    }
+    assert!(clients.iter_mut().any(|client| write_large(client) == Reply::Int(2)));
+    for client in &mut clients {
+        for line in ["FT.SEARCH i *", "FT.AGGREGATE i *", "FT.HYBRID i SEARCH * VSIM @v $v PARAMS 2 v a"] {
+            client.line(line).assert_error(STARVED);
+        }
+    }
+    for client in &mut clients {
+        set_headroom(client, 400);
+    }
+    assert_eq!(clients[0].line("FT.SEARCH i * LIMIT 0 0"), Reply::Array(vec![Reply::Int(1)]));
 }
 
 #[test]

@@ -51,7 +51,7 @@ pub(super) fn search(s: &Server, f: &mut Fields) {
     f.add("search_version", "8.8.0");
     f.add("search_number_of_indexes", sum(|_| 1));
     f.add("search_number_of_active_indexes_indexing", sum(|entry| entry.is_building().into()));
-    f.add("search_number_of_unavailable_indexes", sum(|entry| (!entry.can_answer()).into()));
+    f.add("search_number_of_unavailable_indexes", sum(|entry| (!entry.is_available()).into()));
     f.add("search_indexing_paused", u8::from(s.search.pause().is_some()));
     f.add("search_total_num_docs_in_indexes", sum(|entry| entry.index().len() as u64));
     f.size("search_used_memory_indexes", sum(|entry| entry.index().memory_bytes() as u64));
@@ -72,7 +72,7 @@ pub(super) fn indexes(s: &Server, f: &mut Fields) {
             field("failures", index.failures().count),
             field("uses", entry.uses()),
             field("indexed", InfoValue::real(entry.scan_fraction(), 3)),
-            field("available", u8::from(entry.can_answer())),
+            field("available", u8::from(entry.is_available())),
         ];
         parts.extend(last_indexing_failure(s, entry).into_iter().flatten());
         parts.push(field("name", quote_key(entry.name())));
