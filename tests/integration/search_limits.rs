@@ -193,7 +193,8 @@ fn every_query_fails_while_memory_keeps_a_document_out() {
     assert!(!server.log().contains("walnut") && !http_get(metrics_port, "/health").contains("walnut"));
 
     let mut stranger = server.connect();
-    run(&mut stranger, "ACL SETUSER u on nopass +@all ~doc:1* ; AUTH u any");
+    stranger.line("ACL SETUSER u on nopass +@all ~doc:1*");
+    stranger.line("AUTH u any");
     stranger.line(COUNT).assert_error("NOPERM");
 
     assert_eq!(run(&mut client, &format!("DEL doc:walnut ; {COUNT}")), count(2));

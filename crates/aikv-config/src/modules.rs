@@ -36,8 +36,10 @@ const IRREGULAR_NAMES: &[(&str, &str)] = &[
 const RESULT_LIMITS: [&str; 2] = ["search-max-aggregate-results", "search-max-search-results"];
 const UNLIMITED: &str = "2147483648";
 
-/// The values from Redis' default of `search-max-prefix-expansions` up to ours. Under an old name, they
-/// select our default. They were chosen to find more, and at the limit a query fails where Redis truncates.
+/// The old names of `search-max-prefix-expansions`.
+const EXPANSION_NAMES: [&str; 2] = ["MAXEXPANSIONS", "MAXPREFIXEXPANSIONS"];
+/// The values from Redis' default up to ours. Under those names, they select our default. They were chosen to
+/// find more, and at the limit a query fails where Redis truncates.
 const RAISED_EXPANSIONS: Range<i64> = 200..100_000;
 const DEFAULT_EXPANSIONS: &str = "100000";
 
@@ -72,7 +74,7 @@ impl OldOption {
             b"no"
         } else if RESULT_LIMITS.contains(&self.spec.name) && parse_i64(value).is_some_and(|n| n < 0) {
             UNLIMITED.as_bytes()
-        } else if self.spec.name == "search-max-prefix-expansions"
+        } else if EXPANSION_NAMES.contains(&self.name.as_str())
             && parse_i64(value).is_some_and(|n| RAISED_EXPANSIONS.contains(&n))
         {
             DEFAULT_EXPANSIONS.as_bytes()
