@@ -640,7 +640,7 @@ options_with_ignored! {
             MODIFIABLE;
         /// Maximum number of results of FT.SEARCH, including those that LIMIT skips.
         "search-max-search-results" search_max_search_results: usize = 1_000_000, int(0, 1 << 31), MODIFIABLE;
-        /// Maximum number of rows that FT.AGGREGATE may return.
+        /// Maximum number of rows that FT.AGGREGATE may return without a cursor.
         "search-max-aggregate-results" search_max_aggregate_results: usize = 1 << 31, int(0, 1 << 31),
             MODIFIABLE;
         /// Maximum number of groups in one GROUPBY step.
