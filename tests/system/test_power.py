@@ -212,6 +212,10 @@ class ThreeNodes(Writes):
         wait_until("three voters in both groups", lambda: admin("CLUSTER", "RAFT").count(b"failures_tolerated=1") >= 2)
 
 
+class RewritesBesideCache(BesideCache, Rewrites):
+    pass
+
+
 class ThreeNodesBesideCache(BesideCache, ThreeNodes):
     pass
 
@@ -256,6 +260,9 @@ class PowerCuts(unittest.TestCase):
 
     def test_beside_cache_always(self):
         self.check(BesideCache, "always", ["AiKv"])
+
+    def test_rewrites_beside_cache(self):
+        self.check(RewritesBesideCache, "always", ["AiKv"])
 
     def test_three_nodes_beside_cache(self):
         self.check(ThreeNodesBesideCache, "always", ["AiKv"])

@@ -76,8 +76,9 @@ impl Server {
             });
             if let Some(access) = reply.data_access {
                 // After the client is unblocked, the server holds the reply until the replication stream is
-                // durable up to `client.write_offset`.
+                // durable up to `client.strict_write_offset`.
                 client.write_offset = client.write_offset.max(access.end_offset);
+                client.strict_write_offset = client.strict_write_offset.max(access.end_offset);
             }
         };
         self.unblock_with_reply(reply.client_id, is_proposer, write);

@@ -192,6 +192,7 @@ fn config_set(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let password = pairs.iter().find(|(name, _)| is_keyword(name, REQUIREPASS));
     let old_record = ctx.server.acl.record(DEFAULT_USER).cloned().unwrap_or(UserRecord::Unset);
     let plan = password.map_or(Ok(PasswordPlan::Local), |pair| plan_password(ctx, *pair))?;
+    let old_strict_end = ctx.server.repl_stream.strict_end();
     let pending = set_options(ctx.server, &pairs, caller).map_err(|error| {
         if matches!(plan, PasswordPlan::Stored) {
             let _logged = ctx.server.store_users([(DEFAULT_USER.to_vec(), old_record)]);
@@ -199,6 +200,11 @@ fn config_set(ctx: &mut ServerCtx<'_>) -> CmdResult {
         set_error(&error)
     })?;
     ctx.log_change(&names);
+    if ctx.server.repl_stream.strict_end() != old_strict_end {
+        // A change of `cache-databases` has made the relaxed writes strict.
+        let start = ctx.client.output_end();
+        ctx.server.holds().hold_behind_all_writes(ctx.client, start);
+    }
     replicate_options(ctx, &options);
     if names.contains(&"import-mode") {
         ctx.server.fence_imports();

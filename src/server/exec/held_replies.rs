@@ -115,7 +115,7 @@ impl Holds<'_> {
 
     /// Holds the client's output from offset `start` on, until all writes so far are durable.
     #[cold]
-    pub(super) fn hold_behind_all_writes(&mut self, client: &mut Client, start: u64) {
+    pub(crate) fn hold_behind_all_writes(&mut self, client: &mut Client, start: u64) {
         let repl_offset = self.repl_stream.strict_end();
         self.hold_output(client, HeldReply { output_offset: start, repl_offset, wrote: false });
     }

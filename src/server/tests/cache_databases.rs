@@ -165,12 +165,12 @@ fn database_that_stops_being_a_cache_reveals_only_durable_writes() {
     let (client, admin) = (client_of(env, 1), env.client());
     env.disk.block();
     env.send(client, &["DECR k", "CONFIG SET cache-databases \"\""]);
-    assert_eq!(env.take_text(client), ":0\r\n+OK\r\n");
+    assert_eq!(env.take_text(client), ":0\r\n");
     assert!(std::fs::read_to_string(INCR_FILE).unwrap().contains("DECR"), "a kill must not lose the write");
     assert_eq!(exchange(env, client, "GET k"), "");
     env.disk.unblock();
     env.drain_background();
-    assert_eq!(env.take_text(client), "$1\r\n0\r\n");
+    assert_eq!(env.take_text(client), "+OK\r\n$1\r\n0\r\n");
     env.disk.block();
     assert!(!is_answered(env, 1, "SET k 5"));
     assert_eq!(exchange(env, admin, "CONFIG SET cache-databases 1"), "+OK\r\n");
@@ -199,6 +199,20 @@ fn rewrite_keeps_relaxed_and_durable_writes() {
     env.advance_time(1000);
     let values = env.after_power_cut(|| restart_and_query("INCRBY k 0\r\nSELECT 1\r\nINCRBY k 0"));
     assert_eq!(values, ":2\r\n+OK\r\n:3\r\n");
+}
+
+#[test]
+fn new_incr_file_is_not_written_before_the_old_one_is_durable() {
+    let env = &mut cache_server("no");
+    let (cache, admin) = (client_of(env, 1), env.client());
+    assert_eq!(exchange(env, cache, "INCR k"), ":2\r\n");
+    env.send(admin, &["BGREWRITEAOF"]);
+    env.server.background.wait_idle();
+    env.disk.block();
+    env.server.on_background_jobs_done();
+    assert_eq!(env.server.persistence.aof.pending_fsyncs(), 1, "the last commit of the old file");
+    assert_eq!(exchange(env, cache, "DECR k"), "");
+    assert!(!std::fs::read_to_string(INCR_FILE.replace(".1.", ".2.")).unwrap().contains("DECR"));
 }
 
 #[test]

@@ -83,6 +83,32 @@ fn primary_that_sleeps_through_an_election_returns_no_stale_value() {
 }
 
 #[test]
+fn transaction_that_changes_the_topology_reveals_no_uncommitted_write() {
+    run_seeds(2, |seed| {
+        let config = layout(2, 3, false);
+        run_in_world(seed, &config, &|config, size| {
+            make_cluster(config, size)?;
+            sleep_ms(2_000);
+            let slot = key_slot(b"key");
+            let owner = owner_of(slot).ok_or("no owner")?;
+            for idx in (0..size).filter(|idx| *idx != owner && shard_primary_of(*idx) == Some(owner)) {
+                world(|world| world.nodes[idx].fsync_us = 400_000);
+            }
+            let writer = Conn::open(owner, PortKind::Node).send("SET key new");
+            sleep_ms(10);
+            let reader = Conn::open(owner, PortKind::Node);
+            for request in ["MULTI", "GET key", &format!("CLUSTER SETSLOT {slot} STABLE")] {
+                reader.ask(request);
+            }
+            assert!(reader.ask("EXEC").contains("new"));
+            sleep_ms(5);
+            assert!(writer.has_input(), "the write was revealed before its commit");
+            Ok(())
+        })
+    });
+}
+
+#[test]
 fn deposed_primary_never_releases_a_held_reply() {
     run_seeds(2, |seed| {
         run_in_shard(seed, 3, || {

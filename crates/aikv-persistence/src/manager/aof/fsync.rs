@@ -14,6 +14,14 @@ use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+/// The place of a batch in its incr file.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum BatchKind {
+    Ordinary,
+    /// Later writes go to another file, so this one must stand alone.
+    Last,
+}
+
 impl Aof {
     /// Registers a job, and lets the fsync thread run `work` on the open file.
     fn submit_job(
@@ -56,9 +64,7 @@ impl Persistence {
         let delay = aof.queue.batch_deadline_ns(awaited_bytes, ctx.clock.mono_ns()).filter(|_| is_due);
         if is_due && delay.is_none() {
             aof.fsync.on_fsync_scheduled(ctx.now.mono());
-            let method =
-                if aof.wants_journal(ctx.config) { CommitMethod::Journal } else { CommitMethod::File };
-            self.submit_batch(ctx, method);
+            self.submit_batch(ctx, BatchKind::Ordinary);
         } else {
             self.write_for_relaxed_units(ctx);
             self.aof.queue.delay_until(delay);
@@ -74,7 +80,9 @@ impl Persistence {
         }
     }
 
-    pub(super) fn submit_batch(&mut self, ctx: &mut PersistCtx<'_>, method: CommitMethod) {
+    pub(super) fn submit_batch(&mut self, ctx: &mut PersistCtx<'_>, kind: BatchKind) {
+        let has_journal = kind == BatchKind::Ordinary && self.aof.wants_journal(ctx.config);
+        let method = if has_journal { CommitMethod::Journal } else { CommitMethod::File };
         let delay = Duration::from_micros(ctx.config.debug.aof_flush_sleep_us);
         let Some(file) = self.aof.files.writer().cloned() else { return };
         self.aof.append_checksum(ctx.config);
@@ -86,7 +94,8 @@ impl Persistence {
         let length = file.size() + bytes as u64;
         let batch = WriteBatch { file, buffer, length, method, delay };
         let shared = Arc::new(Mutex::new(SharedBatch { batch, outcome: None }));
-        let batch = SubmittedBatch { shared: Arc::clone(&shared), bytes };
+        let blocks_writes = bytes > 0 || kind == BatchKind::Last;
+        let batch = SubmittedBatch { shared: Arc::clone(&shared), blocks_writes };
         let work = move |_: &Arc<AofWriter>| {
             let mut shared = shared.lock().unwrap_or_else(PoisonError::into_inner);
             let (outcome, result) = shared.batch.write_and_fsync();

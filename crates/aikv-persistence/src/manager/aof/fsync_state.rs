@@ -42,7 +42,8 @@ pub(super) struct FsyncJob {
 /// The data that a job writes before it fsyncs.
 pub(super) struct SubmittedBatch {
     pub(crate) shared: Arc<Mutex<SharedBatch>>,
-    pub(crate) bytes: usize,
+    /// True if newer bytes must not be written until the job is done.
+    pub(crate) blocks_writes: bool,
 }
 
 /// A batch shared with the fsync thread, which stores the result here.
@@ -108,15 +109,10 @@ impl FsyncState {
         self.jobs.iter().map(|(_, job)| job).find(is_running).map(|job| job.started_ns)
     }
 
-    /// Returns the total size of the unfinished batches.
-    pub(super) fn bytes_in_flight(&self) -> usize {
-        self.jobs.iter().filter_map(|(_, job)| job.batch.as_ref()).map(|batch| batch.bytes).sum()
-    }
-
-    /// Returns true while the fsync thread has a batch to write. Newer bytes must not be written until that
-    /// batch is in the file.
+    /// Returns true while the fsync thread has a batch to write, or the last batch of a file to commit. Newer
+    /// bytes must wait, or a power cut could leave a gap before them.
     pub(super) fn has_write_in_flight(&self) -> bool {
-        self.bytes_in_flight() > 0
+        self.jobs.iter().any(|(_, job)| job.batch.as_ref().is_some_and(|batch| batch.blocks_writes))
     }
 
     // ---- timers ----

@@ -14,9 +14,10 @@
 //! enters the manifest together with the base.
 
 use super::files::remove_history;
+use super::fsync::BatchKind;
 use super::open::base_file;
 use crate::aof::manifest::{BaseFormat, Manifest};
-use crate::aof::writer::{AofWriter, CommitMethod};
+use crate::aof::writer::AofWriter;
 use crate::history::LogAge;
 use crate::manager::backup::remove_stale_temp_aof;
 use crate::manager::child::{self, ChildKind, ChildWork};
@@ -411,7 +412,7 @@ impl Persistence {
         let always = ctx.config.appendfsync == Appendfsync::Always && !self.is_fsync_suspended(ctx);
         if !broken && self.aof.is_open() {
             if always || self.aof.fsync.has_write_in_flight() {
-                self.submit_batch(ctx, CommitMethod::File);
+                self.submit_batch(ctx, BatchKind::Last);
             } else {
                 self.write_aof(ctx);
                 self.submit_fsync(ctx);
