@@ -85,10 +85,12 @@ fn keyed_reads(env: &mut TestEnv) -> Vec<String> {
             && !command.spec.keys.is_empty()
     };
     let commands = env.server.table.commands().iter().copied().filter(is_keyed_read);
-    let names = Vec::from_iter(commands.map(|command| command.spec.name.replace('|', " ")));
+    let commands = Vec::from_iter(commands);
     let (mut requests, mut missing, client) = (Vec::new(), Vec::new(), env.client());
-    for name in names {
-        let mut candidates = ARGUMENTS.iter().flat_map(|list| keys().map(|key| list.replace('@', key)));
+    for command in commands {
+        let name = command.spec.name.replace('|', " ");
+        let lists = ARGUMENTS.iter().filter(|list| command.first_key != 1 || list.starts_with('@'));
+        let mut candidates = lists.flat_map(|list| keys().map(|key| list.replace('@', key)));
         match candidates.find(|list| !env.server.request(client, &format!("{name} {list}")).starts_with('-'))
         {
             Some(list) => requests.push(format!("{name} {list}")),
@@ -103,7 +105,7 @@ fn keyed_reads(env: &mut TestEnv) -> Vec<String> {
 /// Returns each read by itself, behind another in a pipeline, in a transaction and in a script.
 fn in_each_unit(reads: impl IntoIterator<Item = impl AsRef<str>>) -> Vec<String> {
     let forms = |read: &str| {
-        let call = format!("EVAL_RO \"return redis.pcall('{}')\" 0", read.replace(' ', "', '"));
+        let call = format!("EVAL \"return redis.pcall('{}')\" 0", read.replace(' ', "', '"));
         [read.to_owned(), format!("EXISTS a b\r\n{read}"), format!("MULTI\r\n{read}\r\nEXEC"), call]
     };
     reads.into_iter().flat_map(|read| forms(read.as_ref())).collect()
