@@ -104,11 +104,12 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "ft._list",
             scope: Some(Scope::Cluster),
-            arity: 1,
+            arity: -1,
             acl: Acl::SEARCH.with(Acl::SLOW).with(Acl::ADMIN),
             since: "2.0.0",
-            summary: "Returns the names of the indexes in the selected database.",
-            complexity: "O(N) where N is the number of indexes.",
+            summary: "Returns the names of the indexes in the selected database, or of the dictionaries.",
+            complexity: "O(N) where N is the number of indexes or dictionaries.",
+            usage: "[DICTIONARIES]",
             ..READS
         },
         list,
@@ -448,6 +449,16 @@ fn alias_list(ctx: &mut Ctx<'_>) -> CmdResult {
 }
 
 fn list(ctx: &mut Ctx<'_>) -> CmdResult {
+    if ctx.args.len() == 2 && is_keyword(ctx.args.get(1), "dictionaries") {
+        ctx.reply.set(ctx.search.dictionaries.iter().len());
+        for (name, _) in ctx.search.dictionaries.iter() {
+            ctx.reply.bulk(name);
+        }
+        return Ok(Outcome::Done);
+    }
+    if ctx.args.len() > 1 {
+        return Err(wrong_arity(ctx.name));
+    }
     ctx.search.sync(ctx.ks);
     let entries: Vec<_> = ctx.search.iter().filter(|entry| entry.db() == ctx.db).collect();
     ctx.reply.set(entries.len());

@@ -53,13 +53,13 @@ enum Save<'a> {
 /// A summary of the target's data, for the plan.
 struct Contents {
     keys: u64,
-    /// Whether there are functions, search indexes, or words in a dictionary that the backup has too.
+    /// Whether there are functions, search indexes or dictionaries.
     has_definitions: bool,
 }
 
 impl Contents {
     fn fetch(target: &mut Target, definitions: &Definitions) -> ToolResult<Contents> {
-        let mut has_definitions = definitions.words_of(target)?.iter().any(|words| !words.is_empty());
+        let mut has_definitions = definitions.words_of(target)?.values().any(|words| !words.is_empty());
         for connection in target.connections()? {
             has_definitions |= !connection.call(&[b"FUNCTION", b"LIST"])?.into_strings().is_empty();
             has_definitions |= Info::fetch_search(connection)?.number("search_number_of_indexes") > 0;
@@ -112,6 +112,9 @@ pub(crate) fn run(matches: &ArgMatches) -> CommandResult {
     check_permissions(&mut target, &import.definitions)?;
     let contents = Contents::fetch(&mut target, &import.definitions)?;
     print_plan(path, &import, &contents, &save)?;
+    if target.is_cluster() && Definitions::dictionaries_of(&mut target)?.is_none() {
+        warn("the target refuses FT._LIST DICTIONARIES, so it keeps any dictionary that the backup lacks");
+    }
     consent.require(save.check(&contents))?;
     if consent == Consent::DryRun {
         report(DRY_RUN_RESULT);
@@ -164,7 +167,7 @@ fn check_permissions(target: &mut Target, definitions: &Definitions) -> ToolResu
     let name = format!("aikv-restore-{first:x}");
     let delete_word: [&[u8]; 3] = [b"FT.DICTDEL", name.as_bytes(), b"?"];
     let mut invalid: Vec<&[&[u8]]> = vec![&[b"FLUSHALL", b"?", b"?"]];
-    if definitions.has_dictionaries() && target.is_cluster() {
+    if target.is_cluster() && !definitions.words_of(target)?.is_empty() {
         invalid.push(&delete_word);
     }
     if definitions.libraries().next().is_some() {

@@ -169,24 +169,34 @@ impl Definitions {
             .unwrap_or_default())
     }
 
-    pub(crate) fn has_dictionaries(&self) -> bool {
-        !self.dictionaries.is_empty()
+    /// Returns the names of the target's dictionaries, or `None` if it refuses to list them, as 0.2.0 does.
+    pub(crate) fn dictionaries_of(target: &mut Target) -> ToolResult<Option<Vec<Vec<u8>>>> {
+        let connection = target.connection_for(b"")?;
+        // Redis would ignore the argument, and its flush deletes the dictionaries.
+        if !Info::fetch(connection)?.is_aikv() {
+            return Ok(Some(Vec::new()));
+        }
+        let reply = connection.try_call(&[b"FT._LIST", b"DICTIONARIES"])?;
+        Ok(reply.error().is_none().then(|| reply.into_strings()))
     }
 
-    /// Returns the words that the target has in each of these dictionaries. No command lists its others.
-    pub(crate) fn words_of(&self, target: &mut Target) -> ToolResult<Vec<Vec<Vec<u8>>>> {
-        let replies = target.call_for_each(&[b"FT.DICTDUMP"], self.dictionaries.iter().map(Vec::as_slice))?;
+    /// Returns the words of the target's dictionaries by name, as far as it lists them or the sources have
+    /// their names.
+    pub(crate) fn words_of(&self, target: &mut Target) -> ToolResult<BTreeMap<Vec<u8>, Vec<Vec<u8>>>> {
+        let mut names = self.dictionaries.clone();
+        names.extend(Definitions::dictionaries_of(target)?.unwrap_or_default());
+        let replies = target.call_for_each(&[b"FT.DICTDUMP"], names.iter().map(Vec::as_slice))?;
         // A server without search has none.
         match replies.iter().filter_map(Value::error).find(|error| !error.contains("unknown command")) {
             Some(error) => Err(format!("The target rejected FT.DICTDUMP: {error}")),
-            None => Ok(replies.into_iter().map(Value::into_strings).collect()),
+            None => Ok(names.into_iter().zip(replies.into_iter().map(Value::into_strings)).collect()),
         }
     }
 
-    /// Empties these dictionaries on the target.
+    /// Empties the dictionaries of [`Definitions::words_of`].
     pub(crate) fn clear_dictionaries(&self, target: &mut Target) -> ToolResult<()> {
         const WORDS_PER_COMMAND: usize = 10_000;
-        for (name, words) in self.dictionaries.iter().zip(self.words_of(target)?) {
+        for (name, words) in &self.words_of(target)? {
             for words in words.chunks(WORDS_PER_COMMAND) {
                 let args = [&b"FT.DICTDEL"[..], name].into_iter().chain(words.iter().map(Vec::as_slice));
                 target.call(b"", &Vec::from_iter(args))?;
