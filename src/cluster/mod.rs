@@ -17,6 +17,7 @@
 //! - `replica_migration`: `replica_migration_cron` moves this node to a shard that needs a replica.
 //! - `ha`: the service port and the reader port of `cluster-mode ha`.
 //! - `settings`: the options and users that are set for the whole cluster.
+//! - `libraries`: the function libraries that all shards share.
 //! - `read_rounds`: how a follower confirms that its data is current.
 //! - `handover`: what a primary passes to its successor.
 //! - `shard_replicas`: reports the shard's members for INFO, ROLE and WAIT.
@@ -35,6 +36,7 @@ pub(crate) mod formation;
 pub(crate) mod ha;
 pub(crate) mod handover;
 mod health;
+pub(crate) mod libraries;
 pub(crate) mod meet;
 pub(crate) mod private_record;
 pub(crate) mod raft_log;

@@ -161,6 +161,16 @@ impl Functions {
         }
     }
 
+    /// Creates an empty registry, in which a library can be tried with the memory that this one has left.
+    pub(crate) fn new_draft(&self) -> Functions {
+        let mut draft = Functions::new(self.limit, self.seed);
+        if self.limit > 0 {
+            let left = self.limit.saturating_sub(self.vm.used_bytes());
+            draft.set_limit(left.saturating_add(draft.vm.used_bytes()));
+        }
+        draft
+    }
+
     /// Sets the VM's memory limit. 0 means no limit.
     pub(crate) fn set_limit(&mut self, bytes: usize) {
         self.limit = bytes;

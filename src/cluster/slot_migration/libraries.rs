@@ -1,5 +1,6 @@
 //! Brings the function libraries to a target without slots. Clients load libraries only on the shards that
 //! have slots, so such a target lacks them. Any other target may have a newer state than the source.
+//! From cluster version 7, the topology has the libraries, and nothing is copied.
 
 use super::send_window::SendWindow;
 use crate::scripting::functions::Functions;

@@ -9,7 +9,7 @@ use super::libraries::SentLibraries;
 use super::send_window::{SendWindow, WINDOW_BYTES};
 use crate::cluster::state::ClusterState;
 use crate::scripting::functions::Functions;
-use aikv_cluster::ids::{MigrationId, NodeId, SlotRange};
+use aikv_cluster::ids::{ClusterVersion, MigrationId, NodeId, SlotRange};
 use aikv_cluster::message::ClusterMessage;
 use aikv_cluster::topology::slot_migration::{Cutover, MigrationChunk, SlotMigration, ranges_contain};
 use aikv_cluster::topology::{Topology, slots_in};
@@ -75,7 +75,7 @@ pub(crate) struct SlotExport {
     pub(super) is_resending: bool,
     /// All writers of the slots must wait, so that the export can catch up.
     pub(super) is_throttling: bool,
-    /// `None` if the target has slots, and therefore keeps its libraries.
+    /// `None` if the target needs no copy of the libraries.
     libraries: Option<SentLibraries>,
 }
 
@@ -96,10 +96,12 @@ impl SlotExport {
         }
     }
 
-    /// Stops sending libraries if the target has slots. Runs at the start, and after each topology change.
+    /// Stops sending libraries if the target has slots, or gets them from the topology. Runs at the start,
+    /// and after each topology change.
     pub(super) fn check_target(&mut self, topology: &Topology) {
         let migration = topology.active_migrations().find(|migration| migration.id == self.id);
-        if migration.is_some_and(|migration| topology.has_slots(migration.target.shard_id)) {
+        let has_slots = migration.is_some_and(|migration| topology.has_slots(migration.target.shard_id));
+        if has_slots || topology.cluster_version() >= ClusterVersion::V7 {
             self.libraries = None;
         }
     }

@@ -1,6 +1,7 @@
 //! The topology proposals whose results this node waits for, each with its [`Purpose`].
 
 use super::transactions::DeferredReply;
+use crate::cluster::fan_out::coordinator::ClusterCall;
 use crate::cluster::fan_out::definitions::ProposedChange;
 use crate::cluster::settings::changes::Attempt;
 use aikv_cluster::ids::ProposalId;
@@ -20,6 +21,10 @@ pub(crate) enum Purpose {
     Transaction(DeferredReply),
     /// A change of the index definitions.
     Definition(Box<ProposedChange>),
+    /// A command that changes the function libraries, with its reply.
+    Libraries(Box<ClusterCall>, Vec<u8>),
+    /// Hands this shard's earlier function libraries to the topology.
+    Adoption,
     /// The first command in the queue of changes to users and options.
     Settings(Attempt),
     /// Records this node as the primary of its shard.
@@ -41,7 +46,9 @@ impl Purpose {
             Purpose::Command(id) | Purpose::Migration(id, _) | Purpose::Forget(id) => Some(*id),
             Purpose::Transaction(reply) => Some(reply.client_id),
             Purpose::Definition(change) => Some(change.client_id()),
+            Purpose::Libraries(call, _) => Some(call.client_id),
             Purpose::Settings(_)
+            | Purpose::Adoption
             | Purpose::Promotion
             | Purpose::TrimBarrier
             | Purpose::ResetBarrier

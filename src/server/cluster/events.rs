@@ -120,6 +120,7 @@ impl Server {
         self.reconcile_slot_migrations();
         self.with_node(|node, ctx| node.record_failed_migrations(ctx));
         self.with_node(ClusterState::follow_definitions);
+        self.follow_libraries();
         self.cluster.recheck_shard_jobs(&self.lifecycle);
         self.with_node(|node, ctx| node.announce(ctx));
         self.notifier().end_moved_subscriptions();
@@ -158,6 +159,12 @@ impl Server {
             }
             Purpose::Transaction(reply) => self.complete_transaction(&reply, result),
             Purpose::Definition(change) => self.on_definition_result(*change, result),
+            Purpose::Libraries(call, reply) => match result {
+                Ok(()) => self.with_cluster(|cluster, ctx| cluster.confirm_libraries(ctx, *call, reply)),
+                Err(error) => self.reply_to_proposer(call.client_id, &Err(error.to_string())),
+            },
+            // After a failure, `follow_libraries` proposes the adoption again.
+            Purpose::Adoption => {}
             Purpose::Settings(attempt) => self.on_settings_result(attempt, result),
             Purpose::Promotion => self.on_promotion_result(result.is_ok()),
             Purpose::TrimBarrier if result.is_ok() => self.trim_migrated_slots(),

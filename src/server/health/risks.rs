@@ -37,8 +37,8 @@ fn describe_stopped_groups(risk: &FailureRisk, shard_count: usize) -> String {
     }
 }
 
-/// Returns a warning for each broken link, each unfit node, and each setting in which a node differs from
-/// this one.
+/// Returns a warning for each broken link, each unfit node, each setting in which a node differs from this
+/// one, and each shard with its own function libraries.
 pub(crate) fn node_risks(node: &ClusterState) -> Vec<Warning> {
     let mut risks = Vec::new();
     let health = node.raft_status.health();
@@ -63,6 +63,15 @@ pub(crate) fn node_risks(node: &ClusterState) -> Vec<Warning> {
     for difference in node.setting_differences() {
         let text = format!("{}; give both the same value", node.describe_difference(difference));
         risks.push(WarningKind::SettingDiffers.warn(text));
+    }
+    for (shard_id, shard) in &node.topology().shards {
+        if let Some((name, _)) = shard.own_libraries.as_ref().and_then(|own| own.iter().next()) {
+            let (group, name) = (group_name(shard_id.group_id()), name.escape_ascii());
+            risks.push(WarningKind::SettingDiffers.warn(format!(
+                "the function library '{name}' of {group} conflicts with that of another shard; run \
+                 FUNCTION LOAD REPLACE or FUNCTION DELETE"
+            )));
+        }
     }
     risks
 }

@@ -12,6 +12,7 @@ use crate::run_seeds;
 use crate::world::faults::Direction;
 use crate::world::{SimStats, World, step_until, world};
 use aikv_clients::client::PortKind;
+use aikv_cluster::ids::ClusterVersion;
 use aikv_sys::util::hash_slot::key_slot;
 use aikv_testkit::encode_request;
 use std::time::Duration;
@@ -182,7 +183,13 @@ fn write_is_readable_on_the_replicas_that_wait_counted() {
 fn uncommitted_library_is_never_listed() {
     const LIBRARY: &str = "#!lua name=lib\nredis.register_function('f', function() end)";
     run_seeds(1, |seed| {
-        run_in_shard(seed, 3, || {
+        run_in_world(seed, &layout(1, 3, true), &|config, size| {
+            // From version 7, shards load a library only after the topology has committed it.
+            for idx in 0..size {
+                world(|world| world.nodes[idx].release = ClusterVersion::V6);
+            }
+            make_cluster(config, size)?;
+            sleep_ms(2_000);
             world(|world| world.isolate(0, Direction::Both));
             send_command(0, &["FUNCTION", "LOAD", LIBRARY]);
             step_until(Duration::from_millis(10), || false);

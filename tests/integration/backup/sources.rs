@@ -256,10 +256,9 @@ fn three_shards_are_restored_into_one_server_and_into_four_shards() {
     };
     check(round_trip(&shell, port));
 
-    three.nodes[2].connect().call(&[b"FUNCTION", b"LOAD", b"REPLACE", &[LIBRARY, b" "].concat()]);
-    shell.run(&backup_line(port, "mixed"));
     let empty = start("");
-    shell.fails(&format!("aikv import mixed --to 127.0.0.1:{}", empty.port), "different function library");
+    empty.connect().call(&[b"FUNCTION", b"LOAD", &[LIBRARY, b" "].concat()]);
+    shell.fails(&format!("aikv import {port} --to 127.0.0.1:{}", empty.port), "different function library");
     assert_eq!(send(&empty, "DBSIZE"), Reply::Int(0));
 
     three.run_ok(2, &format!("CLUSTER SETSLOT 6000 IMPORTING {}", text(three.run(1, "CLUSTER MYID"))));
@@ -299,7 +298,10 @@ fn assert_documented_rollback_works(ports: &[u16]) {
     let (shell, port) = (Shell::new(), ports[0]);
     fill(ports);
     route(ports, "FT.CREATE kept SCHEMA f TAG");
+    route(ports, "FT.DICTADD kept old");
     shell.run(&backup_line(port, "backups"));
+    route(ports, "FT.DICTADD kept new");
+    route(ports, "FT.DICTADD late word");
     for line in
         ["SET {a}late 1", "SET {b}late 1", "SET {c}late 1", "DEL list1", "FT.CREATE late SCHEMA f TAG"]
     {
@@ -317,6 +319,8 @@ fn assert_documented_rollback_works(ports: &[u16]) {
     for port in ports {
         assert_eq!(route(&[*port], "FUNCTION LIST"), Reply::Array(Vec::new()));
         assert_eq!(route(&[*port], "FT._LIST"), Reply::Array(vec![Reply::Text("kept".into())]));
+        assert_eq!(route(&[*port], "FT._LIST DICTIONARIES"), Reply::Array(vec![Reply::Text("kept".into())]));
+        assert_eq!(route(&[*port], "FT.DICTDUMP kept"), Reply::Array(vec![Reply::Text("old".into())]));
     }
     let after = digest(&round_trip(&shell, port));
     assert_eq!(after, digest(&shell.restore("backups")));

@@ -1,6 +1,7 @@
 //! The entries of the metadata Raft log, and the reasons for which one can be rejected.
 
 use super::definitions::{DefinitionChange, MAX_DEFINITION_BYTES};
+use super::libraries::{LibraryChange, MAX_LIBRARY_BYTES};
 use super::merge::{MergeRank, PendingMerge};
 use super::settings::SettingsChange;
 use super::slot_migration::{Cutover, SlotMigration};
@@ -209,6 +210,8 @@ pub enum TopologyChange {
     },
     /// Changes the definitions that all shards share, such as search indexes.
     Define(DefinitionChange),
+    /// Changes the function libraries that all shards share.
+    Libraries(LibraryChange),
     /// Changes the users and options that all nodes share.
     Configure(SettingsChange),
     /// Raises the cluster version, unless a node has joined that is not among `nodes`.
@@ -229,6 +232,7 @@ impl TopologyChange {
             TopologyChange::Batch(changes) => {
                 changes.iter().map(Self::required_version).fold(ClusterVersion::ANY, Ord::max)
             }
+            TopologyChange::Libraries(_) => ClusterVersion::V7,
             _ => ClusterVersion::ANY,
         }
     }
@@ -353,6 +357,15 @@ pub enum TopologyError {
     /// The clusters of a merge have different definitions with this name.
     #[error("ERR The two clusters define '{0}' differently; drop it from one of them first")]
     DefinitionInBothClusters(String),
+    /// A library of this name has other code.
+    #[error("ERR Library '{0}' already exists")]
+    LibraryExists(String),
+    /// Another library has a function of this name.
+    #[error("ERR Function {0} already exists")]
+    FunctionExists(String),
+    /// The function libraries would exceed their size limit.
+    #[error("ERR The function libraries of a cluster are limited to {} bytes", MAX_LIBRARY_BYTES)]
+    LibrariesTooLarge,
     /// The change is based on an older revision of the shared users and options.
     #[error("TRYAGAIN Other clients keep changing the users or options of the cluster")]
     SettingsChanged,

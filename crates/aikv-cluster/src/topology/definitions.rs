@@ -105,6 +105,11 @@ impl Definitions {
         others
     }
 
+    /// Records a change of the function libraries, so that a request can wait for that change.
+    pub(super) fn advance_revision(&mut self) {
+        self.revision.0 += 1;
+    }
+
     /// Returns true if the definitions have never been changed.
     pub(super) fn is_initial(&self) -> bool {
         self.revision == Revision::default()

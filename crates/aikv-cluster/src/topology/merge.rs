@@ -9,6 +9,7 @@
 //!    group once that group's leader reaches the node. The nodes wait for that leader without a time limit.
 //!    If the merge is rejected, the sealed cluster commits `AbortMerge`.
 
+use super::libraries::LibraryChange;
 use super::settings::{MergeSide, SharedSettings};
 use super::{Origin, Topology, TopologyError};
 use crate::ids::{MemberId, MergeId, NodeId};
@@ -97,7 +98,7 @@ impl Topology {
     ///
     /// # Errors
     /// Fails if the cluster versions or modes differ, both clusters own the same slot, or their
-    /// definitions or settings conflict.
+    /// definitions, libraries or settings conflict.
     pub(crate) fn check_merge(&self, other: &Topology) -> Result<(), TopologyError> {
         self.merged_with(other, self.version).map(drop)
     }
@@ -149,6 +150,12 @@ impl Topology {
         let (incoming_side, incoming) = (incoming.merge_side(), incoming.without_reset_nodes(self)?);
         merged.check_mode_allows_merge(&incoming)?;
         merged.settings = SharedSettings::merge(self.merge_side(), incoming_side)?;
+        merged.change_libraries(&LibraryChange::Append(incoming.libraries)).map_err(|error| match error {
+            TopologyError::LibraryExists(name) | TopologyError::FunctionExists(name) => {
+                TopologyError::DefinitionInBothClusters(name)
+            }
+            other => other,
+        })?;
         for (slot, (local, other)) in (0..).zip(merged.slot_owners.iter_mut().zip(&incoming.slot_owners)) {
             if local.is_some() && other.is_some() {
                 return Err(TopologyError::SlotInBothClusters(slot));

@@ -9,6 +9,7 @@ mod client_address;
 mod codec;
 pub mod definitions;
 mod failure_domain;
+pub mod libraries;
 pub mod merge;
 mod mode;
 mod new_node;
@@ -27,6 +28,7 @@ pub use change::{SlotState, TopologyChange, TopologyError};
 pub use client_address::{ClientAddress, PortPair};
 use definitions::Definitions;
 pub use failure_domain::{FailureDomain, FailureRisk};
+use libraries::Libraries;
 use merge::{NodeSecret, PendingMerge};
 pub use mode::TopologyMode;
 pub use new_node::Admission;
@@ -123,6 +125,10 @@ pub struct Shard {
     /// Slots in `CLUSTER SETSLOT IMPORTING` state, with the source node. Several shards may import a slot.
     #[serde(deserialize_with = "codec::slot_map")]
     pub importing: BTreeMap<u16, NodeId>,
+    /// The shard's earlier libraries that conflict with shared ones. `None` until the topology has adopted
+    /// the shard's libraries; see [`libraries::LibraryChange::Adopt`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub own_libraries: Option<Libraries>,
 }
 
 impl Shard {
@@ -161,6 +167,9 @@ pub struct Topology {
     /// The search definitions that all shards share.
     #[serde(default, skip_serializing_if = "Definitions::is_initial")]
     pub definitions: Definitions,
+    /// The function libraries that all shards share. The revision of `definitions` covers them too.
+    #[serde(default, skip_serializing_if = "Libraries::is_empty")]
+    pub libraries: Libraries,
     /// The users and options that all nodes of a sharded cluster share.
     #[serde(default, skip_serializing_if = "SharedSettings::is_initial")]
     pub settings: SharedSettings,
@@ -183,6 +192,7 @@ impl Default for Topology {
             mode: TopologyMode::default(),
             origin: Origin::default(),
             definitions: Definitions::default(),
+            libraries: Libraries::default(),
             settings: SharedSettings::default(),
             cluster_version: FIRST_VERSION,
         }
@@ -422,6 +432,7 @@ impl Topology {
                 Ok(())
             }
             TopologyChange::Define(change) => self.definitions.apply(change),
+            TopologyChange::Libraries(change) => self.change_libraries(change),
             TopologyChange::Configure(change) => self.settings.apply(change),
             TopologyChange::RaiseVersion { version, nodes } => self.raise_version(*version, nodes),
         }
@@ -616,6 +627,7 @@ impl Topology {
             seeded_from,
             migrated_slots,
             importing: old.importing.clone(),
+            own_libraries: old.own_libraries.clone(),
             ..Shard::default()
         };
         self.shards.remove(&old_shard_id);

@@ -44,6 +44,11 @@ impl<V> SharedMap<V> {
         position.ok().map(|position| &self.chunks[index][position].1)
     }
 
+    /// Returns true if the map has no entries.
+    pub fn is_empty(&self) -> bool {
+        self.chunks.is_empty()
+    }
+
     /// Iterates over the entries in the order of their names.
     pub fn iter(&self) -> impl Iterator<Item = (&[u8], &V)> {
         self.chunks.iter().flat_map(|chunk| chunk.iter()).map(|entry| (&entry.0.0[..], &entry.1))

@@ -8,7 +8,7 @@ use crate::scripting::functions::RestorePolicy;
 use crate::server::Server;
 use crate::testing::TestServer;
 use aikv_clients::client::{ClientRole, Clients};
-use aikv_cluster::ids::{MigrationId, ShardId, SlotRange};
+use aikv_cluster::ids::{ClusterVersion, MigrationId, ShardId, SlotRange};
 use aikv_cluster::message::ClusterMessage;
 use aikv_cluster::multi_raft::ClusterRequest;
 use aikv_cluster::node_file::NodeIdentity;
@@ -400,8 +400,10 @@ struct Pair {
 impl Pair {
     const TARGET_SHARD: u64 = 3;
 
-    fn new() -> Pair {
-        let (mut source, mut target) = (node(Config::default()), node(Config::default()));
+    fn new(release: ClusterVersion) -> Pair {
+        let mut config = Config::default();
+        config.debug.release = Some(release);
+        let (mut source, mut target) = (node(config.clone()), node(config));
         let cluster = source.cluster.expect_node();
         let migration = all_slots_migration(cluster.shard_id().unwrap().get(), Pair::TARGET_SHARD);
         let slots = vec![SlotRange::new(0, 0)];
@@ -432,7 +434,7 @@ impl Pair {
 
 #[test]
 fn target_without_slots_follows_the_libraries_of_the_source_and_replicates_them() {
-    let mut pair = Pair::new();
+    let mut pair = Pair::new(ClusterVersion::V6);
     load_library(&mut pair.target, "a", "outdated");
     load_library(&mut pair.target, "own", "own");
     for name in ["a", "b", "c"] {
@@ -456,8 +458,15 @@ fn target_without_slots_follows_the_libraries_of_the_source_and_replicates_them(
 }
 
 #[test]
+fn libraries_of_the_topology_are_not_copied() {
+    let mut pair = Pair::new(ClusterVersion::V7);
+    load_library(&mut pair.source, "a", "a");
+    assert_eq!(pair.transfer(), Some(0));
+}
+
+#[test]
 fn target_with_slots_gets_no_libraries() {
-    let mut pair = Pair::new();
+    let mut pair = Pair::new(ClusterVersion::V6);
     assert_eq!(pair.transfer(), Some(0));
     pair.source.cluster.expect_node().topology_mut().slot_owners[1] = Some(ShardId::new(Pair::TARGET_SHARD));
     pair.source.reconcile_slot_migrations();

@@ -1,13 +1,15 @@
 //! FCALL, FCALL_RO and the FUNCTION subcommands. Libraries are stored in [`Functions`].
 
 use super::eval::{EVAL_RO_SPEC, EVAL_SPEC, ScriptMode, feed_monitors_early, flush_is_async, key_count};
+use crate::cluster::libraries::to_shared;
+use crate::cluster::state::ClusterState;
 use crate::scripting::ScriptTarget;
 use crate::scripting::functions::{FunctionInfo, Functions, Library, RestorePolicy};
 use crate::server::scripting::should_interrupt_scripts;
-use crate::server::scripting::state::ScriptState;
 use crate::server::{ServerCtx, ServerHandler};
 use aikv_clients::client::info::quoted_name;
 use aikv_clients::client::{Client, ClientRole};
+use aikv_cluster::topology::libraries::{Libraries, LibraryChange};
 use aikv_db::client_id::ClientIndex;
 use aikv_db::command::args::is_keyword;
 use aikv_db::command::error::{self, CmdError, CmdResult};
@@ -17,7 +19,6 @@ use aikv_db::command::{Outcome, Propagate};
 use aikv_db::keyspace::Keyspace;
 use aikv_db::resp::{OwnedArgs, Reply};
 use aikv_persistence::rdb::{Compression, dump};
-use aikv_sys::clock::Clock;
 use aikv_sys::util::glob::{self, Case};
 
 const USAGE: &str = "function numkeys [key [key ...]] [arg [arg ...]]";
@@ -216,21 +217,25 @@ fn load(ctx: &mut ServerCtx<'_>) -> CmdResult {
         policy = RestorePolicy::Replace;
     }
     let code = ctx.args.get(last);
-    let name = ctx.server.scripting.load_libraries(
-        &ctx.server.time.clock,
-        ctx.client,
-        |functions, start_timer| functions.load(code, policy, start_timer()),
-    )?;
+    let (name, change) =
+        load_libraries(ctx, policy, |functions, start_timer| functions.load(code, policy, start_timer()))?;
+    if let Some(change) = change {
+        return ctx.propose_libraries(change, Some(&name));
+    }
     libraries_changed(&mut ctx.server.keyspace);
     ctx.client.reply.bulk(&name);
     Ok(Outcome::Done)
 }
 
 fn delete(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    if !ctx.server.scripting.scripts.functions.delete(ctx.args.get(2)) {
+    let (name, is_shared) = (ctx.args.get(2), is_for_all_shards(ctx));
+    if !is_shared && !ctx.server.scripting.scripts.functions.delete(name) {
         return Err(CmdError::new("ERR Library not found"));
     }
-    ctx.log_change(&[&quoted_name(ctx.args.get(2))]);
+    ctx.log_change(&[&quoted_name(name)]);
+    if is_shared {
+        return ctx.propose_libraries(LibraryChange::Delete(name.into()), None);
+    }
     libraries_changed(&mut ctx.server.keyspace);
     ctx.client.reply.ok();
     Ok(Outcome::Done)
@@ -244,6 +249,9 @@ fn flush(ctx: &mut ServerCtx<'_>) -> CmdResult {
         return Err(CmdError::new("ERR FUNCTION FLUSH only supports SYNC|ASYNC option"));
     };
     ctx.log_change(&[]);
+    if is_for_all_shards(ctx) {
+        return ctx.propose_libraries(LibraryChange::Flush(Libraries::default()), None);
+    }
     let (old, object_count) = ctx.server.scripting.scripts.functions.flush();
     if is_async {
         ctx.server.background.drop_later(old, object_count)
@@ -291,10 +299,13 @@ fn restore(ctx: &mut ServerCtx<'_>) -> CmdResult {
     if !dump::verify(payload, checksum) {
         return Err(CmdError::new("ERR DUMP payload version or checksum are wrong"));
     }
-    ctx.server.scripting.load_libraries(&ctx.server.time.clock, ctx.client, |functions, start_timer| {
+    let ((), change) = load_libraries(ctx, policy, |functions, start_timer| {
         functions.restore(payload, policy, start_timer)
     })?;
     ctx.log_change(&[]);
+    if let Some(change) = change {
+        return ctx.propose_libraries(change, None);
+    }
     if let Some(portable) = dump::portable_libraries(payload) {
         let mut rewritten: Vec<&[u8]> = ctx.args.iter().collect();
         rewritten[2] = &portable;
@@ -438,26 +449,40 @@ fn help(ctx: &mut ServerCtx<'_>) -> CmdResult {
     Ok(Outcome::Done)
 }
 
-impl ScriptState {
-    /// Calls `load` with two arguments: the libraries, and a function that starts the load timer for one
-    /// library. Libraries from the AOF or the primary were already accepted once, so they load without a time
-    /// or memory limit.
-    fn load_libraries<T>(
-        &mut self,
-        clock: &Clock,
-        client: &Client,
-        load: impl FnOnce(&mut Functions, &dyn Fn() -> LoadTimer) -> T,
-    ) -> T {
-        let clock = clock.clone();
-        let functions = &mut self.scripts.functions;
-        if client.index == ClientIndex::INTERNAL || client.role == ClientRole::Primary {
-            return functions.as_accepted(|functions| load(functions, &|| Box::new(|| false)));
-        }
-        load(functions, &|| {
-            let (clock, start_ns) = (clock.clone(), clock.mono_ns());
-            Box::new(move || clock.mono_ns() - start_ns > LOAD_TIMEOUT_MS * 1_000_000)
-        })
+/// Returns true if the command comes from the AOF, a primary or a Raft log.
+fn is_accepted(client: &Client) -> bool {
+    client.index == ClientIndex::INTERNAL || client.role == ClientRole::Primary
+}
+
+/// Returns true if the command must change the topology instead of this node's libraries.
+fn is_for_all_shards(ctx: &ServerCtx<'_>) -> bool {
+    !is_accepted(ctx.client) && ctx.server.cluster.node().is_some_and(ClusterState::shares_libraries)
+}
+
+/// Calls `load` with two arguments: the libraries, and a function that starts the load timer for one library.
+/// Libraries that were already accepted once load without a time or memory limit. If the command is for all
+/// shards, `load` runs on an empty registry, and the result includes the change to propose.
+fn load_libraries<T>(
+    ctx: &mut ServerCtx<'_>,
+    policy: RestorePolicy,
+    load: impl FnOnce(&mut Functions, &dyn Fn() -> LoadTimer) -> Result<T, CmdError>,
+) -> Result<(T, Option<LibraryChange>), CmdError> {
+    let (is_shared, clock) = (is_for_all_shards(ctx), ctx.server.time.clock.clone());
+    let functions = &mut ctx.server.scripting.scripts.functions;
+    if is_accepted(ctx.client) {
+        return Ok((functions.as_accepted(|functions| load(functions, &|| Box::new(|| false)))?, None));
     }
+    let mut draft = is_shared.then(|| functions.new_draft());
+    let loaded = load(draft.as_mut().unwrap_or(functions), &|| {
+        let (clock, start_ns) = (clock.clone(), clock.mono_ns());
+        Box::new(move || clock.mono_ns() - start_ns > LOAD_TIMEOUT_MS * 1_000_000)
+    })?;
+    let to_change = match policy {
+        RestorePolicy::Append => LibraryChange::Append,
+        RestorePolicy::Replace => LibraryChange::Replace,
+        RestorePolicy::Flush => LibraryChange::Flush,
+    };
+    Ok((loaded, draft.as_ref().map(to_shared).map(to_change)))
 }
 
 /// Counts a change to the libraries as a write, although no key changed.
