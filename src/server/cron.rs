@@ -57,6 +57,7 @@ const JOBS: &[CronJob] = &[
     (100, |server| server.with_cluster(Cluster::cluster_health_cron)),
     (100, Server::reset_cron),
     (100, Server::forget_cron),
+    (100, Server::follow_libraries),
     (100, |server| server.with_users(|users| users.update_stored_users())),
     (100, |server| server.user_files.copy.sync_in_background()),
     (100, |server| server.waits().resume_postponed_clients()),
@@ -209,6 +210,7 @@ impl Server {
     /// If another pause is still in effect, the commands that it affects are postponed again.
     pub(super) fn on_pause_ended(&mut self) {
         self.refresh_derived_state();
+        self.follow_libraries();
         self.waits().wake(WaitCause::Pause);
         // A handover ends with its pause.
         self.waits().resume_postponed_clients();

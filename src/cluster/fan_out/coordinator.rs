@@ -8,6 +8,7 @@ use aikv_cluster::ids::GatherId;
 use aikv_db::budget::TemporaryMemory;
 use aikv_db::client_id::ClientId;
 use aikv_db::command::cluster_scope::{ClusterScope, Distributed};
+use aikv_db::command::spec::Flags;
 use aikv_db::command::table::Command;
 use aikv_db::command::task::{Progress, Task};
 use aikv_db::command::{CmdError, Ctx, Outcome};
@@ -66,7 +67,7 @@ impl Coordination {
 /// command statistics apply to it.
 pub(crate) enum Completion {
     Reply(Vec<u8>),
-    /// The reply to a change of the users or options, whose command has been counted already.
+    /// The reply to a change of the users, options or functions, whose command has been counted already.
     Settings(Vec<u8>),
     Error(CmdError),
     Merge(&'static Distributed, Vec<Bytes>),
@@ -177,7 +178,9 @@ impl Cluster {
     pub(crate) fn continue_call(&mut self, ctx: &ClusterCtx<'_>, ended: EndedGather) -> Option<FinishedCall> {
         let Coordination { call, continuation, .. } = self.fan_out.coordinations.remove(&ended.id)?;
         let completion = match (continuation, ended.result) {
-            (Continuation::Reply(Audience::Settings(_), reply), _) => Completion::Settings(reply),
+            (Continuation::Reply(_, reply), _) if !call.command.has_flag(Flags::MODULE) => {
+                Completion::Settings(reply)
+            }
             (Continuation::Reply(_, reply), _) => Completion::Reply(reply),
             (Continuation::DropFlushed { conflicts }, Ok(_)) => {
                 return self.expect_node().drop_flushed_index(ctx, call, conflicts);

@@ -112,7 +112,10 @@ impl Cluster {
         let requester = Requester { node_id: from, id };
         let node = self.node()?;
         match request.scope {
-            Scope::Node if node.topology().definitions.revision() < request.revision => {
+            Scope::Node
+                if node.topology().definitions.revision() < request.revision
+                    || node.has_outdated_libraries(ctx.functions) =>
+            {
                 self.refuse_request(requester, Refusal::OtherRevision);
                 return None;
             }

@@ -17,6 +17,7 @@
 //!   `reset_cluster_state` resets a node.
 //! - `slot_migration`: applies imported keys, and deletes exported ones.
 //! - `fan_out`: `call_cluster_wide` starts a command that involves all shards, such as a search.
+//! - `libraries`: `follow_libraries` gives a shard the function libraries of the topology.
 //! - `transaction`: `exec_topology_transaction` runs an EXEC that may change the topology.
 
 mod apply;
@@ -25,6 +26,7 @@ mod clients;
 mod commit;
 mod events;
 mod fan_out;
+mod libraries;
 mod meet;
 mod mode_switch;
 mod node_dir;

@@ -160,6 +160,7 @@ impl Server {
         }
         self.check_session_pause();
         self.refresh_derived_state();
+        self.follow_libraries();
         self.end_pause(PauseReason::Failover);
         self.waits().resume_postponed_clients();
         self.cluster.expect_node().send_apply_result(ApplyResult::BecamePrimary(term));

@@ -9,6 +9,7 @@ pub mod failures;
 mod fitness;
 mod forming;
 mod halts;
+mod libraries;
 mod links;
 mod liveness;
 mod operator;
