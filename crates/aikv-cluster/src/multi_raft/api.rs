@@ -112,6 +112,8 @@ pub enum ClusterRequest {
     SweepLogs,
     /// Forwards Pub/Sub messages to other nodes.
     Publish(MessageBatch),
+    /// Counts messages without sending them, so that their receivers notice a gap.
+    CountAsLost(MessageBatch),
     /// Requests [`ClusterEvent::MessagesForwarded`].
     ConfirmMessages,
     /// Sends a message to the main thread of another node.

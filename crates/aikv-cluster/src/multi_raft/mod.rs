@@ -571,6 +571,7 @@ impl MultiRaft {
             ClusterRequest::RepairFollowers => self.groups.data_mut().repair_halted_members(),
             ClusterRequest::ConfirmMessages => ready.events.push(ClusterEvent::MessagesForwarded),
             ClusterRequest::Publish(batch) => self.forward_messages(&batch, ready),
+            ClusterRequest::CountAsLost(lost) => self.forward_messages(&lost, &mut MultiRaftReady::default()),
         }
     }
 
