@@ -104,11 +104,14 @@ impl ClusterState {
     /// Reports to the Raft thread that clients are paused, which lets a leadership transfer proceed. In
     /// HA mode, the clients move to the next leader. The primary therefore delays the report until all
     /// its writes are committed, so that every executed request gets its reply first. An import needs
-    /// those replies in either mode, to know which writes it must send again.
+    /// those replies in either mode, to know which writes it must send again. Held messages need the commit
+    /// too, because the step-down would drop them.
     pub(crate) fn maybe_report_pause(&mut self, ctx: &ClusterCtx<'_>) {
         let Some(primary) = self.shard.primary_term_mut() else { return };
         let needs_replies = ctx.config.is_ha_mode() || ctx.config.import_mode;
-        if needs_replies && primary.has_uncommitted_writes(ctx.repl_stream) {
+        if (needs_replies || !primary.held_messages.is_empty())
+            && primary.has_uncommitted_writes(ctx.repl_stream)
+        {
             return;
         }
         if primary.take_unreported_pause() {
@@ -125,7 +128,7 @@ impl ClusterState {
         let is_required = needs_quorum && self.shard.sink().is_some();
         ctx.repl_stream.set_quorum_required(is_required);
         if let Some(primary) = self.shard.primary_term_mut() {
-            primary.held_messages.is_holding = is_required && ctx.config.is_ha_mode();
+            primary.held_messages.is_holding = is_required;
         }
     }
 

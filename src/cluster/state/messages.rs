@@ -50,14 +50,21 @@ pub(super) struct MessageState {
 /// The batches of a primary that wait for a commit.
 #[derive(Default)]
 pub(crate) struct HeldMessages {
-    /// Whether batches wait for the commit of earlier writes, so that a follower's reader sees those writes.
+    /// Whether batches wait for the commit of earlier writes, so that no message announces a lost write.
     pub(in crate::cluster) is_holding: bool,
     batches: VecDeque<HeldBatch>,
 }
 
 impl HeldMessages {
-    pub(crate) fn clear(&mut self) {
-        self.batches.clear();
+    pub(crate) fn is_empty(&self) -> bool {
+        self.batches.is_empty()
+    }
+
+    /// Keeps the batches from being released, so that the end of the term drops them.
+    pub(crate) fn withhold(&mut self) {
+        if let Some(first) = self.batches.front_mut() {
+            first.after = Some(ReplOffset(u64::MAX));
+        }
     }
 }
 
@@ -187,10 +194,13 @@ impl ClusterState {
         }
     }
 
-    /// Drops the messages whose writes may never commit. The followers notice the gap at the next term.
-    /// Their bytes delay the publishers until the next confirmation.
+    /// Drops the messages whose writes may never commit. The followers of an HA leader notice the gap at the
+    /// next term, and other nodes in their link's count. The bytes delay the publishers until the next
+    /// confirmation.
     pub(crate) fn drop_held_messages(&mut self, held: HeldMessages) {
-        drop(held);
+        for held in held.batches.into_iter().filter(|held| held.batch.position.is_none()) {
+            self.send(ClusterRequest::CountAsLost(held.batch));
+        }
         self.confirm_messages_if_full();
     }
 

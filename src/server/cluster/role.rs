@@ -234,7 +234,7 @@ impl Server {
         self.cluster.expect_node().shard.mark_partial_unit();
         // The step-down would still send the messages whose writes are committed.
         if let Some(primary) = self.cluster.primary_term_mut() {
-            primary.held_messages.clear();
+            primary.held_messages.withhold();
         }
         self.step_down();
         self.cluster.expect_node().send_apply_result(ApplyResult::Diverged(term));

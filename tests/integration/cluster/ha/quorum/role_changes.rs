@@ -143,6 +143,20 @@ fn message_that_an_ended_term_has_held_is_never_sent() {
 }
 
 #[test]
+fn primary_of_a_shard_sends_its_held_message_before_it_hands_over() {
+    let mut leader = Leader::new("sharded");
+    leader.send("SET key new\r\nPUBLISH news key");
+    let is_report = |request: &ClusterRequest| {
+        matches!(request, ClusterRequest::ApplyResult { result: ApplyResult::Paused(_), .. })
+    };
+    assert!(!leader.requests_for(ApplyTask::Pause(TERM)).iter().any(is_report));
+    leader.commit();
+    let requests = leader.take_requests();
+    assert!(requests.iter().any(|it| matches!(it, ClusterRequest::Publish(batch) if batch.count == 1)));
+    assert!(requests.iter().any(is_report));
+}
+
+#[test]
 fn former_leader_holds_no_new_message() {
     let mut leader = Leader::new("ha");
     leader.apply(ApplyTask::StepDown(TERM));
