@@ -9,7 +9,7 @@
 //!    any node.
 //!
 //! If all shards have flushed the index that a command creates, steps 3 and 4 first drop that index. If the
-//! command seems to change nothing, the node brings its topology up to date, and starts again.
+//! command seems to fail or to change nothing, the node brings its topology up to date, and starts again.
 
 use super::coordinator::{ClusterCall, Completion, Continuation, FinishedCall};
 use super::dictionaries::{self, OtherWords};
@@ -53,7 +53,7 @@ struct Draft {
 }
 
 pub(crate) struct ProposedChange {
-    call: ClusterCall,
+    pub call: ClusterCall,
     step: Step,
     /// Includes a barrier. Above 0, the topology has all changes from before the command.
     conflicts: u32,
@@ -63,6 +63,10 @@ impl ProposedChange {
     pub(crate) fn client_id(&self) -> ClientId {
         self.call.client_id
     }
+
+    pub(crate) fn is_barrier(&self) -> bool {
+        matches!(self.step, Step::Barrier)
+    }
 }
 
 /// The part of a command that a proposal carries out.
@@ -70,7 +74,7 @@ enum Step {
     /// The change of the command itself, with its reply.
     Command(Vec<u8>),
     DropFlushed,
-    /// A no-op. A node that lags may still have a word or an index that another node has deleted.
+    /// A no-op. A node that lags may lack a word or an index, or still have a deleted one.
     Barrier,
 }
 
@@ -147,8 +151,11 @@ impl ClusterState {
     /// Returns true if the command would make a change that some work of the shards must precede.
     fn needs_preparation(&self, ctx: &ClusterCtx<'_>, call: &ClusterCall) -> bool {
         let ClusterScope::Definitions { prepare } = call.command.spec.cluster_scope else { return false };
-        prepare(&call.args.as_args()).is_some()
-            && self.draft_change(ctx, call, &self.topology().definitions).is_ok_and(|it| it.change.is_some())
+        prepare(&call.args.as_args()).is_some() && self.would_change_definitions(ctx, call)
+    }
+
+    pub(crate) fn would_change_definitions(&self, ctx: &ClusterCtx<'_>, call: &ClusterCall) -> bool {
+        self.draft_change(ctx, call, &self.topology().definitions).is_ok_and(|it| it.change.is_some())
     }
 
     /// Proposes to drop the index that the command creates. Returns the call if the command would then fail.
@@ -180,12 +187,12 @@ impl ClusterState {
         conflicts: u32,
     ) -> Option<FinishedCall> {
         let completion = match self.draft_change(ctx, &call, &self.topology().definitions) {
-            Err(error) => Completion::Error(error),
-            Ok(Draft { change: None, .. }) if conflicts == 0 => {
+            Err(_) | Ok(Draft { change: None, .. }) if conflicts == 0 => {
                 let barrier = ProposedChange { call, step: Step::Barrier, conflicts };
                 self.propose_for(Purpose::Definition(Box::new(barrier)), TopologyChange::Noop);
                 return None;
             }
+            Err(error) => Completion::Error(error),
             Ok(Draft { reply, change: None }) => Completion::Reply(reply),
             Ok(Draft { reply, change: Some(change) }) => {
                 self.propose_definitions(

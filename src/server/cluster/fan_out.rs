@@ -45,14 +45,20 @@ impl Server {
     ) -> Outcome {
         let original = command.with_original_name(&args);
         let call = ClusterCall { client_id: client.id, command, args: original, proto: client.reply.proto };
+        self.record_if_destructive(client, &call);
         if let Some(completion) = self.with_cluster(|cluster, ctx| cluster.start_call(ctx, call)) {
             return Outcome::Continue(Box::new(Box::new(completion)));
         }
-        if command.has_flag(Flags::LOGS_CALLER) {
-            self.record_destruction(client, command, args);
-        }
         self.blocked.block(client, BlockReason::Cluster);
         Outcome::Done
+    }
+
+    fn record_if_destructive(&mut self, client: &Client, call: &ClusterCall) {
+        if call.command.has_flag(Flags::LOGS_CALLER)
+            && self.with_node(|node, ctx| node.would_change_definitions(ctx, call))
+        {
+            self.record_destruction(client, call.command, call.args.as_args());
+        }
     }
 
     pub(super) fn on_definition_result(
@@ -60,6 +66,19 @@ impl Server {
         change: ProposedChange,
         result: &Result<(), TopologyError>,
     ) {
+        if change.is_barrier() && result.is_ok() {
+            // The command may now name an index whose key prefixes the admission could not check.
+            let Some(client) = self.clients.check_out_by_id(change.client_id()) else { return };
+            let admitted = self.admit_again(&client, change.call.command, change.call.args.as_args());
+            if admitted.is_ok() {
+                self.record_if_destructive(&client, &change.call);
+            }
+            self.clients.check_in(client);
+            if let Err(Rejection::Error(error)) = admitted {
+                let completion = Completion::Error(error);
+                return self.complete_call(FinishedCall { call: change.call, completion });
+            }
+        }
         if let Some(finished) =
             self.with_cluster(|cluster, ctx| cluster.on_definition_result(ctx, change, result))
         {

@@ -124,6 +124,30 @@ fn lagging_node_does_not_acknowledge_a_word_that_another_node_has_deleted() {
 }
 
 #[test]
+fn lagging_node_does_not_deny_an_index_or_skip_its_permissions() {
+    run(|| {
+        let leader = (0..SIZE).find(|idx| ask(*idx, "INFO raft").contains("raft_meta_role:leader")).unwrap();
+        let (current, lagging) = (leader % 2, 1 - leader % 2);
+        assert_eq!(ask(current, "ACL SETUSER app on >secret ~own:* +@all"), "OK");
+        let restricted = connect(lagging);
+        assert_eq!(restricted.ask("AUTH app secret"), "OK");
+        world(|world| world.network.cut_links.insert((leader, lagging)));
+        assert_eq!(ask(current, "FT.CREATE books PREFIX 1 book: SCHEMA title TEXT"), "OK");
+        let revision = |idx| world(|world| world.topology_of(idx).unwrap().definitions.revision());
+        assert!(revision(lagging) < revision(current));
+        let lines = ["FT.ALIASADD shelf books", "FT.SEARCH books *"];
+        let [alias, query] = lines.map(|line| connect(lagging).send(line));
+        restricted.send("FT.DROPINDEX books DD");
+        sleep_ms(10);
+        world(World::heal);
+        assert_eq!(alias.reply(), "OK");
+        let (found, denial) = (query.reply(), restricted.reply());
+        assert!(found.contains("Int(0)") && denial.contains("NOPERM"), "{found} {denial}");
+        assert!(ask(lagging, "FT.DROPINDEX missing").contains("NOT_FOUND"));
+    });
+}
+
+#[test]
 fn command_can_be_sent_to_every_node() {
     run(|| {
         assert_eq!(ask(0, "ACL SETUSER app on >old >older >new"), "OK");

@@ -90,6 +90,9 @@ pub struct Gather {
     pending: BTreeMap<u64, Pending>,
     /// Keyed by request number, so that the order of the parts does not depend on timing.
     parts: BTreeMap<u64, Bytes>,
+    /// The first error reply in this attempt. Like a part, it counts only if no shard refuses the attempt,
+    /// because its sender may lag as much as the coordinator, and lack an index that exists.
+    error: Option<Bytes>,
     outgoing: Vec<Outgoing>,
     first_failure: Option<MonoMs>,
     backoff_ms: u64,
@@ -111,6 +114,7 @@ impl Gather {
             last_seq: 0,
             pending: BTreeMap::new(),
             parts: BTreeMap::new(),
+            error: None,
             outgoing: Vec::new(),
             first_failure: None,
             backoff_ms: 1,
@@ -151,8 +155,11 @@ impl Gather {
             }
             State::Running(revision) => match self.find_obstacle(topology, revision, now) {
                 Some(error) => self.retry(error, now),
-                None if self.pending.is_empty() => return Some(Ok(self.parts.values().cloned().collect())),
-                None => {}
+                None if !self.pending.is_empty() => {}
+                None => match self.error.take() {
+                    Some(text) => self.state = State::Failed(GatherError::Failed(text)),
+                    None => return Some(Ok(self.parts.values().cloned().collect())),
+                },
             },
             State::Waiting(_) | State::Failed(_) => {}
         }
@@ -169,7 +176,10 @@ impl Gather {
         pending.last_message = now;
         match body {
             Body::Request(_) | Body::Progress => {}
-            Body::Failed => self.state = State::Failed(GatherError::Failed(payload)),
+            Body::Failed => {
+                self.pending.remove(&id.seq);
+                self.error.get_or_insert(payload);
+            }
             Body::Refused(refusal) => {
                 let error = GatherError::Refused(pending.node_id.clone(), refusal);
                 if refusal == Refusal::SlotsMoved {
@@ -255,6 +265,7 @@ impl Gather {
     fn retry(&mut self, error: GatherError, now: MonoMs) {
         self.pending.clear();
         self.parts.clear();
+        self.error = None;
         let is_late =
             now >= self.first_failure.get_or_insert(now).plus_ms(self.timing.scale(RETRY_PERIOD_MS));
         // If a primary is unreachable, a retry can reach its successor. A request to all nodes needs the
