@@ -1,6 +1,6 @@
 //! A follower runs a read only after a *read round* that started after the request had arrived. In a round,
 //! the node learns the leader's commit index and applies the log up to there. The rounds serve the reader
-//! port of HA mode, and `cluster-consistent-reads` on shards. `server::cluster::read_rounds` drives them.
+//! port of HA mode, and `cluster-consistent-reads`. `server::cluster::read_rounds` drives them.
 
 use crate::cluster::Cluster;
 use crate::cluster::state::ClusterState;

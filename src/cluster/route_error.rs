@@ -39,6 +39,8 @@ pub enum RouteError<'a> {
     NoPrimary,
     /// This node could not apply the entry at this index.
     Halted(LogIndex),
+    /// A read round has timed out, and the request has no key by which to redirect it.
+    Unconfirmed,
     CrossSlotInScript,
     /// A script accessed an undeclared key that this node does not serve.
     NotLocalInScript,
@@ -75,6 +77,10 @@ impl From<RouteError<'_>> for CmdError {
             }
             RouteError::SlotNotServed => "CLUSTERDOWN Hash slot not served",
             RouteError::NoPrimary => "CLUSTERDOWN The shard is electing a new primary, try again shortly",
+            RouteError::Unconfirmed => {
+                "CLUSTERDOWN This replica cannot confirm that its data is current. Use the primary, or set \
+                 cluster-allow-reads-when-down"
+            }
             RouteError::CrossSlotInScript => {
                 "ERR Script attempted to access keys that do not hash to the same slot"
             }

@@ -129,6 +129,12 @@ fn needs_dataset(command: &Command) -> bool {
     reveals_data(command) || !command.spec.flags.any(Flags::STALE | Flags::LOADING | Flags::HEALTH_CHECK)
 }
 
+/// Returns true if the command can read data on a replica. A shard channel is no key.
+fn reads_data(command: &Command) -> bool {
+    command.spec.flags.any(Flags::READONLY | Flags::SCRIPT_RUNNER | Flags::REVEALS_DATA)
+        || !(command.spec.keys.is_empty() || has_shard_channels(command.spec))
+}
+
 /// Returns true if the command's key arguments are shard channels.
 fn has_shard_channels(spec: &Spec) -> bool {
     spec.keys.first().is_some_and(|key| key.access & NOT_KEY != 0)
@@ -353,12 +359,9 @@ impl Router<'_> {
         }
         let mut result =
             self.check_cluster_state(access).and_then(|()| self.check_slot_owner(request, slot, access));
-        if result.is_ok() && self.needs_read_round(request) && !self.serves_reads_while_cut_off() {
+        if result.is_ok() && self.needs_read_round(request) {
             let (client, rounds) = (request.client, self.read_rounds);
-            if self.node.is_moving_away(slot)
-                || self.config.cluster_write_acks == WriteAcks::Local
-                || rounds.has_timed_out()
-            {
+            if !self.can_round_confirm(slot) || rounds.has_timed_out() {
                 result = Err(self.pass_read_to_primary(client, slot));
             } else if !rounds.confirms(client, self.node, self.lifecycle) {
                 return Err(Rejection::Wait(WaitCause::ReadIndex));
@@ -375,14 +378,41 @@ impl Router<'_> {
         }
     }
 
-    /// Returns true if `cluster-consistent-reads` applies to a request for a slot. A shard channel is no key.
+    /// Postpones a replica's read until a round has confirmed it. Covers the requests without keys, which
+    /// cannot be redirected. The others have passed the same round in [`Router::route_slot`].
+    pub(crate) fn confirm_read(
+        &self,
+        client: &Client,
+        command: &Command,
+        args: &Args<'_>,
+    ) -> Result<(), Rejection> {
+        if client.role != ClientRole::Normal
+            || client.conn.is_reader()
+            || self.config.cluster_write_acks == WriteAcks::Local
+            || !self.needs_read_round(RoutedRequest { client, command, args })
+            || self.read_rounds.confirms(client, self.node, self.lifecycle)
+        {
+            Ok(())
+        } else if self.read_rounds.has_timed_out() {
+            Err(reject(RouteError::Unconfirmed))
+        } else {
+            Err(Rejection::Wait(WaitCause::ReadIndex))
+        }
+    }
+
+    /// Returns true if `cluster-consistent-reads` applies to a request.
     fn needs_read_round(&self, request: RoutedRequest<'_>) -> bool {
         self.config.has_consistent_reads()
-            && request.client.flags.readonly
             && !self.node.is_primary()
-            && !has_shard_channels(request.command.spec)
+            && request.calls().any(|(command, _)| reads_data(command))
             && (self.config.cluster_write_acks == WriteAcks::Quorum
                 || self.node.has_explicit_consistent_reads(self.config))
+            && !self.serves_reads_while_cut_off()
+    }
+
+    /// Returns false if the slot can have acknowledged writes that the shard's committed log lacks.
+    fn can_round_confirm(&self, slot: u16) -> bool {
+        self.config.cluster_write_acks == WriteAcks::Quorum && !self.node.is_moving_away(slot)
     }
 
     /// Returns true if `cluster-allow-reads-when-down` applies. A replica that only lags is not cut off.
@@ -634,12 +664,10 @@ impl Router<'_> {
         if !wrote && self.check_cluster_state(access).is_err() {
             return Err(RouteError::ClusterDownInScript);
         }
-        // A script cannot wait, so only the slot with which it was admitted is confirmed.
-        let is_confirmed = || self.scripts.run.as_ref().is_some_and(|run| run.slot == Some(slot));
+        // The script's round covers the whole shard, but admission has checked only the declared slot.
+        let is_declared = || self.scripts.run.as_ref().is_some_and(|run| run.slot == Some(slot));
         if self.node.is_slot_paused(slot)
-            || (self.needs_read_round(request)
-                && !is_confirmed()
-                && self.node.has_explicit_consistent_reads(self.config))
+            || (self.needs_read_round(request) && !is_declared() && !self.can_round_confirm(slot))
             || !(self.node.serves_stable_slot(slot) || self.check_slot_owner(request, slot, access).is_ok())
         {
             return Err(RouteError::NotLocalInScript);

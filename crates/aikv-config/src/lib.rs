@@ -197,7 +197,7 @@ impl Config {
     /// Returns true if `cluster-consistent-reads` is on, and has an effect in this mode.
     #[inline]
     pub fn has_consistent_reads(&self) -> bool {
-        self.cluster_consistent_reads && self.uses_slots()
+        self.cluster_consistent_reads && self.cluster_enabled
     }
 
     /// Returns true if a follower confirms some reads with its leader.

@@ -881,10 +881,10 @@ options_with_ignored! {
         /// does, so a failover can lose acknowledged writes.
         "cluster-write-acks" cluster_write_acks: WriteAcks = WriteAcks::Quorum, OneOf, MODIFIABLE,
             apply: ApplyHook::Cluster, scope: Scope::Cluster;
-        /// In a sharded cluster, make each READONLY read of a key see all writes that were acknowledged
-        /// before it. The replica then needs a round trip to its primary, and redirects the read if that
-        /// fails. Unless you set this option, it covers neither a script's undeclared keys nor a cluster with
-        /// `cluster-write-acks local`.
+        /// Make each read on a cluster's replica see all writes that were acknowledged before it.
+        /// The replica then needs a round trip to its primary. If that fails, a read of a key is redirected,
+        /// and other reads get an error. With `cluster-write-acks local`, reads are not confirmed, and if you
+        /// have set this option, those of a key are redirected. The reader port ignores this option.
         "cluster-consistent-reads" cluster_consistent_reads: bool = true, YesNo, MODIFIABLE,
             scope: Scope::Cluster;
         /// Reject all commands while any hash slot is not served.

@@ -31,7 +31,7 @@ mod meet;
 mod mode_switch;
 mod node_dir;
 pub(super) mod private_records;
-mod read_rounds;
+pub(super) mod read_rounds;
 pub(super) mod role;
 mod slot_migration;
 mod snapshot;

@@ -1,11 +1,31 @@
 //! Starts and ends the read rounds of a follower, and wakes the requests that wait for them.
 
+use crate::rejection::Rejection;
 use crate::server::Server;
 use crate::server::exec::waiting::Waits;
 use crate::server::scheduler::Due;
+use aikv_clients::client::Client;
 use aikv_clients::client::waiting::WaitCause;
 use aikv_cluster::raft_group::ReadIndex;
+use aikv_db::command::table::Command;
+use aikv_db::resp::Args;
 use aikv_sys::clock::MonoMs;
+
+/// The admission check for a replica's reads. It follows the checks for a load, unknown users and a busy
+/// script. No round ends in those states, and their errors say why.
+#[inline]
+pub(in crate::server) fn check_replica_read(
+    server: &mut Server,
+    client: &Client,
+    command: &Command,
+    args: &Args<'_>,
+) -> Result<(), Rejection> {
+    // A cluster-wide command reads on the primaries.
+    if !server.lifecycle.is_replica() || server.cluster.is_cluster_wide(&server.config, command) {
+        return Ok(());
+    }
+    server.router().map_or(Ok(()), |router| router.confirm_read(client, command, args))
+}
 
 impl Server {
     /// Ends a round, and wakes the requests that had arrived before it started. If this node cannot read, the

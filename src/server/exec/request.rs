@@ -256,7 +256,8 @@ impl Server {
     pub(crate) fn begin_command(&mut self, client: &Client) -> CallStart {
         let call_start = self.resume_command(client);
         self.enter_unit();
-        if client.conn.is_reader() || (client.flags.readonly && self.config.has_consistent_reads()) {
+        let is_replica_client = self.lifecycle.is_replica() && client.role == ClientRole::Normal;
+        if client.conn.is_reader() || (is_replica_client && self.config.has_consistent_reads()) {
             self.use_leader_time();
         }
         if self.repl_stream.is_holding_replies() {

@@ -1,9 +1,9 @@
-//! Scenarios of READONLY reads in a sharded cluster.
+//! Scenarios of reads on a replica's own port, and of messages that announce a write.
 
 use super::failures::main_scenario;
 use super::liveness::{expect_within, sleep_ms};
-use super::operator::{Conn, Operator, SlotMove, call, make_cluster, node_id_of, owner_of};
-use super::{ScenarioConfig, run_in_world};
+use super::operator::{CLOSED, Conn, Operator, SlotMove, call, make_cluster, node_id_of, owner_of};
+use super::{ScenarioConfig, run_in_ha_cluster, run_in_world};
 use crate::node::host;
 use crate::world::faults::Direction;
 use crate::world::{SimStats, World, world};
@@ -13,6 +13,7 @@ use aikv_cluster::raft_group::safety_rules::SafetyRule;
 use aikv_sys::util::hash_slot::key_slot;
 
 const CONSISTENT: (&str, &str) = ("cluster-consistent-reads", "yes");
+const UNDECLARED_READ: &str = "EVAL_RO \"return redis.call('get', 'key')\" 0";
 /// In the directed scenarios, these nodes hold `key`. Their shard does not have slot 0.
 pub const PRIMARY: usize = 1;
 pub const REPLICA: usize = 3;
@@ -93,6 +94,7 @@ fn slot_that_is_moving_away_is_read_on_the_primary() {
         let (slot, conn) = (key_slot(b"key"), reader(REPLICA));
         assert_eq!(ask(PRIMARY, &format!("CLUSTER SETSLOT {slot} MIGRATING {}", node_id_of(0))), "OK");
         assert!(is_redirect(&conn.ask("GET key"), "ASK", PRIMARY));
+        assert!(conn.ask(UNDECLARED_READ).contains("non local key"));
         assert_eq!(ask(PRIMARY, &format!("CLUSTER SETSLOT {slot} STABLE")), "OK");
         sleep_ms(100);
         assert_eq!(conn.ask("GET key"), "old");
@@ -133,19 +135,103 @@ fn unconfirmed_read_is_redirected_and_closes_nothing() {
 }
 
 #[test]
-fn only_an_explicit_option_turns_away_reads_that_no_round_confirms() {
-    run(&[("cluster-wide-settings", "yes")], || {
-        let (conn, script) = (reader(REPLICA), "EVAL_RO \"return redis.call('get', 'key')\" 0");
-        assert_eq!(conn.ask(script), "old");
+fn only_an_explicit_option_turns_away_reads_with_local_acks() {
+    run(&[("cluster-wide-settings", "yes"), ("cluster-write-acks", "local")], || {
+        let conn = reader(REPLICA);
+        assert_eq!([conn.ask("GET key"), conn.ask(UNDECLARED_READ)], ["old", "old"]);
         assert_eq!(ask(REPLICA, "CONFIG SET cluster-consistent-reads yes"), "OK");
-        assert!(conn.ask(script).contains("non local key"));
+        assert!(is_redirect(&conn.ask("GET key"), "ASK", PRIMARY));
+        assert!(conn.ask(UNDECLARED_READ).contains("non local key"));
+        assert_eq!(conn.ask("DBSIZE"), "Int(1)");
         for change in ["SET cluster-consistent-reads no", "UNSET cluster-consistent-reads"] {
             assert_eq!(ask(REPLICA, &format!("CONFIG {change}")), "OK");
         }
-        assert_eq!(conn.ask(script), "old");
-        assert_eq!(ask(REPLICA, "CONFIG SET cluster-write-acks local"), "OK");
-        assert_eq!(conn.ask("GET key"), "old");
+        assert_eq!(conn.ask(UNDECLARED_READ), "old");
     });
+}
+
+/// Checks the reads on the node port of `replica`, whose shard has only `key`.
+fn check_reads_without_keys(primary: usize, replica: usize) {
+    let (plain, readonly) = (Conn::open(replica, PortKind::Node), reader(replica));
+    let write = |line: &str| assert_eq!(ask(primary, line), "OK");
+    world(|world| world.network.slow_link = Some((primary, replica)));
+    for (number, read) in ["KEYS *", "SCAN 0 COUNT 1000"].into_iter().enumerate() {
+        write(&format!("SET {{key}}{number} new"));
+        assert!(plain.ask(read).contains(&format!("{{key}}{number}")), "{read}");
+    }
+    for (number, read) in ["GET key", UNDECLARED_READ].into_iter().enumerate() {
+        write(&format!("SET key {number}"));
+        assert_eq!(readonly.ask(read), number.to_string());
+    }
+    assert_eq!([plain.ask("MULTI"), plain.ask("KEYS *")], ["OK", "QUEUED"]);
+    write("SET {key}queued new PX 20000");
+    world(|world| world.nodes[replica].jump_clock(30_000));
+    assert!(plain.ask("EXEC").contains("queued"));
+
+    world(|world| world.isolate(replica, Direction::Both));
+    write("FLUSHALL");
+    for read in ["DBSIZE", "RANDOMKEY", "CLUSTER COUNTKEYSINSLOT 0", UNDECLARED_READ] {
+        assert!(plain.ask(read).contains("CLUSTERDOWN This replica cannot confirm"), "{read}");
+    }
+    assert!(!readonly.ask("GET key").starts_with('1'));
+    assert_eq!([plain.ask("MULTI"), plain.ask("INFO keyspace")], ["OK", "QUEUED"]);
+    assert!(plain.ask("EXEC").contains("keys=4"), "diagnosis needs no majority");
+    for option in
+        ["cluster-consistent-reads no", "cluster-consistent-reads yes cluster-allow-reads-when-down yes"]
+    {
+        assert_eq!(ask(replica, &format!("CONFIG SET {option}")), "OK");
+        assert_eq!(plain.ask("DBSIZE"), "Int(4)", "{option}");
+    }
+    world(World::heal);
+    expect_within(10_000, "the flush", || plain.ask("DBSIZE") == "Int(0)").unwrap();
+}
+
+#[test]
+fn read_without_keys_is_confirmed_on_a_shard() {
+    run(&[], || check_reads_without_keys(PRIMARY, REPLICA));
+}
+
+#[test]
+fn read_is_confirmed_on_the_node_port_of_an_ha_follower() {
+    let scenario = || {
+        assert_eq!(ask(0, "SET key old"), "OK");
+        check_reads_without_keys(0, 2);
+        Ok(())
+    };
+    run_seeds(2, |seed| run_in_ha_cluster(seed, 3, |_| (), scenario));
+}
+
+/// Publishes after a write that cannot commit, and passes a subscriber on another shard to `scenario`.
+fn publish_without_quorum(scenario: fn(Conn)) {
+    // A shard of three has no witness.
+    let config = ScenarioConfig { merges: false, shards: 2, members: 3, ..ScenarioConfig::from_seed(1) };
+    prepare_hashes();
+    let result = run_in_world(1, &config, &|config, size| {
+        make_cluster(config, size)?;
+        sleep_ms(2_000);
+        let subscriber = Conn::open(0, PortKind::Node);
+        assert!(subscriber.ask("SUBSCRIBE orders").contains("subscribe"));
+        world(|world| world.network.cut_links.extend([(PRIMARY, 3), (PRIMARY, 5)]));
+        Conn::open(PRIMARY, PortKind::Node).send("MULTI\r\nSET key paid\r\nPUBLISH orders paid\r\nEXEC");
+        sleep_ms(50);
+        assert!(!subscriber.has_input());
+        scenario(subscriber);
+        Ok(())
+    });
+    result.unwrap();
+}
+
+#[test]
+fn message_reaches_another_shard_after_the_commit() {
+    publish_without_quorum(|subscriber| {
+        world(World::heal);
+        assert!(subscriber.reply().contains("paid"));
+    });
+}
+
+#[test]
+fn subscriber_on_another_shard_is_closed_if_the_commit_is_in_doubt() {
+    publish_without_quorum(|subscriber| assert_eq!(subscriber.reply(), CLOSED));
 }
 
 #[test]
@@ -160,7 +246,7 @@ fn consistent_reads_cover_expiry_transactions_and_scripts() {
         );
         assert!(conn.ask("EXEC").contains("new"));
         assert_eq!(conn.ask("EVAL_RO \"return redis.call('get', 'key')\" 1 key"), "new");
-        assert!(conn.ask("EVAL_RO \"return redis.call('get', 'key')\" 0").contains("non local key"));
+        assert_eq!(conn.ask(UNDECLARED_READ), "new");
     });
 }
 

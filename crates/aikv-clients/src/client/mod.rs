@@ -46,7 +46,7 @@ use aikv_db::resp::{Args, OwnedArgs, QueryBuffer, Reply};
 use aikv_db::stats::commands::PipelineStats;
 use aikv_sys::clock::MonoMs;
 use serde::{Deserialize, Serialize};
-use std::cell::Cell;
+use std::cell::{Cell, OnceCell};
 use std::collections::VecDeque;
 use std::num::NonZeroU64;
 use std::sync::Arc;
@@ -107,8 +107,9 @@ pub struct Client {
     commands: u64,
     /// The waits of the last request that had any.
     wait_history: Option<WaitHistory>,
-    /// `Some` on the reader port. An admission check updates the stamp, and cannot borrow the client mutably.
-    read_stamp: Option<Box<Cell<ReadStamp>>>,
+    /// Set on the reader port, and elsewhere from the first read that a follower confirms. An admission check
+    /// updates the stamp, and cannot borrow the client mutably.
+    read_stamp: OnceCell<Box<Cell<ReadStamp>>>,
     hangup: Hangup,
     /// Total bytes received.
     pub bytes_in: u64,
@@ -460,7 +461,7 @@ impl Client {
             db: 0,
             query_buf: QueryBuffer::new(),
             reply: Reply::default(),
-            read_stamp: conn.is_reader().then(Box::default),
+            read_stamp: if conn.is_reader() { OnceCell::from(Box::default()) } else { OnceCell::new() },
             active_checks: if conn.is_reader() {
                 AdmissionFlags::READ_INDEX
             } else {
@@ -559,7 +560,7 @@ impl Client {
     /// Ends the current request without counting it. The next one gets the same ID.
     pub fn reject_request(&mut self) {
         (self.asking_request, self.wait_history, self.resumed_wait) = (None, None, None);
-        if let Some(stamp) = &mut self.read_stamp {
+        if let Some(stamp) = self.read_stamp.get_mut() {
             stamp.get_mut().request = None;
         }
     }

@@ -117,11 +117,11 @@ impl Client {
     /// Returns the first read round that is known to start after the arrival of the current request.
     /// `next_round` must not have started yet. All requests that have arrived by now share that round, even
     /// if more input follows before they run.
-    ///
-    /// # Panics
-    /// Panics unless the client uses the reader port, or has called [`Client::prepare_for_read_rounds`].
     pub fn read_round(&self, next_round: u64) -> u64 {
-        let cell = self.read_stamp.as_ref().expect("the client can use read rounds");
+        let cell = self.read_stamp.get_or_init(|| {
+            let stamp = ReadStamp { is_login_confirmed: true, ..ReadStamp::default() };
+            Box::new(Cell::new(ReadStamp { round: next_round, bytes_in: self.bytes_in, ..stamp }))
+        });
         let (mut stamp, request) = (cell.get(), Some(self.current_request()));
         if stamp.request != request && stamp.request_end > stamp.bytes_in {
             (stamp.round, stamp.bytes_in) = (next_round, self.bytes_in);
@@ -130,30 +130,24 @@ impl Client {
         stamp.round
     }
 
-    /// Lets a client that has sent READONLY use [`Client::read_round`].
-    pub fn prepare_for_read_rounds(&mut self) {
-        let stamp = ReadStamp { is_login_confirmed: true, ..ReadStamp::default() };
-        self.read_stamp.get_or_insert_with(|| Box::new(Cell::new(stamp)));
-    }
-
     /// Records the position of the request that was last taken from `input`, for [`Client::read_round`].
     #[inline]
     pub fn locate_request(&mut self, input: &QueryBuffer) {
-        if let Some(cell) = &mut self.read_stamp {
+        if let Some(cell) = self.read_stamp.get_mut() {
             cell.get_mut().request_end = self.bytes_in.saturating_sub(input.min_untaken_bytes() as u64);
         }
     }
 
     /// Records that a request of the reader port has seen the current users.
     pub fn confirm_login(&self) {
-        if let Some(cell) = &self.read_stamp {
+        if let Some(cell) = self.read_stamp.get() {
             cell.set(ReadStamp { is_login_confirmed: true, ..cell.get() });
         }
     }
 
     /// Returns true for a reader that was logged in when it connected, by users that may have been outdated.
     pub fn has_unconfirmed_login(&self) -> bool {
-        self.read_stamp.as_ref().is_some_and(|cell| !cell.get().is_login_confirmed)
+        self.read_stamp.get().is_some_and(|cell| !cell.get().is_login_confirmed)
     }
 
     /// Records that the peer has sent EOF or a reset. Must be repeated before each batch of requests.

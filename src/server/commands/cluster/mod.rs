@@ -617,7 +617,6 @@ fn set_replica_reads(ctx: &mut ServerCtx<'_>, enabled: bool) -> CmdResult {
     }
     if let Some(node) = ctx.server.cluster.node_mut().filter(|_| enabled) {
         node.record_observer(ctx.server.time.now.mono());
-        ctx.client.prepare_for_read_rounds();
     }
     ctx.client.flags.readonly = enabled;
     ctx.client.reply.ok();
