@@ -11,6 +11,7 @@ use crate::cluster::state::data_state::DataUse;
 use crate::lifecycle::{Accessor, STARTUP_WAIT_INPUT_BYTES};
 use crate::rejection::{Rejection, queued_commands, reveals_data};
 use crate::server::Server;
+use crate::server::cluster::read_rounds::check_replica_read;
 use crate::server::ha::reader_port::{CANNOT_READ, check_read_index};
 use crate::server::memory::MemoryStatus;
 use crate::server::memory_guard::check_container;
@@ -51,6 +52,7 @@ const CHECKS: &[(AdmissionFlags, Check)] = &[
     (AdmissionFlags::ASYNC_LOADING, check_async_loading),
     (AdmissionFlags::USERS, check_users_are_known),
     (AdmissionFlags::BUSY, check_busy_script),
+    (AdmissionFlags::CLUSTER, check_replica_read),
     (AdmissionFlags::MONITORS, check_monitor_or_replica),
     (AdmissionFlags::READERS, check_readers),
     (AdmissionFlags::PAUSE, check_pause),
