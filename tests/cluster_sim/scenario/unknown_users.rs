@@ -159,7 +159,7 @@ fn cut_off_follower_is_recovered_only_from_its_machine_and_by_an_administrator()
         // The node timeout of the simulation is shorter than an election may take.
         sleep_ms(2_500);
         let remote = log_in(stranger(2), "leaver word");
-        assert!(remote.ask("KEYS *").contains("key"));
+        assert!(remote.ask("ACL LIST").contains("leaver"));
         sleep_ms(1_500);
         assert_gives_out_nothing(remote, "cut off from the majority");
         let own = || Conn::open_from(&host(2), 2);
