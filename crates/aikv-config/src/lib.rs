@@ -282,8 +282,8 @@ impl Config {
         let highest = self.databases as usize - 1;
         let reason = match self.cache_databases.last() {
             Some(_) if self.cluster_enabled && !self.is_ha_mode() => {
-                "a sharded cluster has one database, and no cache databases. Use cluster-mode ha, or a second \
-                 cluster with cluster-write-acks local"
+                "a sharded cluster has one database, and no cache databases. Use cluster-mode ha, or a \
+                 second cluster with cluster-write-acks local"
                     .to_owned()
             }
             Some(db) if *db > highest => {

@@ -679,6 +679,7 @@ options_with_ignored! {
     }
     Replication(Scope::Node) {
         /// Host and port of the primary to replicate from.
+        /// With AiKv's own defaults and an AOF, REPLICAOF and FAILOVER override it.
         "replicaof" replicaof: Option<PrimaryAddress> = None, ReplicaOf, IMMUTABLE | MULTI_ARG,
             aliases: &["slaveof"];
         /// User name that a replica uses to authenticate with its primary.
@@ -818,6 +819,7 @@ options_with_ignored! {
         /// directory in which the server is started.
         "cluster-secret-file" cluster_secret_file: String = String::new(), TEXT, IMMUTABLE | ALLOW_SAME_VALUE;
         /// Time in milliseconds after which an unreachable node is considered to be failing.
+        /// A node that has been cut off for this long serves no data, if its cluster has a password or users.
         "cluster-node-timeout" cluster_node_timeout: u64 = 15000, int(0, LONG_MAX), MODIFIABLE,
             apply: ApplyHook::Cluster, scope: Scope::Cluster;
         /// Time in milliseconds without a leader after which a node starts an election. The heartbeat
@@ -890,7 +892,8 @@ options_with_ignored! {
         /// Reject all commands while any hash slot is not served.
         "cluster-require-full-coverage" cluster_require_full_coverage: bool = true, YesNo, MODIFIABLE;
         /// Serve reads while the cluster is down.
-        /// A replica that is cut off from its primary then returns data of any age.
+        /// A replica that is cut off from its primary then returns data of any age, or for
+        /// `cluster-node-timeout` if the cluster shares a password or users.
         "cluster-allow-reads-when-down" cluster_allow_reads_when_down: bool = false, YesNo, MODIFIABLE;
         /// Serve sharded Pub/Sub while the cluster is down.
         "cluster-allow-pubsubshard-when-down" cluster_allow_pubsubshard_when_down: bool = true, YesNo,
