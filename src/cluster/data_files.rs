@@ -47,8 +47,10 @@ fn may_have_data(path: &Path, limits: EncodingLimits) -> bool {
     const READ_BYTES_MAX: u64 = 1 << 20;
     let mut reader = ItemReader::new(file.take(READ_BYTES_MAX), limits, ChecksumMode::Skip);
     let without_data = reader.read_to_end(&mut |item| match item {
-        Item::Key { .. } | Item::Library(_) | Item::Search(_) => Err("the file has data".to_owned()),
-        Item::Aux { .. } | Item::Database(_) | Item::ModuleData(_) => Ok(()),
+        Item::Key { .. } | Item::Library(_) | Item::Search(_) | Item::ModuleData(_) => {
+            Err("the file has data".to_owned())
+        }
+        Item::Aux { .. } | Item::Database(_) => Ok(()),
     });
     without_data.and_then(|()| reader.has_trailing_bytes()).unwrap_or(true)
 }

@@ -93,7 +93,7 @@ pub enum WarningKind {
     BrokenLink,
     /// A node should not lead.
     UnfitNode,
-    /// Two nodes differ in a setting.
+    /// Two nodes, or a standby and its source, differ in a setting.
     SettingDiffers,
     /// An edit of a user or option in this node's files has no effect.
     EditOverridden,
@@ -109,6 +109,10 @@ pub enum WarningKind {
     StandbyStopped,
     /// The ACL users of a standby cluster are not those of its source.
     StandbyUsersDiffer,
+    /// The primary, or the source of a standby, forbids `PSYNC`.
+    SourceRefuses,
+    /// The last loaded RDB had data of a module, which is missing here.
+    DataLeftOut,
     /// Fewer replicas keep up than `expected-replicas`.
     ReplicaMissing,
     /// A standby cluster is attached, and the backlog holds only a few minutes of writes.
@@ -116,7 +120,7 @@ pub enum WarningKind {
 }
 
 impl WarningKind {
-    pub(crate) const ALL: [WarningKind; 31] = [
+    pub(crate) const ALL: [WarningKind; 33] = [
         Self::WritesRefused,
         Self::ClientsPaused,
         Self::ImportMode,
@@ -146,6 +150,8 @@ impl WarningKind {
         Self::StandbyBehind,
         Self::StandbyStopped,
         Self::StandbyUsersDiffer,
+        Self::SourceRefuses,
+        Self::DataLeftOut,
         Self::ReplicaMissing,
         Self::BacklogShort,
     ];
@@ -182,6 +188,8 @@ impl WarningKind {
             WarningKind::StandbyBehind => "standby_behind",
             WarningKind::StandbyStopped => "standby_stopped",
             WarningKind::StandbyUsersDiffer => "standby_users_differ",
+            WarningKind::SourceRefuses => "source_refuses",
+            WarningKind::DataLeftOut => "data_left_out",
             WarningKind::ReplicaMissing => "replica_missing",
             WarningKind::BacklogShort => "backlog_short",
         }

@@ -167,7 +167,10 @@ impl Contents {
             Item::ModuleData(redisearch::TYPE_NAME) => {
                 return Err("the search indexes have an unknown format".to_owned());
             }
-            Item::Aux { .. } | Item::ModuleData(_) => {}
+            Item::ModuleData(module) => {
+                return Err(format!("AiKv cannot load the data of the module {module}"));
+            }
+            Item::Aux { .. } => {}
         }
         Ok(())
     }

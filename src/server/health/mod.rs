@@ -6,6 +6,7 @@ mod migrations;
 pub(super) mod overrides;
 mod replicas;
 pub(super) mod risks;
+mod source;
 pub(super) mod warnings;
 
 use super::Server;

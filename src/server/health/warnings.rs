@@ -163,6 +163,7 @@ impl Server {
                 WarningKind::ReaderPortClosed.warn(format!("the reader port is closed, because {reason}")),
             );
         }
+        found.extend(self.source_warnings());
         found.extend(self.check_replicas().into_iter().flatten());
         self.warnings.replace(found, &self.config, &self.clients, now.mono());
     }

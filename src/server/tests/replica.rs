@@ -405,8 +405,27 @@ fn script_can_neither_change_the_role_nor_drop_the_functions() {
 }
 
 #[test]
+fn module_data_that_a_full_resync_leaves_out_raises_a_lasting_warning() {
+    let has_warning = |env: &mut TestEnv| {
+        env.advance_time(120_000);
+        query(&mut env.server, "INFO health").contains("data_left_out")
+    };
+    assert!(!has_warning(&mut replica(&[]).0));
+
+    let mut env = TestEnv::new(&[]);
+    assert_eq!(query(&mut env.server, "REPLICAOF primary 1"), "+OK\r\n");
+    let index = connect(&mut env.server);
+    let rdb = b"REDIS0011\xf7\x81\0\0\0\0\0\0\0\x01\x02\x02\x02\x07\0\xff\0\0\0\0\0\0\0\0";
+    let header = format!("+FULLRESYNC {REPLID} {START_OFFSET}\r\n${}\r\n", rdb.len());
+    feed_from_primary(&mut env.server, index, &[header.as_bytes(), rdb].concat());
+    env.wait_for_rewrite();
+    assert_eq!(query(&mut env.server, "REPLICAOF NO ONE"), "+OK\r\n");
+    assert!(has_warning(&mut env));
+}
+
+#[test]
 fn only_failed_commands_count_as_skipped_in_the_stream_and_in_the_aof() {
-    let cases: [(&[&str], u64); 7] = [
+    let cases: [(&[&str], u64); 8] = [
         (&["INCR text"], 1),
         (&["UNKNOWN.SET text"], 1),
         (&["MULTI", "SET a 1", "INCR text", "SET b 1", "EXEC"], 1),
@@ -414,6 +433,8 @@ fn only_failed_commands_count_as_skipped_in_the_stream_and_in_the_aof() {
         (&["MULTI", "SET a \n-ERR", "GETDEL a", "EXEC"], 0),
         (&["TS.MADD missing 1 1"], 0),
         (&["MULTI", "TS.MADD missing 1 1", "EXEC"], 0),
+        // RedisBloom replicates the additions that a full filter has refused.
+        (&["BF.RESERVE full 0.001 1 NONSCALING", "BF.ADD full a", "BF.ADD full b"], 0),
         (&["EVAL redis.pcall('incr','text') 0"], 0),
     ];
     for (lines, skipped) in cases {

@@ -249,7 +249,9 @@ fn add_error(failure: Failure) -> CmdError {
 
 fn add(ctx: &mut Ctx<'_>) -> CmdResult {
     let results = filter::insert(ctx, &BloomInsertion::with_defaults(ctx.config), 2)?;
-    ctx.reply.bool(results[0].map_err(add_error)?);
+    // RedisBloom also replicates an addition that it has refused, so this refusal is no divergence.
+    let is_repeated_refusal = ctx.is_applying && results[0] == Err(Failure::Full);
+    ctx.reply.bool(!is_repeated_refusal && results[0].map_err(add_error)?);
     Ok(Outcome::Done)
 }
 

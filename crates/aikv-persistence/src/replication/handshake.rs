@@ -2,6 +2,7 @@
 
 use super::ID_LENGTH;
 use super::primary_link::{LinkState, PrimaryLink};
+use super::source_options;
 use aikv_db::propagation::{ReplId, ReplOffset};
 use aikv_db::resp::push_request;
 use aikv_sys::log;
@@ -14,6 +15,9 @@ pub const VALKEY_VERSION: &[u8] = b"9.0.0";
 
 /// The first word of an HA cluster's reply to `REPLCONF standby`.
 pub const HA_SOURCE: &str = "HA";
+
+/// Limit on the part of a refusal that the health report quotes.
+const MAX_REFUSAL_CHARS: usize = 200;
 
 /// The handshake command whose reply is expected next, in protocol order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,6 +34,12 @@ pub enum HandshakeStep {
     Capa,
     /// `REPLCONF version`.
     Version,
+    /// A standby's `CONFIG GET`, which the source may refuse.
+    Options,
+    /// The length of a string in that reply. Holds the number of strings that are still to come.
+    OptionLength(usize),
+    /// That string, and the number of later ones.
+    OptionString(usize),
     /// A standby's `HELLO`, whose reply has many lines. It ends where the reply to `REPLCONF standby` starts.
     Hello,
     /// A later line of that reply, which is no string, or the reply to `REPLCONF standby`.
@@ -109,8 +119,15 @@ impl PrimaryLink {
             HandshakeStep::Port => HandshakeStep::Address,
             HandshakeStep::Address => HandshakeStep::Capa,
             HandshakeStep::Capa => HandshakeStep::Version,
-            HandshakeStep::Version if params.standby_token.is_some() => HandshakeStep::Hello,
+            HandshakeStep::Version if params.standby_token.is_some() => HandshakeStep::Options,
             HandshakeStep::Version => HandshakeStep::Psync,
+            HandshakeStep::Options => {
+                self.source_options.clear();
+                next_option_step(text.strip_prefix('*').and_then(|count| count.parse().ok()).unwrap_or(0))
+            }
+            HandshakeStep::OptionLength(left) if line != b"$0" => HandshakeStep::OptionString(left - 1),
+            HandshakeStep::OptionLength(left) => self.add_source_option(String::new(), left - 1),
+            HandshakeStep::OptionString(left) => self.add_source_option(text.clone(), left),
             HandshakeStep::HelloString if line == b"cluster" => return HandshakeEvent::Sharded,
             HandshakeStep::Hello | HandshakeStep::HelloString => HandshakeStep::Standby,
             HandshakeStep::Standby => return self.handle_standby_reply(&text, params),
@@ -141,6 +158,13 @@ impl PrimaryLink {
         }
     }
 
+    fn add_source_option(&mut self, text: String, left: usize) -> HandshakeStep {
+        if self.source_options.len() < source_options::MAX_STRINGS {
+            self.source_options.push(text);
+        }
+        next_option_step(left)
+    }
+
     /// Handles the reply to `PING` and pipelines `AUTH` and all `REPLCONF` commands.
     fn handle_ping_reply(&mut self, reply: &str, params: &HandshakeParams) -> HandshakeEvent {
         const ACCEPTED: [&str; 4] = ["+", "-NOAUTH", "-NOPERM", "-ERR operation not permitted"];
@@ -160,6 +184,7 @@ impl PrimaryLink {
         out.extend(request(&[b"REPLCONF", b"capa", b"eof", b"capa", b"psync2"]));
         out.extend(request(&[b"REPLCONF", b"version", VALKEY_VERSION]));
         if let Some(token) = params.standby_token {
+            out.extend(request(&source_options::REQUEST));
             out.extend(request(&[b"HELLO", b"2"]));
             out.extend(request(&[b"REPLCONF", b"standby", token.to_string().as_bytes()]));
         }
@@ -208,7 +233,10 @@ impl PrimaryLink {
 
     fn handle_psync_reply(&mut self, reply: &str) -> HandshakeEvent {
         let mut tokens = reply.split_whitespace();
-        match tokens.next() {
+        let code = tokens.next();
+        self.psync_refusal = matches!(code, Some("-ERR" | "-NOPERM" | "-NOAUTH"))
+            .then(|| reply[1..].escape_debug().take(MAX_REFUSAL_CHARS).collect());
+        match code {
             Some("+FULLRESYNC") => {
                 let id = tokens.next().filter(|id| id.len() == ID_LENGTH);
                 // Offsets are signed integers in the protocol.
@@ -239,6 +267,10 @@ impl PrimaryLink {
             _ => HandshakeEvent::Failed(format!("Unexpected reply to PSYNC from master: {reply}")),
         }
     }
+}
+
+fn next_option_step(strings_left: usize) -> HandshakeStep {
+    if strings_left == 0 { HandshakeStep::Hello } else { HandshakeStep::OptionLength(strings_left) }
 }
 
 fn request(args: &[&[u8]]) -> Vec<u8> {

@@ -16,6 +16,7 @@ pub mod primary_link;
 pub mod rdb_pipe;
 pub mod rdb_receiver;
 pub mod replicas;
+pub mod source_options;
 pub mod stream_buffer;
 
 use aikv_db::propagation::{ReplOffset, ReplStream};

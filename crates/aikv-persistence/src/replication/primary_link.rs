@@ -54,6 +54,10 @@ pub struct PrimaryLink {
     pub standby_source: Option<PrimaryAddress>,
     /// True if the source of a standby is an HA cluster, whose stream has the times of its writes.
     pub has_time_marks: bool,
+    /// The strings with which the source of a standby has answered [`super::source_options::REQUEST`].
+    pub source_options: Vec<String>,
+    /// The error with which the primary has refused the last `PSYNC`, unless that error is temporary.
+    pub psync_refusal: Option<String>,
     /// Time of the last input from the primary.
     pub last_io_at: MonoMs,
     /// Unix time since which the link has been down; `None` while it is up.
@@ -96,6 +100,8 @@ impl PrimaryLink {
             client: None,
             standby_source: None,
             has_time_marks: false,
+            source_options: Vec::new(),
+            psync_refusal: None,
             last_io_at: now,
             down_since_s: Some(now_s),
             history: LinkHistory::default(),

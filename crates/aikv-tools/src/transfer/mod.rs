@@ -36,10 +36,13 @@ mod stream;
 pub(crate) mod target;
 
 use crate::backup::catalog::Backup;
+use crate::connection::Connection;
 use crate::layout::KeyCounts;
 use crate::replay::datasets;
 use crate::scratch::Scratch;
 use crate::{ToolResult, count, report, warn};
+use aikv_config::OptionSpec;
+use aikv_persistence::replication::source_options;
 use aikv_sys::clock::Clock;
 use aikv_sys::signals::Signals;
 use aikv_sys::util::text::io_error_text;
@@ -222,6 +225,7 @@ impl Import {
                 count(keys, "key")
             ));
         }
+        self.compare_source_options(target)?;
         let prepare = |consent| Cutover::prepare(&self.sources, &self.options, target, consent);
         let mut cutover = self.options.cutover.map(prepare).transpose()?;
         let signals = Signals::install().map_err(|error| format!("signals: {error}"))?;
@@ -251,6 +255,23 @@ impl Import {
     }
 
     /// Returns the number of keys. An error can leave the target in import mode, and the sources paused.
+    /// Warns if the source's writes would store other data here. Either side may refuse `CONFIG GET`.
+    fn compare_source_options(&self, target: &mut Target) -> ToolResult<()> {
+        let fetch = |connection: &mut Connection| -> ToolResult<Vec<String>> {
+            let strings = connection.try_call(&source_options::REQUEST)?.into_strings();
+            Ok(strings.iter().map(|text| String::from_utf8_lossy(text).into_owned()).collect())
+        };
+        let source = self.sources.iter().find_map(Source::as_server);
+        let (Some(source), Some(target)) = (source, target.connections()?.next()) else { return Ok(()) };
+        let (theirs, ours) = (fetch(&mut source.connect()?)?, fetch(target)?);
+        let own_value =
+            |option: &OptionSpec| Some(ours.chunks_exact(2).find(|it| it[0] == option.name)?[1].clone());
+        if let Some(text) = source_options::describe_differences(&theirs, own_value) {
+            warn(&text);
+        }
+        Ok(())
+    }
+
     fn follow_and_verify(
         &self,
         target: &mut Target,

@@ -81,6 +81,15 @@ fn is_redirect(reply: &Value) -> bool {
     matches!(error.split(' ').next(), Some("MOVED" | "CLUSTERDOWN" | "READONLY"))
 }
 
+/// Like [`Value::error`], without the errors that Redis also gives to a write that it then replicates.
+fn divergence(reply: &Value) -> Option<&str> {
+    const REPLICATED_ERRORS: [&str; 2] = ["ERR non scaling filter is full", "CMS: INCRBY overflow"];
+    match reply {
+        Value::Array(items) => items.iter().find_map(divergence),
+        _ => reply.error().filter(|error| !REPLICATED_ERRORS.contains(error)),
+    }
+}
+
 impl TargetNode {
     fn describe_rejection(&self, subject: &str, error: &str) -> String {
         let advice = match error.split(' ').next() {
@@ -381,7 +390,7 @@ impl Target {
         for (index, reply) in replies.into_iter().enumerate() {
             if let Some(key) = batch.take_key(index) {
                 self.replies.keys.push(KeyReply { key, reply });
-            } else if let Some(error) = reply.error() {
+            } else if let Some(error) = divergence(&reply) {
                 return Err(self.nodes[node].describe_rejection(&batch.describe(index), error));
             } else if let Value::Int(number) = reply {
                 self.replies.integer_sum = self.replies.integer_sum.wrapping_add(number.unsigned_abs());

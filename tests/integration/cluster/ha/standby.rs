@@ -196,6 +196,25 @@ fn all_types_arrive_from_valkey() {
 }
 
 #[test]
+fn standby_reports_other_series_options_and_a_forbidden_psync() {
+    let (source, standby) =
+        (start_source(AIKV, &["--ts-retention-policy", "5000"]), ServiceCluster::start(ARGS));
+    let (mut admin, mut client) = (source.connect(), standby.connect(0));
+    run(&mut admin, &["ACL SETUSER default -psync"]);
+    run(&mut client, &[&format!("REPLICAOF 127.0.0.1 {}", source.port)]);
+    wait_for_warning(&mut client, "source_refuses the source refuses PSYNC with \"NOPERM");
+    wait_for_warning(&mut client, "other values for ts-retention-policy, so");
+
+    run(&mut admin, &["ACL SETUSER default +psync"]);
+    run(&mut client, &["CONFIG SET ts-retention-policy 5000"]);
+    wait_for_state(&mut client, "streaming");
+    wait_until("the end of the warnings", || {
+        let health = text(client.line("INFO health"));
+        !health.contains("source_refuses") && !health.contains("ts-retention-policy")
+    });
+}
+
+#[test]
 fn only_a_valid_copy_that_was_requested_replaces_the_data() {
     let (source, standby) = (FakeSource::new(), ServiceCluster::start(ARGS));
     let mut client = standby.connect(0);
@@ -215,9 +234,13 @@ fn only_a_valid_copy_that_was_requested_replaces_the_data() {
     let mut corrupt = rdb.clone();
     corrupt[rdb.len() / 2] ^= 1;
     let missing_db = b"REDIS0003\xfe\x20\x00\x01k\x01v\xff".to_vec();
-    for (bytes, maxmemory, cause) in
-        [(&corrupt, 0, "CRC"), (&rdb, 1 << 20, "maxmemory"), (&missing_db, 0, "database 32")]
-    {
+    let module_data = b"REDIS0003\xf7\x81\0\0\0\0\0\0\0\x01\x02\x02\x02\x07\0\xff".to_vec();
+    for (bytes, maxmemory, cause) in [
+        (&corrupt, 0, "CRC"),
+        (&rdb, 1 << 20, "maxmemory"),
+        (&missing_db, 0, "database 32"),
+        (&module_data, 0, "the module AAAAAAAAA"),
+    ] {
         run(&mut client, &[&format!("CONFIG SET maxmemory {maxmemory}"), &source.replicaof(" REPLACE")]);
         let _link = source.send_copy(bytes.len(), bytes);
         wait_for_state(&mut client, "halted");
