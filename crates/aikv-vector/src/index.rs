@@ -300,7 +300,7 @@ impl VectorIndex {
 
     /// Returns the distance between the codes of two nodes.
     pub fn distance(&self, a: NodeId, b: NodeId) -> f32 {
-        self.codes.between(a, b)
+        self.codes.neighbor(self.code(a), b).distance
     }
 
     /// Returns the number of levels that a node is part of, which is 0 if it is unlinked.
@@ -327,7 +327,8 @@ impl VectorIndex {
 
     /// Returns `None` for a flat index.
     pub fn graph_snapshot(&self) -> Option<GraphSnapshot> {
-        self.graph.as_ref().map(Graph::read_view).map(GraphSnapshot)
+        let graph = self.graph.as_ref()?.read_view();
+        Some(GraphSnapshot { graph, version: saved::version(self.options.metric) })
     }
 
     /// Restores the links of all vectors, in the order of their IDs.

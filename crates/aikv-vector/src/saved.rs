@@ -11,13 +11,18 @@
 
 use crate::code::Codes;
 use crate::graph::{Graph, MAX_LEVEL};
-use crate::{NodeId, VectorIndex, mix};
+use crate::{Metric, NodeId, VectorIndex, mix};
 use std::fmt;
 
-const VERSION: u8 = 1;
 /// An import copies nothing if more than one in this many saved nodes has lost its vector. A repair cannot
 /// replace a path through several missing nodes, and such paths are then common.
 const NODES_PER_MISSING_NODE: usize = 8;
+
+/// Returns the version of the snapshots of an index. An import ignores any other version, so that the owner
+/// builds a new graph. Both versions have one layout, but version 1 chose links by the inner product itself.
+pub(crate) fn version(metric: Metric) -> u8 {
+    if metric == Metric::InnerProduct { 2 } else { 1 }
+}
 
 /// Saved links are corrupt, or do not belong to the index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,12 +44,15 @@ pub struct SavedNode {
 }
 
 /// The links of an index at one moment. Taking a snapshot copies no links, and any thread can encode it.
-pub struct GraphSnapshot(pub(crate) Graph);
+pub struct GraphSnapshot {
+    pub(crate) graph: Graph,
+    pub(crate) version: u8,
+}
 
 impl GraphSnapshot {
     /// Returns the linked nodes in the order in which they are encoded.
     pub fn ids(&self) -> impl Iterator<Item = NodeId> {
-        self.0.ids()
+        self.graph.ids()
     }
 
     /// Appends the links in the format that [`GraphImport`] reads.
@@ -53,11 +61,11 @@ impl GraphSnapshot {
         for (id, position) in self.ids().zip(0..) {
             positions[id.index()] = position;
         }
-        out.push(VERSION);
+        out.push(self.version);
         for id in self.ids() {
-            out.push(self.0.levels(id) as u8);
-            for level in 0..self.0.levels(id) {
-                let links = self.0.links(id, level);
+            out.push(self.graph.levels(id) as u8);
+            for level in 0..self.graph.levels(id) {
+                let links = self.graph.links(id, level);
                 out.extend((links.len() as u16).to_le_bytes());
                 for link in links {
                     out.extend(positions[link.index()].to_le_bytes());
@@ -102,7 +110,8 @@ impl GraphImport {
     /// Handles one node. `nodes` holds the current ID of each saved node, or `None` if its vector is gone.
     /// The import stops reading at malformed data, and the remaining vectors stay unlinked.
     pub fn step(&mut self, index: &mut VectorIndex, saved: &[u8], nodes: &[Option<NodeId>]) -> ImportStep {
-        if self.position == 0 && is_outdated(nodes) {
+        let is_usable = saved.first() == Some(&version(index.options().metric));
+        if !is_usable || (self.position == 0 && is_outdated(nodes)) {
             return ImportStep::Finished;
         }
         if self.position < nodes.len() {
@@ -167,7 +176,7 @@ struct EncodedNode<'a> {
 impl EncodedNode<'_> {
     /// Returns `None` if the data is malformed. Offsets do not count the version.
     fn read(saved: &[u8], offset: usize) -> Option<EncodedNode<'_>> {
-        let (&levels, mut rest) = saved.strip_prefix(&[VERSION])?.get(offset..)?.split_first()?;
+        let (&levels, mut rest) = saved.get(1 + offset..)?.split_first()?;
         let levels = Some(usize::from(levels)).filter(|levels| *levels <= MAX_LEVEL + 1)?;
         let levels = (0..levels).map(|_| take_links(&mut rest)).collect::<Option<_>>()?;
         Some(EncodedNode { levels, end: saved.len() - 1 - rest.len() })

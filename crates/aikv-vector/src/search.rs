@@ -180,10 +180,8 @@ impl Search {
 
     fn start_traversal(&mut self, index: &VectorIndex, ef: usize) {
         let graph = index.graph().filter(|_| ef < index.len());
-        let Some(start) = graph.and_then(|graph| graph.descend(index.codes(), self.query.as_code(), 0))
-        else {
-            return;
-        };
+        let probe = Probe::estimates(self.query.as_code(), f32::INFINITY);
+        let Some(start) = graph.and_then(|graph| graph.descend(index.codes(), probe, 0)) else { return };
         let mut traversal = Traversal::new(index.codes(), 0);
         traversal.start_at(start);
         // The unlinked nodes are scanned after the traversal. Mark them as seen, because a node that is
@@ -366,8 +364,8 @@ impl Search {
         } else {
             walk.beam.offer(next);
         }
-        let (query, threshold) = (self.query.as_code(), walk.beam.threshold());
-        1 + source.filter_work() + walk.traversal.expand(graph, index.codes(), query, next.id, threshold)
+        let probe = Probe::estimates(self.query.as_code(), walk.beam.threshold());
+        1 + source.filter_work() + walk.traversal.expand(graph, index.codes(), probe, next.id)
     }
 
     fn finish_traversal(&mut self) -> usize {

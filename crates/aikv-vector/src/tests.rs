@@ -1,5 +1,7 @@
 //! Compares searches with brute force, and checks the graph under random changes.
 
+mod recall;
+
 use crate::code::estimate::{Measure, Precision, Probe};
 use crate::*;
 use aikv_sys::util::rng::{Rng, test_seed};
@@ -189,10 +191,11 @@ fn kernels_match_their_definitions_at_every_length() {
     }
 }
 
-/// Replicas of another release or CPU must compute the same codes and links.
+/// A replica must compute the same codes in every release, and the same links on every CPU.
 #[test]
 fn codes_and_links_have_fixed_bits() {
-    let digest = |quantization| {
+    let digest = |bytes: Vec<u8>| bytes.into_iter().fold(0, |sum, byte| mix(sum ^ u64::from(byte))) as u32;
+    let digests = QUANTIZATIONS.map(|quantization| {
         let graph = Some(GraphOptions { m: 4, ef_construction: 20 });
         let mut index =
             VectorIndex::new(IndexOptions { dim: 109, metric: Metric::Cosine, quantization, graph });
@@ -200,15 +203,15 @@ fn codes_and_links_have_fixed_bits() {
             index.insert(&Vec::from_iter((0..109).map(|at| mix(node * 109 + at) as i32 as f32 / 1e9)));
             index.link_next();
         }
-        let mut bytes = encode(&index.graph_snapshot().unwrap());
+        let mut codes = Vec::new();
         for id in index.ids() {
             let code = index.code(id);
             let floats = [code.range(), code.norm(), index.distance(id, NodeId::new(0))];
-            bytes.extend(floats.map(f32::to_le_bytes).as_flattened().iter().chain(code.bytes()));
+            codes.extend(floats.map(f32::to_le_bytes).as_flattened().iter().chain(code.bytes()));
         }
-        bytes.into_iter().fold(0, |digest, byte| mix(digest ^ u64::from(byte))) as u32
-    };
-    assert_eq!(QUANTIZATIONS.map(digest), [2_730_104_502, 2_681_867_825, 1_295_074_889]);
+        (digest(codes), digest(encode(&index.graph_snapshot().unwrap())))
+    });
+    assert_eq!(digests, [(0, 0), (0, 0), (0, 0)]);
 }
 
 #[test]
@@ -233,6 +236,9 @@ fn batches_give_the_same_values_as_single_comparisons() {
 fn check_batches(index: &VectorIndex, query: &[f32], ids: &[NodeId]) {
     let (codes, query) = (index.codes(), index.codes().encode(query));
     let query = query.as_code();
+    let mut links = Vec::new();
+    codes.probe_list(codes.link_probe(ids[0]), ids, |found| links.push(found.distance));
+    assert_eq!(links, Vec::from_iter(ids.iter().map(|id| codes.between(ids[0], *id))));
     for precision in [None, Some(Precision::Single), Some(Precision::Double)] {
         let single = |id: &NodeId| {
             let estimate = codes.neighbor(query, *id).distance;
@@ -358,9 +364,7 @@ fn axis_makes_scans_cheap_although_the_first_vectors_lack_the_shared_part() {
             model.index.review_axis();
             assert_eq!(model.index.next_outdated(), None);
             model.add_linked(0);
-            // By the inner product, the few longest vectors are the nearest neighbors of all others.
-            let has_useful_graph = metric != Metric::InnerProduct;
-            assert!(!has_useful_graph || model.recall(40, 1) >= 0.95, "{metric:?}, {offset}, {peak}");
+            assert!(model.recall(40, 1) >= 0.95, "{metric:?}, {offset}, {peak}");
         }
     }
 }
@@ -563,6 +567,22 @@ fn imported_graph_equals_the_snapshot_or_is_repaired() {
     let (mut half, nodes) = unlinked_copy(&model, |id| id.get().is_multiple_of(2));
     import(&mut half, &saved, &nodes);
     assert_eq!(half.unlinked_len(), half.len());
+}
+
+#[test]
+fn graph_of_version_1_is_built_again_only_for_the_inner_product() {
+    for metric in METRICS {
+        let model = Model::new(metric, 4, 50);
+        let unlinked_after_import = |saved: &[u8]| {
+            let (mut copy, nodes) = unlinked_copy(&model, |_| true);
+            import(&mut copy, saved, &nodes);
+            copy.unlinked_len()
+        };
+        let mut saved = encode(&model.index.graph_snapshot().unwrap());
+        assert_eq!(unlinked_after_import(&saved), 0);
+        saved[0] = 1;
+        assert_eq!(unlinked_after_import(&saved), if metric == Metric::InnerProduct { 50 } else { 0 });
+    }
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! Best-first traversal of one level of the graph. Both linking and searching use this traversal.
 
+use crate::code::Codes;
 use crate::code::estimate::Probe;
-use crate::code::{Code, Codes};
 use crate::graph::Graph;
 use crate::{Neighbor, NodeId};
 use std::cmp::Reverse;
@@ -129,16 +129,9 @@ impl Traversal {
         (nearest.distance < threshold || threshold == f32::INFINITY).then_some(nearest)
     }
 
-    /// Adds the unseen neighbors of a node to the frontier, unless they are beyond `threshold`. Returns the
-    /// number of distances computed.
-    pub(crate) fn expand(
-        &mut self,
-        graph: &Graph,
-        codes: &Codes,
-        query: Code<'_>,
-        id: NodeId,
-        threshold: f32,
-    ) -> usize {
+    /// Adds the unseen neighbors of a node to the frontier, unless they are beyond the probe's cutoff.
+    /// Returns the number of distances computed.
+    pub(crate) fn expand(&mut self, graph: &Graph, codes: &Codes, probe: Probe<'_>, id: NodeId) -> usize {
         let links = graph.links(id, self.level);
         self.batch.resize(self.batch.len().max(links.len()), id);
         // This loop avoids branching on whether a node is unseen. About half of the nodes are unseen, so such
@@ -151,7 +144,7 @@ impl Traversal {
         if let Some(Reverse(likely_next)) = self.frontier.peek() {
             graph.prefetch_links(likely_next.unpack().id);
         }
-        codes.probe_list(Probe::estimates(query, threshold), &self.batch[..unseen], |neighbor| {
+        codes.probe_list(probe, &self.batch[..unseen], |neighbor| {
             self.frontier.push(Reverse(Packed::new(neighbor)));
         });
         unseen

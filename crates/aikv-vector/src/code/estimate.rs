@@ -19,6 +19,8 @@ const PREFETCH_DISTANCE: usize = 3;
 const SCAN_PREFETCH_BYTES: usize = 4_096;
 /// For 8-bit codes up to this size, the loop around a dot product costs more than its multiplications.
 const MAX_SHORT_ROW: usize = 128;
+/// Added to a squared length before a division, so that the zero vector has a finite link distance.
+const MIN_SQUARED_LENGTH: f32 = 1e-30;
 const LANES: usize = 16;
 /// The most nodes that are compared with a query at once. Each has one bit in a `u32`.
 const BATCH: usize = 32;
@@ -34,6 +36,8 @@ pub(crate) enum Precision {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Measure {
     Estimate,
+    /// The link distance of an inner product index. See [`Pair::inverted_distance`].
+    Inverted,
     /// A lower bound on the exact distance.
     LowerBound(Precision),
 }
@@ -105,6 +109,7 @@ trait Floats:
     + Add<Output = Self>
     + Sub<Output = Self>
     + Mul<Output = Self>
+    + Div<Output = Self>
     + Add<f32, Output = Self>
     + Mul<f32, Output = Self>
     + Div<f32, Output = Self>
@@ -218,6 +223,18 @@ impl<T: Floats> Pair<T> {
             Metric::Cosine if self.has_axis => squared_distance / 2.0,
             _ => -(x * y) + 1.0 - dot,
         }
+    }
+
+    /// Converts an inner product distance to the squared Euclidean distance between `a / |a|^2` and
+    /// `b / |b|^2`. This inversion turns the vectors whose product with a query exceeds a threshold into a
+    /// ball, so the best results of every query are close to each other.
+    #[inline(always)]
+    fn inverted_distance(self, estimate: T) -> T {
+        let a = self.a.norm.squared() + self.a.coordinate.squared();
+        let b = self.b.norm.squared() + self.b.coordinate.squared();
+        let squared_distance = a + b + (estimate + -1.0) * 2.0;
+        let distance = squared_distance / (a + MIN_SQUARED_LENGTH) / (b + MIN_SQUARED_LENGTH);
+        distance.if_finite(distance, f32::MAX)
     }
 
     /// With a' and b' as the rounded vectors: |a.b - a'.b'| <= |a - a'| |b| + |a'| |b - b'|
@@ -336,9 +353,32 @@ impl Codes {
         Neighbor { id, distance: self.distance(query, self.get(id)) }
     }
 
+    /// Returns a probe for the *link distance* from a node, by which the graph chooses links. The inner
+    /// product cannot serve as that distance. The few longest vectors would be the nearest neighbors of all
+    /// others, and would have no room left for links to each other.
+    #[inline]
+    pub(crate) fn link_probe(&self, id: NodeId) -> Probe<'_> {
+        let measure = if self.metric == Metric::InnerProduct { Measure::Inverted } else { Measure::Estimate };
+        Probe { query: self.get(id), measure, cutoff: f32::INFINITY }
+    }
+
+    /// Returns the link distance between two nodes.
     #[inline]
     pub(crate) fn between(&self, a: NodeId, b: NodeId) -> f32 {
-        self.distance(self.get(a), self.get(b))
+        self.probe_one(self.link_probe(a), b).distance
+    }
+
+    /// Computes the value of one node, whatever the cutoff.
+    #[inline]
+    pub(crate) fn probe_one(&self, probe: Probe<'_>, id: NodeId) -> Neighbor {
+        let code = self.get(id);
+        let estimate = self.distance(probe.query, code);
+        let distance = match probe.measure {
+            Measure::Estimate => estimate,
+            Measure::Inverted => self.pair(probe.query, code).inverted_distance(estimate),
+            Measure::LowerBound(precision) => self.lower_bound(probe.query, code, estimate, precision),
+        };
+        Neighbor { id, distance }
     }
 
     #[inline(always)]
@@ -432,7 +472,8 @@ impl Codes {
 
     #[inline]
     fn needs_scales(&self, measure: Measure) -> bool {
-        self.quantization == Quantization::Int8 || measure == Measure::LowerBound(Precision::Double)
+        self.quantization == Quantization::Int8
+            || matches!(measure, Measure::Inverted | Measure::LowerBound(Precision::Double))
     }
 
     #[inline(always)]
@@ -453,10 +494,7 @@ impl Codes {
         }
         let mut within = 0;
         for (position, (id, value)) in batch.ids.iter().zip(values).enumerate() {
-            *value = self.distance(probe.query, self.get(*id));
-            if let Measure::LowerBound(precision) = probe.measure {
-                *value = self.lower_bound(probe.query, self.get(*id), *value, precision);
-            }
+            *value = self.probe_one(probe, *id).distance;
             within |= u32::from(*value <= probe.cutoff) << position;
         }
         within
@@ -509,12 +547,14 @@ impl Codes {
             if self.quantization == Quantization::Int8 {
                 lanes = pair.estimate(self.metric, lanes);
                 lanes = match probe.measure {
-                    Measure::Estimate => lanes.is_nan().select(f32x16::splat(simd, f32::INFINITY), lanes),
                     Measure::LowerBound(_) => pair.lower_bound(self.metric, lanes),
+                    _ => lanes.is_nan().select(f32x16::splat(simd, f32::INFINITY), lanes),
                 };
             }
             if probe.measure == Measure::LowerBound(Precision::Double) {
                 lanes = pair.widen_for_doubles(self.metric, self.dim, lanes);
+            } else if probe.measure == Measure::Inverted {
+                lanes = pair.inverted_distance(lanes);
             }
             lanes.store_slice(values);
             within |= (lanes.simd_le(probe.cutoff).to_bitmask() as u32) << (group * LANES);

@@ -1,8 +1,9 @@
-//! Chooses the links of a new node, and repairs the graph after a removal.
+//! Chooses the links of a new node, and repairs the graph after a removal. All distances between nodes are
+//! link distances ([`Codes::link_probe`]).
 
 use super::Graph;
+use crate::code::Codes;
 use crate::code::estimate::Probe;
-use crate::code::{Code, Codes};
 use crate::traversal::{Nearest, Traversal};
 use crate::{Neighbor, NodeId};
 
@@ -11,6 +12,9 @@ const MAX_CANDIDATES: usize = 2_048;
 /// The neighbors of a removed node are reconnected in groups of at most this size, because a repair compares
 /// all pairs of nodes in a group.
 const REPAIR_GROUP: usize = 64;
+/// An existing link makes a candidate unnecessary only if its target is this many times closer to the
+/// candidate. With a factor of 1, a link to a nearly identical vector would rule out half of all candidates.
+const COVER_FACTOR: f32 = 1.2;
 
 /// Two members of a repair group. `a` and `b` are their positions in the group.
 struct Pair {
@@ -31,13 +35,13 @@ impl Graph {
     }
 
     /// Moves greedily from the entry node down to `level`, and returns the nearest node that it found.
-    pub(crate) fn descend(&self, codes: &Codes, query: Code<'_>, level: usize) -> Option<Neighbor> {
-        let mut nearest = codes.neighbor(query, self.entry()?);
+    pub(crate) fn descend(&self, codes: &Codes, probe: Probe<'_>, level: usize) -> Option<Neighbor> {
+        let mut nearest = codes.probe_one(probe, self.entry()?);
         for level in (level + 1..self.levels(nearest.id)).rev() {
             loop {
                 let current = nearest.id;
                 codes.probe_list(
-                    Probe::estimates(query, nearest.distance),
+                    Probe { cutoff: nearest.distance, ..probe },
                     self.links(current, level),
                     |next| {
                         if next.distance < nearest.distance {
@@ -62,16 +66,16 @@ impl Graph {
         level: usize,
         ef: usize,
     ) -> Vec<Neighbor> {
-        let query = codes.get(id);
+        let probe = codes.link_probe(id);
         let mut traversal = Traversal::new(codes, level);
         traversal.mark(id);
         for start in starts {
-            traversal.start_at(codes.neighbor(query, *start));
+            traversal.start_at(codes.probe_one(probe, *start));
         }
         let mut nearest = Nearest::new(ef.clamp(self.m, MAX_CANDIDATES));
         while let Some(next) = traversal.next_within(nearest.threshold()) {
             nearest.offer(next);
-            traversal.expand(self, codes, query, next.id, nearest.threshold());
+            traversal.expand(self, codes, Probe { cutoff: nearest.threshold(), ..probe }, next.id);
         }
         nearest.take_sorted()
     }
@@ -80,7 +84,7 @@ impl Graph {
     pub(crate) fn insert(&mut self, codes: &Codes, id: NodeId, seed: u64, ef: usize) {
         let levels = self.levels_for(seed);
         let shared_levels = self.entry().map_or(0, |entry| self.levels(entry).min(levels));
-        let start = self.descend(codes, codes.get(id), levels - 1);
+        let start = self.descend(codes, codes.link_probe(id), levels - 1);
         self.add_node(id, levels);
         let Some(Neighbor { id: mut start, .. }) = start else { return };
         for level in (0..shared_levels).rev() {
@@ -103,15 +107,17 @@ impl Graph {
             if links.len() >= self.m {
                 break;
             }
-            let is_covered = links.contains(&candidate.id)
-                || links.iter().any(|link| codes.between(*link, candidate.id) < candidate.distance);
+            let covers =
+                |link: &NodeId| COVER_FACTOR * codes.between(*link, candidate.id) < candidate.distance;
+            let is_covered = links.contains(&candidate.id) || links.iter().any(covers);
             if !is_covered && self.make_room(codes, *candidate, id, level) {
                 self.connect(id, candidate.id, level);
             }
         }
+        // Use up the remaining links, because a narrow search misses the nodes that have few.
         for candidate in candidates {
             let links = self.links(id, level);
-            if links.len() >= self.min_degree() {
+            if links.len() >= self.m {
                 return;
             }
             if !links.contains(&candidate.id) && self.has_room(candidate.id, level) {
@@ -134,8 +140,7 @@ impl Graph {
             return true;
         }
         let mut longer = Vec::with_capacity(self.capacity(level));
-        let probe = Probe::estimates(codes.get(candidate.id), f32::INFINITY);
-        codes.probe_list(probe, self.links(candidate.id, level), |link| {
+        codes.probe_list(codes.link_probe(candidate.id), self.links(candidate.id, level), |link| {
             longer.extend((link.distance > candidate.distance).then_some(link));
         });
         longer.sort_unstable();
@@ -156,7 +161,8 @@ impl Graph {
             return;
         }
         let others = self.links(full, level).iter().filter(|other| !links.contains(other));
-        let Some(other) = others.map(|other| codes.neighbor(codes.get(id), *other)).min() else { return };
+        let probe = codes.link_probe(id);
+        let Some(other) = others.map(|other| codes.probe_one(probe, *other)).min() else { return };
         self.disconnect(full, other.id, level);
         self.connect(id, full, level);
         self.connect(id, other.id, level);
@@ -218,7 +224,7 @@ impl Graph {
 
     /// If too few of the saved links of a loaded node could be restored, finds more links for that node.
     pub(crate) fn replenish_loaded(&mut self, codes: &Codes, id: NodeId, level: usize) {
-        let nearest = self.descend(codes, codes.get(id), level).map(|nearest| nearest.id);
+        let nearest = self.descend(codes, codes.link_probe(id), level).map(|nearest| nearest.id);
         let mut starts = self.links(id, level).to_vec();
         starts.extend(nearest.into_iter().chain(self.entry()));
         self.replenish(codes, id, &starts, level);
