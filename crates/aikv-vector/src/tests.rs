@@ -211,7 +211,10 @@ fn codes_and_links_have_fixed_bits() {
         }
         (digest(codes), digest(encode(&index.graph_snapshot().unwrap())))
     });
-    assert_eq!(digests, [(0, 0), (0, 0), (0, 0)]);
+    assert_eq!(
+        digests,
+        [(2_177_171_552, 2_281_128_965), (2_604_864_788, 2_836_185_312), (1_000_485_694, 476_890_757)]
+    );
 }
 
 #[test]
@@ -455,7 +458,9 @@ fn recall_and_memory_are_stable_under_churn() {
         model.vectors.values().map(|vector| (fresh.index.insert(vector), vector.clone())).collect();
     fresh.add_linked(0);
     fresh.rng = model.rng.clone();
-    let (churned_recall, fresh_recall) = (model.recall(16, 1), fresh.recall(16, 1));
+    // One round of queries is too noisy for a margin of one percent.
+    let mean_recall = |model: &mut Model| (0..5).map(|_| model.recall(16, 1)).sum::<f64>() / 5.0;
+    let (churned_recall, fresh_recall) = (mean_recall(&mut model), mean_recall(&mut fresh));
     let (churned_bytes, fresh_bytes) = (model.index.memory_bytes(), fresh.index.memory_bytes());
     println!("recall {churned_recall} and {fresh_recall}, bytes {churned_bytes} and {fresh_bytes}");
     assert!(churned_recall >= fresh_recall - 0.01);

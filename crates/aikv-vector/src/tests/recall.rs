@@ -76,7 +76,6 @@ fn inner_product_finds_the_best_vectors_although_their_lengths_differ() {
         let vectors = Vec::from_iter((0..LEN + QUERIES).map(|_| make(&mut rng)));
         let index = build(Metric::InnerProduct, Quantization::Int8, &vectors[..LEN]);
         let recall = recall(&index, &vectors[LEN..]);
-        println!("{recall}");
         assert!(recall >= 0.95, "{recall}");
     }
 }
@@ -106,7 +105,8 @@ fn recall_is_high_with_sorted_clusters_and_copies_and_after_heavy_deletion() {
             index.remove(NodeId::new(id));
         }
         let after = recall(&index, &queries);
-        println!("{metric:?}, {quantization:?}: {before} and {after}");
-        assert!(before >= 0.5 && after >= 0.5, "{metric:?}, {quantization:?}: {before} and {after}");
+        // By L2, the zero vectors are nearer to a query than any other cluster, and can fill the whole beam.
+        let least = if metric == Metric::L2 { 0.6 } else { 0.93 };
+        assert!(before.min(after) >= least, "{metric:?}, {quantization:?}: {before} and {after}");
     }
 }
