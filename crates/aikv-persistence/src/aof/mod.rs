@@ -29,3 +29,4 @@ pub(crate) mod writer;
 
 #[cfg(feature = "test-util")]
 pub use rewrite::write_plain_base;
+pub use rewrite::{largest_piece_bytes, write_pieces};

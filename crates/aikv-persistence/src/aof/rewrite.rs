@@ -4,7 +4,7 @@
 use super::reader::ReplAnnotation;
 use super::writer::Annotator;
 use crate::rdb::{Compression, SaveObserver, dump};
-use aikv_db::keyspace::dataset::{Dataset, DatasetKey};
+use aikv_db::keyspace::dataset::Dataset;
 use aikv_db::resp::{push_arg, push_header, push_request};
 use aikv_db::search::saved::SavedCatalog;
 use aikv_db::value::array::{self, ArrayView, INDEX_MAX, IndexRange};
@@ -21,7 +21,7 @@ use std::io::{self, Write};
 const MAX_ITEMS_PER_COMMAND: usize = 64;
 /// Number of bytes after which the next checksum annotation is due.
 const CHECKSUM_INTERVAL_BYTES: u64 = 64 * 1024;
-/// Buffer size at which the output is written.
+/// Buffer size at which the output is written, and at which a command takes no more elements.
 const WRITE_CHUNK_BYTES: usize = 256 * 1024;
 
 /// The annotations and search indexes to write to a command-format base file.
@@ -47,13 +47,7 @@ pub(crate) fn write(
     options: RewriteOptions,
     observer: &mut dyn SaveObserver,
 ) -> io::Result<u64> {
-    let mut out = CommandWriter {
-        sink,
-        checksums: options.checksums,
-        annotator: Annotator::new(0, Some(0)),
-        pending: Vec::new(),
-        buffer: Vec::new(),
-    };
+    let mut out = CommandWriter::new(sink, options.checksums);
     if let Some(seconds) = options.unix_seconds {
         out.buffer.extend(out.annotator.timestamp_line(seconds).unwrap_or_default());
     }
@@ -65,7 +59,7 @@ pub(crate) fn write(
         if selected.replace(key.db) != Some(key.db) {
             out.command(&[b"SELECT", key.db.to_string().as_bytes()]);
         }
-        out.entry(key)?;
+        out.entry(key.entry, key.large_string)?;
         keys += 1;
         if observer.key_saved(keys).is_break() {
             return Err(io::ErrorKind::Interrupted.into());
@@ -104,12 +98,71 @@ pub fn write_plain_base(sink: &mut impl Write, dataset: &dyn Dataset) -> io::Res
     write(sink, dataset, &[], options, &mut ())
 }
 
+/// Returns the size of the largest part that [`write_pieces`] cannot divide, or `None` if it cannot divide
+/// this value at all. Visits every element.
+pub fn largest_piece_bytes(entry: &Entry) -> Option<usize> {
+    let mut largest = 0;
+    let mut add = |bytes: usize| {
+        largest = largest.max(bytes);
+        true
+    };
+    let size = value::reply_bytes;
+    match entry_type(entry) {
+        ValueType::String => return Some(WRITE_CHUNK_BYTES),
+        ValueType::Set => return set::view(entry).iter().map(size).max(),
+        ValueType::Zset => return zset::view(entry).iter().map(|(member, _)| size(member)).max(),
+        ValueType::Hash => {
+            return hash::view_with_expired(entry).iter().map(|it| size(it.field) + size(it.value)).max();
+        }
+        ValueType::Stream if can_rebuild_with_commands(stream::view(entry)) => {
+            for item in stream::view(entry).range(StreamId::MIN, StreamId::MAX, Direction::Forward) {
+                add(item.fields().map(|(field, value)| size(field) + size(value)).sum());
+            }
+        }
+        ValueType::List => list::view(entry).visit_from(0, Direction::Forward, &mut |it| add(size(it))),
+        ValueType::Array => {
+            array::view(entry).visit(IndexRange::between(0, INDEX_MAX), |_, it| add(size(it)));
+        }
+        _ => return None,
+    }
+    Some(largest)
+}
+
+/// Writes the commands that create a large key piece by piece, in a database that lacks that key.
+///
+/// # Errors
+/// Returns the errors of the sink.
+pub fn write_pieces(sink: &mut dyn Write, db: u64, entry: &Entry) -> io::Result<()> {
+    let mut out = CommandWriter::new(sink, false);
+    out.command(&[b"SELECT", db.to_string().as_bytes()]);
+    if entry_type(entry) == ValueType::String {
+        let mut digits = string::Digits::default();
+        // The end comes first, so that the string is allocated once.
+        for (index, part) in string::bytes(entry, &mut digits).chunks(WRITE_CHUNK_BYTES).enumerate().rev() {
+            out.command(&[
+                b"SETRANGE",
+                entry.key(),
+                (index * WRITE_CHUNK_BYTES).to_string().as_bytes(),
+                part,
+            ]);
+            out.write_if_full()?;
+        }
+        out.expiry(entry);
+    } else {
+        out.entry(entry, None)?;
+    }
+    out.flush_pending();
+    out.sink.write_all(&out.buffer)
+}
+
 struct CommandWriter<'a> {
     sink: &'a mut dyn Write,
     checksums: bool,
     annotator: Annotator,
     /// Commands that are not yet included in the checksum.
     pending: Vec<u8>,
+    /// The number of arguments of the batch that fills `pending`, and still lacks its header. 0 if none does.
+    batch_args: usize,
     /// Checksummed bytes that are ready to be written.
     buffer: Vec<u8>,
 }
@@ -135,8 +188,22 @@ fn can_rebuild_with_commands(stream: &Stream) -> bool {
         && stream.groups().all(can_claim_all)
 }
 
-impl CommandWriter<'_> {
+impl<'a> CommandWriter<'a> {
+    fn new(sink: &'a mut dyn Write, checksums: bool) -> Self {
+        let annotator = Annotator::new(0, Some(0));
+        CommandWriter { sink, checksums, annotator, pending: Vec::new(), batch_args: 0, buffer: Vec::new() }
+    }
+
+    fn end_batch(&mut self) {
+        if self.batch_args > 0 {
+            let mut header = Vec::new();
+            push_header(&mut header, std::mem::take(&mut self.batch_args));
+            self.pending.splice(..0, header);
+        }
+    }
+
     fn flush_pending(&mut self) {
+        self.end_batch();
         self.annotator.update(&self.pending);
         self.buffer.append(&mut self.pending);
         if self.checksums && self.annotator.bytes_since_checksum() >= CHECKSUM_INTERVAL_BYTES {
@@ -156,6 +223,7 @@ impl CommandWriter<'_> {
     }
 
     fn header(&mut self, argc: usize) {
+        self.end_batch();
         push_header(&mut self.pending, argc);
     }
 
@@ -164,6 +232,7 @@ impl CommandWriter<'_> {
     }
 
     fn command(&mut self, args: &[&[u8]]) {
+        self.end_batch();
         push_request(&mut self.pending, args.iter().copied());
     }
 
@@ -173,21 +242,15 @@ impl CommandWriter<'_> {
         self.arg(&digits);
     }
 
-    /// Starts a new command if the element at `index` is the first of a batch. The collection has `total`
-    /// elements, and each batch of up to `MAX_ITEMS_PER_COMMAND` elements becomes one command.
-    fn start_element(
-        &mut self,
-        name: &[u8],
-        key: &[u8],
-        index: usize,
-        total: usize,
-        args_per_element: usize,
-    ) -> io::Result<()> {
-        if index.is_multiple_of(MAX_ITEMS_PER_COMMAND) {
+    /// Adds an element to the current batch, which becomes one command. Starts a new batch if that is full.
+    fn start_element(&mut self, name: &[u8], key: &[u8], args_per_element: usize) -> io::Result<()> {
+        let max_args = 2 + MAX_ITEMS_PER_COMMAND * args_per_element;
+        if !(1..max_args).contains(&self.batch_args) || self.pending.len() >= WRITE_CHUNK_BYTES {
             self.write_if_full()?;
-            self.header(2 + (total - index).min(MAX_ITEMS_PER_COMMAND) * args_per_element);
             self.args(&[name, key]);
+            self.batch_args = 2;
         }
+        self.batch_args += args_per_element;
         Ok(())
     }
 
@@ -227,7 +290,7 @@ impl CommandWriter<'_> {
         Ok(())
     }
 
-    fn entry(&mut self, DatasetKey { entry, large_string, .. }: DatasetKey<'_>) -> io::Result<()> {
+    fn entry(&mut self, entry: &Entry, large_string: Option<&StringView>) -> io::Result<()> {
         let key = entry.key();
         match entry_type(entry) {
             ValueType::String => match large_string {
@@ -236,16 +299,14 @@ impl CommandWriter<'_> {
             },
             ValueType::List => self.list(key, list::view(entry))?,
             ValueType::Set => {
-                let view = set::view(entry);
-                for (index, member) in view.iter().enumerate() {
-                    self.start_element(b"SADD", key, index, view.len(), 1)?;
+                for member in set::view(entry).iter() {
+                    self.start_element(b"SADD", key, 1)?;
                     with_bytes(member, |bytes| self.arg(bytes));
                 }
             }
             ValueType::Zset => {
-                let view = zset::view(entry);
-                for (index, (member, score)) in view.iter().enumerate() {
-                    self.start_element(b"ZADD", key, index, view.len(), 2)?;
+                for (member, score) in zset::view(entry).iter() {
+                    self.start_element(b"ZADD", key, 2)?;
                     let mut digits = Vec::new();
                     num::push_f64(&mut digits, score);
                     self.arg(&digits);
@@ -259,33 +320,34 @@ impl CommandWriter<'_> {
             }
             _ => self.other_value(entry)?,
         }
-        if let Some(at) = entry.expiry() {
-            self.header(3);
-            self.arg(b"PEXPIREAT");
-            self.arg(key);
-            self.number(at);
-        }
+        self.expiry(entry);
         Ok(())
     }
 
+    fn expiry(&mut self, entry: &Entry) {
+        if let Some(at) = entry.expiry() {
+            self.header(3);
+            self.args(&[b"PEXPIREAT", entry.key()]);
+            self.number(at);
+        }
+    }
+
     fn list(&mut self, key: &[u8], view: list::ListView<'_>) -> io::Result<()> {
-        let (mut index, mut result) = (0, Ok(()));
+        let mut result = Ok(());
         view.visit_from(0, Direction::Forward, &mut |value| {
-            result = self.start_element(b"RPUSH", key, index, view.len(), 1);
+            result = self.start_element(b"RPUSH", key, 1);
             with_bytes(value, |bytes| self.arg(bytes));
-            index += 1;
             result.is_ok()
         });
         result
     }
 
     fn array(&mut self, key: &[u8], view: ArrayView<'_>) -> io::Result<()> {
-        let (count, mut position, mut result) = (view.count(), 0, Ok(()));
+        let mut result = Ok(());
         view.visit(IndexRange::between(0, INDEX_MAX), |index, value| {
-            result = self.start_element(b"ARMSET", key, position, count, 2);
+            result = self.start_element(b"ARMSET", key, 2);
             self.arg(itoa::Buffer::new().format(index).as_bytes());
             with_bytes(value, |bytes| self.arg(bytes));
-            position += 1;
             result.is_ok()
         });
         if view.cursor() > 0 {
@@ -295,9 +357,8 @@ impl CommandWriter<'_> {
     }
 
     fn hash(&mut self, key: &[u8], view: hash::HashView<'_>) -> io::Result<()> {
-        let count = view.iter().count();
-        for (index, item) in view.iter().enumerate() {
-            self.start_element(b"HSET", key, index, count, 2)?;
+        for item in view.iter() {
+            self.start_element(b"HSET", key, 2)?;
             with_bytes(item.field, |bytes| self.arg(bytes));
             with_bytes(item.value, |bytes| self.arg(bytes));
         }
