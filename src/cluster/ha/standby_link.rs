@@ -14,6 +14,16 @@ pub(crate) enum Stop {
     Halted(String),
 }
 
+/// The wait of a link whose container is full.
+#[derive(Clone, Copy, Default)]
+pub(crate) enum MemoryWait {
+    #[default]
+    None,
+    Since(MonoMs),
+    /// The wait has ended in a [`Stop`], which free memory lifts.
+    Halted,
+}
+
 /// The periodic comparison of this cluster's ACL users with those of the source.
 #[derive(Default)]
 pub(crate) struct UsersCheck {
@@ -38,6 +48,7 @@ pub(crate) struct StandbyLink {
     /// The Unix time at which the source announced the latest full copy.
     pub copy_as_of_ms: i64,
     pub copy: Option<Box<FullCopy>>,
+    pub memory_wait: MemoryWait,
     pub stop: Option<Stop>,
     pub users: UsersCheck,
 }

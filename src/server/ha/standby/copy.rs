@@ -2,15 +2,19 @@
 //! link buffers the source's stream until the copy is complete.
 
 use crate::cluster::ha::standby::{Position, StandbyData};
-use crate::cluster::ha::standby_copy::{CopyStep, FullCopy};
+use crate::cluster::ha::standby_copy::{CopyLimits, CopyStep, FullCopy};
 use crate::cluster::ha::standby_link::Stop;
 use crate::server::Server;
 use crate::server::scheduler::Due;
 use aikv_clients::client::{AdmissionFlags, Client, ClientRole, Clients};
 use aikv_persistence::replication::rdb_receiver::RdbReceiver;
+use aikv_sys::alloc::thresholds::Margin;
 use aikv_sys::log;
 use std::fs::{self, File};
 use std::io;
+
+/// The load waits at this much uncommitted data, which each member holds several times.
+const MAX_UNCOMMITTED_BYTES: u64 = 4 << 20;
 
 impl Server {
     /// Stops at `+FULLRESYNC`, unless the copy destroys nothing or the operator has requested it.
@@ -33,13 +37,8 @@ impl Server {
 
     /// Starts checking an RDB that has arrived completely.
     pub(in crate::server) fn start_full_copy(&mut self, client: &mut Client, receiver: RdbReceiver) {
-        let max_bytes = match self.config.maxmemory.bytes() {
-            _ if self.keyspace.uses_cold_values() => u64::MAX,
-            0 => self.resources.memory_limit_bytes(),
-            bytes => bytes.min(self.resources.memory_limit_bytes()),
-        };
-        let file = open_unlinked(receiver).map_err(|error| error.to_string());
-        match file.and_then(|file| FullCopy::new(file, &self.config, max_bytes)) {
+        let files = open_unlinked(receiver).map_err(|error| error.to_string());
+        match files.and_then(|(file, pieces)| FullCopy::new(file, pieces, &self.config, self.copy_limits())) {
             Ok(copy) => {
                 self.standby_link().copy = Some(Box::new(copy));
                 self.with_primary_conn(|conn| conn.write_ack(client));
@@ -51,6 +50,20 @@ impl Server {
         }
     }
 
+    /// A copy may take what a leader would accept from clients, which leaves two margins free.
+    fn copy_limits(&self) -> CopyLimits {
+        if self.keyspace.uses_cold_values() {
+            return CopyLimits { maxmemory: u64::MAX, memory: u64::MAX };
+        }
+        let limit_bytes = self.resources.memory_limit_bytes();
+        let reserved_bytes =
+            Margin::of(limit_bytes as usize).short() as u64 + self.stats.memory.startup as u64;
+        CopyLimits {
+            maxmemory: Some(self.config.maxmemory.bytes()).filter(|bytes| *bytes > 0).unwrap_or(u64::MAX),
+            memory: limit_bytes.saturating_sub(reserved_bytes),
+        }
+    }
+
     pub(in crate::server) fn full_copy(&self) -> Option<&FullCopy> {
         self.lifecycle.is_standby().then(|| self.cluster.primary_term()?.standby.copy.as_deref())?
     }
@@ -59,7 +72,8 @@ impl Server {
         let Some(copy) = self.full_copy() else { return Due::Never };
         // The check needs no free memory, because it ends by deleting the old data.
         let can_check = !self.active_checks.intersects(AdmissionFlags::PAUSE | AdmissionFlags::DISK);
-        Due::now_if(if copy.is_checking() { can_check } else { self.can_log_source_writes() }, Due::Never)
+        let can_load = self.can_log_source_writes() && self.uncommitted_bytes() < MAX_UNCOMMITTED_BYTES;
+        Due::now_if(if copy.is_checking() { can_check } else { can_load }, Due::Never)
     }
 
     pub(in crate::server) fn continue_full_copy(&mut self) {
@@ -120,12 +134,14 @@ impl Server {
     }
 }
 
-/// Opens the received file and deletes its name, so that nothing remains after a crash.
-fn open_unlinked(receiver: RdbReceiver) -> io::Result<File> {
-    let mut file = None;
+/// Opens the received file and an empty one. Neither keeps a name, so that nothing remains after a crash.
+fn open_unlinked(receiver: RdbReceiver) -> io::Result<(File, File)> {
+    let mut files = None;
     receiver.finish()?.install(|path| {
-        file = Some(File::open(path)?);
-        fs::remove_file(path)
+        let received = File::open(path)?;
+        fs::remove_file(path)?;
+        files = Some((received, aikv_sys::file::create_unlinked(path)?));
+        Ok(())
     })?;
-    Ok(file.expect("the file has been opened"))
+    Ok(files.expect("the files have been opened"))
 }

@@ -3,7 +3,7 @@
 
 use super::NEEDS_QUORUM;
 use crate::cluster::ha::standby::{Position, StandbyData, Token, new_token};
-use crate::cluster::ha::standby_link::Stop;
+use crate::cluster::ha::standby_link::{MemoryWait, Stop};
 use crate::cluster::private_record::PrivateRecord;
 use crate::server::Server;
 use crate::server::exec::state::ResolvedCommand;
@@ -15,12 +15,17 @@ use aikv_config::WriteAcks;
 use aikv_db::command::args::is_keyword;
 use aikv_db::propagation::ReplId;
 use aikv_db::resp::{Args, QueryBuffer};
+use aikv_sys::alloc::headroom::Pressure;
 use aikv_sys::log;
 
 /// Leaves room for the earlier writes that share a Raft entry with the batch.
 const MAX_BATCH_BYTES: usize = MAX_ENTRY_BYTES - (16 << 20);
 /// The interval at which a position without writes is logged.
 const IDLE_LOG_INTERVAL_MS: u64 = 1000;
+/// While memory is out, the link waits at this much uncommitted data.
+const SCARCE_UNCOMMITTED_BYTES: u64 = 1 << 20;
+/// The time that defragmentation and lazy freeing get, before a lack of memory halts the link.
+const MEMORY_WAIT_MS: u64 = 10_000;
 const COPY_AGAIN: &str = "allow a new full copy by adding REPLACE";
 
 /// The contents of a batch other than writes.
@@ -206,6 +211,47 @@ impl Server {
             self.propagate_position();
             self.leave_unit();
         }
+        self.follow_memory();
+    }
+
+    /// Halts a link that has waited too long for memory, and opens it again once there is some.
+    fn follow_memory(&mut self) {
+        let (now, guard) = (self.time.now.mono(), &self.memory.guard);
+        let is_waiting = self.full_copy().is_some_and(|copy| !copy.is_checking())
+            || self.primary_link().is_some_and(|link| link.is_up() && link.stalled_on_disk);
+        let is_stuck = is_waiting && guard.has_caused(Pressure::Exhausted) && self.uncommitted_bytes() == 0;
+        // A copy that has not fit would fail again, and cost the source another snapshot.
+        let can_resume =
+            !guard.has_caused(Pressure::Critical) && !self.cluster.standby_state().is_incomplete();
+        let wait = self.standby_link().memory_wait;
+        match wait {
+            MemoryWait::Halted if can_resume => {
+                log::info!("This standby has free memory again, and reconnects to its source");
+                self.open_standby_link();
+            }
+            MemoryWait::Halted => {}
+            _ if !is_stuck => self.standby_link().memory_wait = MemoryWait::None,
+            MemoryWait::None => self.standby_link().memory_wait = MemoryWait::Since(now),
+            MemoryWait::Since(start) if now.ms_since(start) < MEMORY_WAIT_MS => {}
+            MemoryWait::Since(_) => {
+                let cause =
+                    "its container is out of memory; add memory, or shrink the source and add REPLACE";
+                self.stop_standby(Stop::Halted(cause.to_owned()));
+                self.standby_link().memory_wait = MemoryWait::Halted;
+            }
+        }
+    }
+
+    /// Returns true if the source's writes must wait. A source in an equal container stops growing at `Out`,
+    /// so the standby goes further, or it would never reach the deletions that follow.
+    pub(in crate::server) fn is_standby_out_of_memory(&self) -> bool {
+        let guard = &self.memory.guard;
+        guard.has_caused(Pressure::Exhausted)
+            || (guard.has_caused(Pressure::Out) && self.uncommitted_bytes() >= SCARCE_UNCOMMITTED_BYTES)
+    }
+
+    pub(super) fn uncommitted_bytes(&self) -> u64 {
+        self.repl_stream.end_offset().0.saturating_sub(self.repl_stream.durable_offset().0)
     }
 
     pub(super) fn can_log_source_writes(&self) -> bool {

@@ -9,7 +9,6 @@ use aikv_db::propagation::{ReplId, ReplIds};
 use aikv_persistence::manager::Persistence;
 use aikv_persistence::replication::handshake::{HandshakeEvent, HandshakeParams};
 use aikv_persistence::replication::primary_link::{LinkState, PrimaryLink};
-use aikv_sys::alloc::headroom::Pressure;
 use aikv_sys::log;
 
 /// Length limit for a handshake reply or RDB header.
@@ -70,7 +69,11 @@ impl Server {
             LinkState::Up if has_disk_error => {
                 let is_new = !std::mem::replace(&mut link.stalled_on_disk, true);
                 if is_new && link.is_standby() {
-                    log::warn!("This standby applies no writes until it has free memory and disk space");
+                    log::limited!(
+                        Warn,
+                        "stalled standby",
+                        "This standby applies no writes until it has free memory and disk space"
+                    );
                 } else if is_new {
                     log::warn!(
                         "Replica is unable to write to disk. Replication is paused until the error is \
@@ -97,8 +100,7 @@ impl Server {
     /// standby also stops without memory, because the source's backlog keeps the writes.
     pub(in crate::server) fn is_replica_stalled_on_disk(&self) -> bool {
         if self.lifecycle.is_standby() {
-            return self.active_checks.contains(AdmissionFlags::DISK)
-                || self.memory.guard.has_caused(Pressure::Out);
+            return self.active_checks.contains(AdmissionFlags::DISK) || self.is_standby_out_of_memory();
         }
         self.active_checks.contains(AdmissionFlags::DISK) && !self.config.replica_ignore_disk_write_errors
     }

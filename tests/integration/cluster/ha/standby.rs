@@ -291,6 +291,44 @@ fn copy_keeps_an_expired_key_for_the_source_to_extend() {
 }
 
 #[test]
+fn large_keys_arrive_in_pieces_with_their_expire_times() {
+    let (source, standby) = (start_source(AIKV, &[]), ServiceCluster::start(ARGS));
+    let mut writer = source.connect();
+    run(&mut writer, &["DEBUG SET-ACTIVE-EXPIRE 0", "CONFIG SET import-mode yes", "CLIENT IMPORT-SOURCE ON"]);
+    for number in 1..=12 {
+        let element = format!("{number}{}", "x".repeat(100_000));
+        let lines = [
+            format!("RPUSH list {element}"),
+            format!("SADD set {element}"),
+            format!("ZADD zset {number}.5 {element}"),
+            format!("HSET hash f{number} {element}"),
+            format!("XADD stream {number}-1 f {element}"),
+            format!("ARSET array {number}00 {element}"),
+            format!("APPEND string {element}"),
+        ];
+        for (db, line) in lines.iter().enumerate() {
+            run(&mut writer, &[&format!("SELECT {}", db / 2)]);
+            assert!(!matches!(
+                writer.call(&Vec::from_iter(line.split(' ').map(str::as_bytes))),
+                Reply::Error(_)
+            ));
+        }
+    }
+    run(&mut writer, &["PEXPIREAT string 1", "SELECT 2", "XGROUP CREATE stream group 0"]);
+    run(&mut writer, &["XREADGROUP GROUP group worker COUNT 2 STREAMS stream >", "SELECT 1"]);
+    run(&mut writer, &["HPEXPIREAT hash 9000000000000 FIELDS 1 f1", "HPEXPIREAT hash 1 FIELDS 1 f2"]);
+    run(&mut writer, &["SELECT 0", "PEXPIREAT list 9000000000000", "SELECT 4", "DEBUG POPULATE 5000"]);
+    let mut client = follow(&standby, source.port);
+    wait_for_digest(&standby, &writer.line("DEBUG DIGEST"));
+    assert_eq!(client.line("PEXPIRETIME list"), Reply::Int(9_000_000_000_000));
+    for line in ["SELECT 2", "XPENDING stream group", "XINFO GROUPS stream"] {
+        assert_eq!(client.line(line), writer.line(line));
+    }
+    let calls = text(client.line("INFO commandstats"));
+    assert!(calls.contains("cmdstat_rpush:calls=4,") && !calls.contains("cmdstat_restore"), "{calls}");
+}
+
+#[test]
 fn standby_does_not_copy_its_own_replica() {
     let standby = ServiceCluster::start(ARGS);
     let mut client = standby.connect(0);
