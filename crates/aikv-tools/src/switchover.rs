@@ -10,6 +10,7 @@ use crate::consent::Consent;
 use crate::layout::{Info, is_ha_mode};
 use crate::transfer::cutover::{PAUSE_MS, check_sentinel};
 use crate::transfer::reconnect::{Fault, elapsed_since};
+use crate::transfer::room::{Eviction, Room};
 use crate::{CommandResult, ToolResult, progress, report};
 use aikv_sys::clock::boot_time_us;
 use clap::{Arg, ArgMatches, Command};
@@ -35,6 +36,7 @@ pub(crate) fn command() -> Command {
         .arg(option("to", "SERVER").required(true).help("Its standby cluster"))
         .arg(Consent::yes_arg())
         .arg(flag(ALLOW_DIFFERENT_USERS).help("Promote the standby even if its ACL users differ"))
+        .arg(flag("allow-eviction").help("Promote the standby even if it must then evict keys"))
         .args(command_line::connection_args())
         .after_help(format!("{SERVER_HELP}\n{AFTER_HELP}"))
 }
@@ -56,6 +58,7 @@ pub(crate) fn run(matches: &ArgMatches) -> CommandResult {
         if !source.is_standby() {
             switchover.catch_up().map_err(|error| format!("{error}. Nothing was changed"))?;
         }
+        switchover.check_room(&source, &target, Eviction::parse(matches))?;
         switchover.swap(&source).map_err(|error| switchover.describe_ways_on(&error))?;
     }
     Ok(switchover.finish()?)
@@ -209,6 +212,16 @@ impl Switchover {
             Err(error) => format!("Cannot compare the users: {error}. Use a user with +acl|list"),
         };
         Err(format!("{obstacle}, or pass --{ALLOW_DIFFERENT_USERS}. Nothing was changed"))
+    }
+
+    /// A standby ignores its `maxmemory`, which applies from the promotion on.
+    fn check_room(&mut self, source: &Info, target: &Info, eviction: Eviction) -> ToolResult<()> {
+        // A cache that is full on the source is as full on a target with the same limit.
+        let is_full_cache = source.number("evicted_keys") > 0
+            && (1..=target.number("maxmemory")).contains(&source.number("maxmemory"));
+        let eviction = if is_full_cache { Eviction::Allow } else { eviction };
+        let result = self.target.with_connection(Room::fetch).and_then(|room| room.check_imported(eviction));
+        result.map_err(|error| format!("{error}. Nothing was changed"))
     }
 
     fn confirm(&self, consent: Consent) -> ToolResult<()> {

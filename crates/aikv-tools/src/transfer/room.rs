@@ -85,7 +85,7 @@ pub(crate) struct Room {
 }
 
 impl Room {
-    fn fetch(connection: &mut Connection) -> ToolResult<Room> {
+    pub(crate) fn fetch(connection: &mut Connection) -> ToolResult<Room> {
         let info = Info::fetch(connection)?;
         let is_on = |value: String| !["", "0", "no"].contains(&value.as_str());
         let numbers = |value: String| value.split(' ').flat_map(str::parse).collect();
@@ -184,8 +184,8 @@ impl Room {
         Ok(())
     }
 
-    /// Checks a target in import mode, which ignores `maxmemory` until that mode ends.
-    pub(super) fn check_imported(&self, eviction: Eviction) -> ToolResult<()> {
+    /// Checks a standby, or a target in import mode. Either ignores `maxmemory` until it takes over.
+    pub(crate) fn check_imported(&self, eviction: Eviction) -> ToolResult<()> {
         let used_bytes = self.used_bytes();
         let cold_bytes = if self.has_cold_values { used_bytes / COLD_EXCESS_DIVISOR } else { 0 };
         let tolerated_bytes = match eviction {

@@ -72,6 +72,21 @@ fn switchover_checks_its_sides_and_continues_an_interrupted_run() {
 }
 
 #[test]
+fn switchover_refuses_a_target_that_would_evict_unless_that_is_allowed() {
+    let (source, standby) = (start(&ARGS.join(" ")), ServiceCluster::start(ARGS));
+    let from = format!("127.0.0.1:{}", source.port);
+    let (mut old, mut new) = (source.connect(), follow(&standby, &from));
+    assert_eq!(new.line("CONFIG SET maxmemory 12mb maxmemory-policy allkeys-lru"), ok());
+    for number in 0..16 {
+        old.line(&format!("SETRANGE key{number} 1000000 x"));
+    }
+    let switch = format!("switchover {from} --to {} --yes", address(&standby));
+    expect(&switch, false, "The data does not fit");
+    assert_eq!((old.line("SET key0 v"), new.info("role")), (ok(), "slave".to_owned()));
+    expect(&format!("{switch} --allow-eviction"), true, "may evict some keys");
+}
+
+#[test]
 fn interrupted_switchover_promotes_no_other_standby() {
     let [east, west, north] = [(); 3].map(|()| ServiceCluster::start(ARGS));
     let (from, chosen, other) = (address(&east), address(&west), address(&north));
