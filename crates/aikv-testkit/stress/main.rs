@@ -21,6 +21,7 @@ mod requests;
 mod scenario;
 mod servers;
 mod session;
+mod standby;
 
 use known::KnownFinding;
 use measure::Measurement;

@@ -10,6 +10,7 @@ use crate::options::{Options, Topology};
 use crate::pressure;
 use crate::scenario::Scenario;
 use crate::servers::{Deployment, Flavor, Program, SharedFiles};
+use crate::standby;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -126,7 +127,9 @@ impl<'a> Session<'a> {
             datasets.flat_map(|dataset| Scenario::pairs(dataset, &self.commands)).collect();
         pairs.extend(pressure::pairs(&self.commands));
         pairs.retain(|pair| has_tags(&pair.tags(), tags) && !self.lab.controls(pair).is_empty());
-        if pairs.is_empty() {
+        if has_tags(&standby::TAGS, tags) && self.lab.subject.flavor == Flavor::AiKv {
+            self.run_standby_pair();
+        } else if pairs.is_empty() {
             return Err(format!("no pair has the tags {tags:?}"));
         }
         let mut done = 0;
@@ -148,6 +151,16 @@ impl<'a> Session<'a> {
             }
         }
         Ok(())
+    }
+
+    fn run_standby_pair(&mut self) {
+        self.scenarios += 1;
+        println!("pair: {}", standby::TAGS.join(" "));
+        if let Err(finding) = standby::run(&self.lab.subject, &self.lab.files) {
+            let text = format!("  NEW {finding}\n    repeat: {} MINUTES=0 PAIRS=standby", self.command);
+            println!("{text}");
+            self.new_reports.push(text);
+        }
     }
 
     fn run_pair(
