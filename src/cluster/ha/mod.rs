@@ -138,14 +138,17 @@ impl ClusterState {
     }
 
     /// Returns true if the default user of another running node needs a password. A minority cannot tell
-    /// which nodes run, so there the last report of each node counts.
+    /// which nodes run, so there the last report of each node counts. A peer that is not current may have a
+    /// password that the cluster has removed, and so counts only while no peer is current.
     pub(crate) fn has_peer_with_password(&self) -> bool {
         let health = self.raft_status.health();
         let running = health.running_nodes();
         let is_minority = 2 * running.len() <= self.topology().nodes.len();
         let is_peer = |id: &NodeId| id != self.my_id() && (is_minority || running.contains(id));
-        let peers = health.nodes.iter().filter(|(id, _)| is_peer(id));
-        peers.filter_map(|(_, report)| report.default_user).any(|user| user.needs_password)
+        let users =
+            || health.nodes.iter().filter(|(id, _)| is_peer(id)).filter_map(|(_, it)| it.default_user);
+        let has_current = users().any(|user| user.is_current);
+        users().any(|user| user.needs_password && (user.is_current || !has_current))
     }
 
     /// Returns true if this node is the primary of the shard that holds the data of an HA cluster.

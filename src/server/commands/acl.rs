@@ -502,8 +502,13 @@ fn load(ctx: &mut ServerCtx<'_>) -> CmdResult {
         // A file that lacks the default user does not replace it, so that user keeps its password.
         let names = ctx.server.acl.overrides().map(|(name, _)| name.to_vec());
         let replaced = names.filter(|name| name != DEFAULT_USER || users.contains_key(name));
-        let records = Vec::from_iter(replaced.map(|name| (name, UserRecord::Unset)));
-        ctx.server.store_users(records)?;
+        let records = replaced.map(|name| (name, UserRecord::Unset)).collect();
+        let (acl, mut change) = (&ctx.server.acl, UserChange { records, ..UserChange::default() });
+        let is_undefined = !users.contains_key(DEFAULT_USER) && !acl.is_overridden(DEFAULT_USER);
+        if is_undefined && acl.has_password_beyond_requirepass(&ctx.server.config) {
+            acl.add_to_change(&mut change, User::clone(acl.default_user()), true);
+        }
+        ctx.server.store_users(change.records)?;
     } else if !ctx.server.config.cluster_ignore_replicated_acl {
         check_complete_load(&ctx.server.acl.names_that_resist_load(&users))?;
     }

@@ -29,6 +29,7 @@ use aikv_db::resp::Args;
 use aikv_persistence::manager::Persistence;
 use aikv_sys::log;
 use aikv_sys::process;
+use aikv_sys::util::digest::sha256_hex;
 use aikv_tls::TlsContext;
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -243,7 +244,12 @@ fn plan_password(ctx: &mut ServerCtx<'_>, pair: (&[u8], &[u8])) -> Result<Passwo
     if ctx.client.conn.is_service() {
         return password_change(acl, &config).map(PasswordPlan::Replicated);
     }
-    if is_changed || acl.overriding_password(pair.1).is_some() {
+    // The file has only hashes, so after a restart `requirepass` may still be a revoked password.
+    let is_revoked = !pair.1.is_empty() && !acl.default_user().passwords().contains(&sha256_hex(pair.1));
+    if is_changed
+        || (is_revoked && ctx.server.stores_overrides())
+        || acl.overriding_password(pair.1).is_some()
+    {
         let user = acl.default_with_password(&config);
         if ctx.server.stores_overrides() {
             return ctx.server.store_user(&user, true).map(|()| PasswordPlan::Stored);
@@ -318,8 +324,8 @@ pub(crate) fn set_options(
     for (i, hook) in pending.iter().enumerate() {
         if let Err(reason) = server.apply_fallible(hook.apply) {
             server.config = previous;
-            // Rerun the completed hooks with the old values.
-            for done in &pending[..i] {
+            // Rerun the completed hooks with the old values. The hook of `dir` can fail after its first step.
+            for done in &pending[..i + usize::from(hook.apply == ApplyHook::Dir)] {
                 if let Err(error) = server.apply_fallible(done.apply) {
                     log::error!("CONFIG SET failed to roll back {}: {error}", done.option);
                 }
@@ -365,6 +371,10 @@ fn unset_role(ctx: &mut ServerCtx<'_>) -> CmdResult {
         return Err(CmdError::new(
             "ERR A standalone server can unset only 'replicaof'. For the password, run ACL UNSET default",
         ));
+    }
+    let replicaof = ctx.server.table.commands().iter().find(|command| command.spec.name == "replicaof");
+    if ctx.client.user().is_some_and(|user| !replicaof.is_some_and(|command| user.has_command(command.id))) {
+        return Err(CmdError::new("NOPERM Unsetting 'replicaof' needs the permission to run REPLICAOF"));
     }
     if ctx.server.is_loading() || ctx.server.lifecycle.is_async_loading() {
         return Err(LOADING);
@@ -448,6 +458,7 @@ fn rewrite(ctx: &mut ServerCtx<'_>, scope: RewriteScope) -> CmdResult {
         ctx.server.acl.on_users_saved();
     }
     ctx.server.end_saved_overrides();
+    ctx.server.finish_move_of_overrides();
     ctx.server.with_users(|admin| admin.update_stored_users());
     log::info!("CONFIG REWRITE executed with success.");
     ctx.client.reply.ok();
@@ -520,7 +531,10 @@ impl Server {
             ApplyHook::Appendonly => {
                 self.with_persistence(Persistence::apply_appendonly).map_err(|e| e.to_string())
             }
-            ApplyHook::Dir => self.with_persistence(Persistence::apply_rdb_path).map_err(|e| e.to_string()),
+            ApplyHook::Dir => {
+                self.with_persistence(Persistence::apply_rdb_path).map_err(|e| e.to_string())?;
+                self.move_overrides().map_err(|e| e.to_string())
+            }
             ApplyHook::OomScoreAdj => self.env.process.apply_oom_score(&self.config, &self.lifecycle),
             ApplyHook::JemallocThread => apply_jemalloc_thread(&self.config),
             _ => check_hook(&self.config, apply),

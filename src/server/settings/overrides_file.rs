@@ -64,6 +64,12 @@ impl OverridesFile {
         Ok(OverridesFile { path, entries, len })
     }
 
+    /// Writes the entries to `path`, and returns that file.
+    pub(super) fn copy_to(&self, path: PathBuf) -> io::Result<OverridesFile> {
+        let mut copy = OverridesFile { path, entries: Vec::new(), len: 0 };
+        copy.replace(self.entries.clone()).map(|()| copy)
+    }
+
     pub(super) fn path(&self) -> &Path {
         &self.path
     }

@@ -13,6 +13,8 @@ use aikv_db::command::CmdError;
 use aikv_sys::util::quote::{join_delimited, split_args};
 use aikv_sys::{file, log};
 use std::collections::BTreeSet;
+use std::io;
+use std::path::PathBuf;
 
 /// The first word of the role's entry. The others are the role, and the role in the files at that time.
 const REPLICAOF: &[u8] = b"replicaof";
@@ -22,6 +24,9 @@ const REPLICAOF: &[u8] = b"replicaof";
 pub(crate) struct StandaloneOverrides {
     /// `None` under Redis' defaults, and on a cluster node.
     file: Option<OverridesFile>,
+    /// The file before a change of `dir` or `dbfilename`. Kept current, because a restart returns to it
+    /// unless that change is saved.
+    earlier_file: Option<OverridesFile>,
     /// The entry for the role, if a command has made that differ from the files.
     role: Option<String>,
     is_role_edited: bool,
@@ -40,8 +45,8 @@ fn decode_role(entry: &str) -> Option<(Option<PrimaryAddress>, String)> {
     (kind.as_bytes() == REPLICAOF).then(|| (role.rsplit_once(' ').and_then(address), files))
 }
 
-fn read_file(config: &Config) -> Result<OverridesFile, String> {
-    OverridesFile::read(config.dir.join(overrides_file_name(&config.dbfilename)))
+fn file_path(config: &Config) -> PathBuf {
+    config.dir.join(overrides_file_name(&config.dbfilename))
 }
 
 /// Ends an override that makes the stopped server a replica, because a resync would replace restored data.
@@ -50,7 +55,7 @@ fn read_file(config: &Config) -> Result<OverridesFile, String> {
 /// # Errors
 /// Fails if the file of overrides cannot be read or written.
 pub fn end_replica_override(config: &Config) -> Result<bool, String> {
-    let mut file = read_file(config)?;
+    let mut file = OverridesFile::read(file_path(config))?;
     let mut entries = file.entries().to_vec();
     entries.retain(|entry| !matches!(decode_role(entry), Some((Some(_), _))));
     if entries.len() == file.entries().len() {
@@ -86,14 +91,20 @@ impl StandaloneOverrides {
         if acl.overrides().next().is_none() {
             acl.replace_replicated(ReplicatedUsers::default());
         }
-        let result = match acl.update_changed_lines().filter(|_| role == self.role && file.can_append()) {
+        let can_append = role == self.role && self.earlier_file.is_none() && file.can_append();
+        let mut replace = |file: &mut OverridesFile, entries: Vec<String>| {
+            self.earlier_file.as_mut().map_or(Ok(()), |earlier| earlier.replace(entries.clone()))?;
+            file.replace(entries)
+        };
+        let result: io::Result<()> = match acl.update_changed_lines().filter(|_| can_append) {
             Some(entries) => file.append(entries),
-            None => file.replace([acl.update_stored_copy(), Vec::from_iter(role.clone())].concat()),
+            None => replace(file, [acl.update_stored_copy(), Vec::from_iter(role.clone())].concat()),
         };
         if let Err(error) = result {
             log::limited!(Warn, "overrides", "Failed to store a change of users or role: {error}");
-            adopt_entries(acl, file.entries());
-            let _best_effort = file.replace(file.entries().to_vec());
+            let entries = file.entries().to_vec();
+            adopt_entries(acl, &entries);
+            let _best_effort = replace(file, entries);
             return Err(CmdError::text(format!("ERR Nothing was changed, because storing failed: {error}")));
         }
         self.is_role_edited &= role == self.role;
@@ -106,7 +117,7 @@ impl Server {
     /// Puts the overrides of earlier runs into effect. Runs once, before the server accepts clients.
     ///
     /// # Errors
-    /// Fails if their file is unreadable or damaged.
+    /// Fails if their file is unreadable or damaged, or cannot take a password from the files.
     pub(crate) fn load_overrides(&mut self) -> Result<(), String> {
         if self.config.defaults == Defaults::Redis {
             let name = overrides_file_name(&self.config.dbfilename);
@@ -115,7 +126,7 @@ impl Server {
             }
             return Ok(());
         }
-        let file = read_file(&self.config)?;
+        let file = OverridesFile::read(file_path(&self.config))?;
         file::remove_stale_temp_files(&self.config.dir, |pid| file::temp_path_for_pid(file.path(), pid));
         self.with_users(|admin| admin.change_records(|acl| adopt_entries(acl, file.entries())));
         let own = &mut self.user_files.standalone;
@@ -128,11 +139,44 @@ impl Server {
             self.config.replicaof = primary;
         }
         own.file = Some(file);
+        if let Some(user) = self.acl.default_with_edited_password() {
+            log::warn!("The override of 'default' has no password, so it gets the new one in the files");
+            self.store_user(&user, true).map_err(|_| "Failed to store the new password of 'default'")?;
+            self.with_users(|admin| admin.change_records(|_| ()));
+        }
         if let Some(names) = self.override_names() {
             log::info!("Earlier commands override the files for {names}");
         }
         self.refresh_derived_state();
         Ok(())
+    }
+
+    /// Makes the file of overrides follow `dir` and `dbfilename`.
+    ///
+    /// # Errors
+    /// Fails if the new file cannot be written. The old one then stays in use.
+    pub(crate) fn move_overrides(&mut self) -> io::Result<()> {
+        let (own, path) = (&mut self.user_files.standalone, file_path(&self.config));
+        let Some(file) = own.file.as_mut().filter(|file| file.path() != path) else { return Ok(()) };
+        let new = file.copy_to(path)?;
+        let mut old = std::mem::replace(file, new);
+        if own.earlier_file.is_some() {
+            let _best_effort = old.replace(Vec::new());
+        }
+        own.earlier_file = own.earlier_file.take().or(Some(old)).filter(|it| it.path() != file.path());
+        Ok(())
+    }
+
+    /// Removes the earlier file of overrides if the next start will use the current one.
+    pub(crate) fn finish_move_of_overrides(&mut self) {
+        let is_obsolete = |earlier: &mut OverridesFile| {
+            let files = self.cluster.options().read_files();
+            files.dbfilename == self.config.dbfilename
+                && (files.dir == self.config.dir || file::directory_of(earlier.path()) == self.config.dir)
+        };
+        if let Some(mut earlier) = self.user_files.standalone.earlier_file.take_if(is_obsolete) {
+            let _best_effort = earlier.replace(Vec::new());
+        }
     }
 
     /// Lists the overrides for a message. Returns `None` if there are none.
@@ -224,7 +268,8 @@ impl Server {
         };
         Err(format!(
             "a cluster node would lose the changes that commands have made to {names}. On the standalone \
-             server, save them with CONFIG REWRITE and ACL SAVE, or end them with ACL UNSET and CONFIG UNSET"
+             server, save them with CONFIG REWRITE and ACL SAVE, or end them with ACL UNSET and CONFIG \
+             UNSET. Without a configuration file, restart with the current password in --requirepass"
         ))
     }
 }

@@ -106,7 +106,10 @@ impl UserAdmin<'_> {
     /// Catches up with the cluster's users after `cluster-ignore-replicated-acl` was turned off.
     pub(crate) fn resume_following(&mut self) {
         for name in Vec::from_iter(self.acl.records().map(|(name, _)| name.to_vec())) {
-            self.follow_record(&name);
+            // A standalone server has applied its own commands, which may replace the environment's password.
+            if self.cluster.is_enabled() || self.acl.differs_from_override(&name) {
+                self.follow_record(&name);
+            }
         }
         self.acl.mark_stored_users_outdated();
         self.update_stored_users();

@@ -380,3 +380,115 @@ fn server_becomes_a_cluster_node_only_once_its_overrides_are_saved() {
     restart(&mut server, ACL_FILE);
     assert!(can_log_in(&server, "app a") && !has_file(&server));
 }
+
+#[test]
+fn server_without_a_configuration_file_becomes_a_node_with_its_password_on_the_command_line() {
+    let dir = TempDir::new().unwrap();
+    let mut server = start(dir.path(), &[]);
+    run_ok(&mut server.connect(), &["CONFIG SET requirepass main"]);
+    assert_contains(&log_in(&server, "main").inline("CLUSTER ADDSLOTS 1"), "--requirepass");
+    restart(&mut server, &["--requirepass", "main"]);
+    run_ok(&mut log_in(&server, "main"), &["CLUSTER ADDSLOTS 1"]);
+    assert!(!has_file(&server));
+}
+
+/// Returns a server whose password `good` is only in its ACL file, and not in `requirepass`.
+fn start_with_saved_password(dir: &Path, args: &[&str]) -> ServerProcess {
+    fs::write(dir.join("users.acl"), "").unwrap();
+    let mut server = start(dir, args);
+    let mut client = server.connect();
+    client.inline("AUTH old");
+    run_ok(&mut client, &["CONFIG SET requirepass good"]);
+    restart(&mut server, args);
+    run_ok(&mut log_in(&server, "good"), &["CONFIG REWRITE", "ACL SAVE"]);
+    assert!(!has_file(&server));
+    server
+}
+
+#[test]
+fn acl_load_of_a_file_without_the_default_user_keeps_a_saved_password() {
+    for config in ["", "requirepass old\n"] {
+        let (dir, args) = (dir_with("aikv.conf", config), [&["--config", "aikv.conf"], ACL_FILE].concat());
+        let mut server = start_with_saved_password(dir.path(), &args);
+        fs::write(dir.path().join("users.acl"), "user app on >a\n").unwrap();
+        run_ok(&mut log_in(&server, "good"), &["ACL LOAD"]);
+        for _ in 0..2 {
+            assert_eq!(["good", "old", "app a"].map(|it| can_log_in(&server, it)), [true, false, true]);
+            assert!(!is_open(&server));
+            restart(&mut server, &args);
+        }
+    }
+}
+
+#[test]
+fn setting_requirepass_to_its_revoked_value_changes_the_password() {
+    let dir = dir_with("aikv.conf", "requirepass old\n");
+    let args = [&["--config", "aikv.conf"], ACL_FILE].concat();
+    let mut server = start_with_saved_password(dir.path(), &args);
+    run_ok(&mut log_in(&server, "good"), &["CONFIG SET requirepass old"]);
+    for _ in 0..2 {
+        assert!(can_log_in(&server, "old") && !can_log_in(&server, "good"));
+        restart(&mut server, &args);
+    }
+}
+
+#[test]
+fn password_that_is_added_to_the_files_wins_over_an_override_without_one() {
+    let (dir, args) = (TempDir::new().unwrap(), ["--requirepass", "secret"]);
+    let mut server = start(dir.path(), &[]);
+    run_ok(&mut server.connect(), &["ACL SETUSER default -keys"]);
+    for _ in 0..2 {
+        restart(&mut server, &args);
+        assert!(!is_open(&server));
+        assert_contains(&log_in(&server, "secret").inline("KEYS *"), "NOPERM");
+    }
+    // A command that removes the password is newer than the edit.
+    run_ok(&mut log_in(&server, "secret"), &["ACL SETUSER default nopass"]);
+    restart(&mut server, &args);
+    assert!(is_open(&server));
+}
+
+#[test]
+fn overrides_follow_the_rdb_file_whether_or_not_its_new_path_is_saved() {
+    for (change, is_saved) in
+        ["dbfilename new.rdb", "dir sub"].into_iter().flat_map(|it| [(it, false), (it, true)])
+    {
+        let dir = dir_with("aikv.conf", "enable-protected-configs yes\nstorage-engine memory\n");
+        fs::create_dir(dir.path().join("sub")).unwrap();
+        let args = ["--config", "aikv.conf"];
+        let mut server = start(dir.path(), &[&args[..], &["--requirepass", "old"]].concat());
+        let mut client = log_in(&server, "old");
+        let setup = ["ACL SETUSER app on >a", "CONFIG SET requirepass first", "CONFIG SET appendonly no"];
+        run_ok(&mut client, &setup);
+        wait_until("the AOF", || client.info("aof_rewrite_in_progress") == "0");
+        run_ok(&mut client, &[&format!("CONFIG SET {change}"), "CONFIG SET requirepass second"]);
+        if is_saved {
+            run_ok(&mut client, &["CONFIG REWRITE"]);
+        }
+        run_ok(&mut client, &["ACL DELUSER app"]);
+        assert_eq!(has_file(&server), !is_saved, "{change}");
+        restart(&mut server, &[&args[..], &["--requirepass", "old"]].concat());
+        assert_eq!(["second", "first", "app a"].map(|it| can_log_in(&server, it)), [true, false, false]);
+    }
+}
+
+#[test]
+fn unsetting_the_role_needs_the_permission_for_replicaof() {
+    let dir = TempDir::new().unwrap();
+    let server = start(dir.path(), &["--replicaof", "127.0.0.1:1"]);
+    run_ok(&mut server.connect(), &["REPLICAOF NO ONE", "ACL SETUSER app on >a +config"]);
+    assert_contains(&log_in(&server, "app a").inline("CONFIG UNSET replicaof"), "NOPERM");
+    assert_eq!(primary_of(&server), "");
+    run_ok(&mut server.connect(), &["ACL SETUSER app +replicaof"]);
+    run_ok(&mut log_in(&server, "app a"), &["CONFIG UNSET replicaof"]);
+    assert_eq!(primary_of(&server), NOWHERE);
+}
+
+#[test]
+fn lockout_option_does_not_bring_back_the_password_from_the_environment() {
+    let dir = TempDir::new().unwrap();
+    let server = launch(Command::new(AIKV).env("AIKV_REQUIREPASS", "env"), dir.path(), free_port());
+    let [on, off] = ["yes", "no"].map(|value| format!("CONFIG SET cluster-ignore-replicated-acl {value}"));
+    run_ok(&mut log_in(&server, "env"), &["CONFIG SET requirepass new", &on, &off]);
+    assert!(can_log_in(&server, "new") && !can_log_in(&server, "env"));
+}

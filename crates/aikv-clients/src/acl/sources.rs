@@ -154,6 +154,26 @@ impl Acl {
         self.node.kept_default.is_some() && !self.is_overridden(DEFAULT_USER)
     }
 
+    /// Returns true if the default user would get other passwords, at once or at the next start, from files
+    /// that do not declare it.
+    pub fn has_password_beyond_requirepass(&self, config: &Config) -> bool {
+        let passwords = self.default_user().passwords();
+        let differs = |user: &Arc<User>| user.passwords() != passwords;
+        self.node.environment.is_none()
+            && !passwords.is_empty()
+            && (differs(&self.implied_default_user(config)) || self.node.implied_default.iter().any(differs))
+    }
+
+    /// Returns the default user with the passwords in the files, if its override has none and the files
+    /// have been edited since.
+    pub fn default_with_edited_password(&self) -> Option<User> {
+        let file = self.file_user(&self.node.files, DEFAULT_USER)?;
+        let mut user = User::clone(self.default_user());
+        let wins = user.nopass && !file.passwords().is_empty() && self.edited_names().contains(DEFAULT_USER);
+        user.copy_passwords(file);
+        wins.then_some(user)
+    }
+
     fn file_user<'a>(&'a self, files: &'a Users, name: &[u8]) -> Option<&'a Arc<User>> {
         files.get(name).or(self.node.implied_default.as_ref().filter(|_| name == DEFAULT_USER))
     }
@@ -207,6 +227,12 @@ impl Acl {
     /// Returns true if a cluster-wide command has changed or deleted the user, and was not unset.
     pub fn is_overridden(&self, name: &[u8]) -> bool {
         self.record(name).is_some_and(|record| *record != UserRecord::Unset)
+    }
+
+    /// Returns true if the user `name` has an override that differs from the user in effect.
+    pub fn differs_from_override(&self, name: &[u8]) -> bool {
+        let current = self.user(name).map_or(UserRecord::Deleted, |user| UserRecord::Rules(user.describe()));
+        self.is_overridden(name) && self.record(name) != Some(&current)
     }
 
     /// Returns true if this node's own files and environment would admit a client of `user`, and its request.
