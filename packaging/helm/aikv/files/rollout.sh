@@ -2,7 +2,8 @@
 # Completes an installation, an upgrade or a rollback, and runs until that is done.
 #
 # Kubernetes replaces one pod and waits until it is ready, which it never is without a quorum. This script
-# therefore replaces the outdated pods that are not ready either. It never touches a pod that is ready.
+# therefore replaces the outdated pods that are not ready either. It touches a pod that is ready only to turn
+# the password off, because a new pod does not serve while an old one needs a password.
 # After a failed scale-in, it also replaces the pods of forgotten nodes, so that rejoin.sh runs.
 
 # Outlasts an election, and the time for which Kubernetes still shows its effect.
@@ -11,6 +12,7 @@ UNREADY_SECONDS=20
 UNPROVEN_UNREADY_SECONDS=120
 READY='"type":"Ready",[^}]*"status":"True"'
 FORGOTTEN='has forgotten this node'
+NO_PASSWORD='lacks the password'
 declare -A unready_since
 
 # A node that waits to found the cluster keeps the counts with which it started.
@@ -30,9 +32,12 @@ must_rejoin() {
 
 needs_restart() { has_old_counts "$1" || must_rejoin "$1"; }
 
+# With auth.enabled=true, a missing password is a fault, which must not spread.
+waits_for_open_peers() { [[ -z ${REDISCLI_AUTH_FILE:-} && -n $1 && $(probe "$1" /readyz) =~ $NO_PASSWORD ]]; }
+
 # Sets `stuck` to the pods that need replacing, and `is_done`.
 inspect() {
-    local workload revision n pod uid can_start=yes limit=$UNREADY_SECONDS
+    local workload revision n pod uid can_start=yes limit=$UNREADY_SECONDS outdated=() is_opening=
     workload=$(api GET statefulsets "$NAME")
     # Helm does not delete the job of an upgrade that has failed.
     if [[ -n $workload && $(field "$workload" replicas) != "$REPLICAS" ]]; then
@@ -50,6 +55,7 @@ inspect() {
         uid=$(field "$pod" uid)
         if [ "$(field "$pod" controller-revision-hash)" != "$revision" ]; then
             is_done=
+            if [[ -n $pod && $pod != *'"deletionTimestamp":'* ]]; then outdated+=("$NAME-$n"); fi
         elif [[ $pod =~ $READY ]] || ! needs_restart "$(field "$pod" podIP)"; then
             # A revision that cannot start must not spread. Init containers do not count.
             case $pod in
@@ -57,6 +63,7 @@ inspect() {
                 *'"containerStatuses":'*) ;;
                 *) limit=$UNPROVEN_UNREADY_SECONDS ;;
             esac
+            if ! [[ $pod =~ $READY ]] && waits_for_open_peers "$(field "$pod" podIP)"; then is_opening=yes; fi
             continue
         fi
         if [[ $pod =~ $READY ]]; then
@@ -66,6 +73,7 @@ inspect() {
             if ((SECONDS - ${unready_since[$uid]} >= limit)); then stuck+=("$NAME-$n"); fi
         fi
     done
+    [ -z "$is_opening" ] || stuck=("${outdated[@]}")
     [ -n "$can_start" ] || stuck=()
 }
 
@@ -83,7 +91,7 @@ fill_new_shards() {
 echo "Waiting until all $REPLICAS pods of $NAME are up to date and ready"
 while inspect; [ -z "$is_done" ]; do
     for pod in "${stuck[@]}"; do
-        echo "Replacing $pod, which is outdated or forgotten, and has not been ready for $UNREADY_SECONDS s"
+        echo "Replacing $pod, which is outdated or forgotten, and holds up the rollout"
         api DELETE pods "$pod" >/dev/null
     done
     sleep 5
