@@ -8,6 +8,7 @@ use std::os::unix::process::CommandExt;
 const FILE: &str = "dump.rdb.overrides";
 const ACL_FILE: &[&str] = &["--aclfile", "users.acl"];
 const CONFIG: &[&str] = &["--config", "config.toml"];
+const OLD_PASSWORD: &str = "[security]\nrequirepass = \"old\"\n";
 /// No test lets a server listen on this port.
 const NOWHERE: &str = "127.0.0.1 1";
 
@@ -407,8 +408,8 @@ fn start_with_saved_password(dir: &Path, args: &[&str]) -> ServerProcess {
 
 #[test]
 fn acl_load_of_a_file_without_the_default_user_keeps_a_saved_password() {
-    for config in ["", "requirepass old\n"] {
-        let (dir, args) = (dir_with("aikv.conf", config), [&["--config", "aikv.conf"], ACL_FILE].concat());
+    for config in ["", OLD_PASSWORD] {
+        let (dir, args) = (dir_with("config.toml", config), [CONFIG, ACL_FILE].concat());
         let mut server = start_with_saved_password(dir.path(), &args);
         fs::write(dir.path().join("users.acl"), "user app on >a\n").unwrap();
         run_ok(&mut log_in(&server, "good"), &["ACL LOAD"]);
@@ -422,8 +423,8 @@ fn acl_load_of_a_file_without_the_default_user_keeps_a_saved_password() {
 
 #[test]
 fn setting_requirepass_to_its_revoked_value_changes_the_password() {
-    let dir = dir_with("aikv.conf", "requirepass old\n");
-    let args = [&["--config", "aikv.conf"], ACL_FILE].concat();
+    let dir = dir_with("config.toml", OLD_PASSWORD);
+    let args = [CONFIG, ACL_FILE].concat();
     let mut server = start_with_saved_password(dir.path(), &args);
     run_ok(&mut log_in(&server, "good"), &["CONFIG SET requirepass old"]);
     for _ in 0..2 {
@@ -453,10 +454,11 @@ fn overrides_follow_the_rdb_file_whether_or_not_its_new_path_is_saved() {
     for (change, is_saved) in
         ["dbfilename new.rdb", "dir sub"].into_iter().flat_map(|it| [(it, false), (it, true)])
     {
-        let dir = dir_with("aikv.conf", "enable-protected-configs yes\nstorage-engine memory\n");
+        let dir = dir_with("config.toml", "");
         fs::create_dir(dir.path().join("sub")).unwrap();
-        let args = ["--config", "aikv.conf"];
-        let mut server = start(dir.path(), &[&args[..], &["--requirepass", "old"]].concat());
+        let options = "--enable-protected-configs yes --engine memory --appendonly yes --requirepass old";
+        let args = [CONFIG, &Vec::from_iter(options.split(' '))].concat();
+        let mut server = start(dir.path(), &args);
         let mut client = log_in(&server, "old");
         let setup = ["ACL SETUSER app on >a", "CONFIG SET requirepass first", "CONFIG SET appendonly no"];
         run_ok(&mut client, &setup);
@@ -467,7 +469,7 @@ fn overrides_follow_the_rdb_file_whether_or_not_its_new_path_is_saved() {
         }
         run_ok(&mut client, &["ACL DELUSER app"]);
         assert_eq!(has_file(&server), !is_saved, "{change}");
-        restart(&mut server, &[&args[..], &["--requirepass", "old"]].concat());
+        restart(&mut server, &args);
         assert_eq!(["second", "first", "app a"].map(|it| can_log_in(&server, it)), [true, false, false]);
     }
 }
@@ -491,4 +493,30 @@ fn lockout_option_does_not_bring_back_the_password_from_the_environment() {
     let [on, off] = ["yes", "no"].map(|value| format!("CONFIG SET cluster-ignore-replicated-acl {value}"));
     run_ok(&mut log_in(&server, "env"), &["CONFIG SET requirepass new", &on, &off]);
     assert!(can_log_in(&server, "new") && !can_log_in(&server, "env"));
+}
+
+#[test]
+fn password_of_a_node_outside_the_shard_does_not_stop_a_restarted_node() {
+    let secret_dir = dir_with("secret", &"s".repeat(40));
+    let secret = secret_dir.path().join("secret");
+    fs::set_permissions(&secret, fs::Permissions::from_mode(0o600)).unwrap();
+    let (dirs, ports) = ([(); 4].map(|()| TempDir::new().unwrap()), [(); 4].map(|()| free_port()));
+    let start_node = |index: usize, args: &[&str]| {
+        let mut command = Command::new(AIKV);
+        command.args(["--cluster-mode", "ha", "--service-port", &free_port().to_string()]);
+        command.arg("--cluster-secret-file").arg(&secret).args(args);
+        launch(&mut command, dirs[index].path(), ports[index])
+    };
+    let seeds = Vec::from_iter(ports[..3].iter().map(|port| format!("127.0.0.1:{port}"))).join(" ");
+    let founder = ["--cluster-initial-nodes", "3", "--cluster-seeds", seeds.as_str()];
+    let mut nodes = [0, 1, 2].map(|index| start_node(index, &founder));
+    let is_ready = |node: &ServerProcess| node.connect().inline("INFO health").contains("health_ready:1");
+    wait_until("the cluster", || nodes.iter().all(is_ready));
+    let outsider = start_node(3, &["--cluster-enabled", "yes", "--requirepass", "removed"]);
+    run_ok(&mut nodes[0].connect(), &[&format!("CLUSTER MEET 127.0.0.1 {}", outsider.port)]);
+    let member = format!("127.0.0.1:{}@", outsider.port);
+    wait_until("the new node", || nodes[2].connect().inline("CLUSTER NODES").contains(&member));
+    nodes[2].kill();
+    nodes[2] = start_node(2, &founder);
+    wait_until("the restarted node", || is_ready(&nodes[2]));
 }
