@@ -25,7 +25,7 @@ use aikv_db::command::error::{CmdError, CmdResult, MAX_QUOTED_BYTES, clip};
 use aikv_db::command::spec::{Acl, Flags, OnReaderPort, SPEC, Scope, Spec};
 use aikv_db::keyspace::LazyFreeOptions;
 use aikv_db::keyspace::lru_lfu::AccessPolicy;
-use aikv_db::resp::Args;
+use aikv_db::resp::{Args, OwnedArgs};
 use aikv_persistence::manager::Persistence;
 use aikv_sys::log;
 use aikv_sys::process;
@@ -372,7 +372,7 @@ fn unset_role(ctx: &mut ServerCtx<'_>) -> CmdResult {
             "ERR A standalone server can unset only 'replicaof'. For the password, run ACL UNSET default",
         ));
     }
-    let replicaof = ctx.server.table.commands().iter().find(|command| command.spec.name == "replicaof");
+    let replicaof = ctx.server.table.resolve_original(&OwnedArgs::from_slices(&[b"replicaof"]).as_args());
     if ctx.client.user().is_some_and(|user| !replicaof.is_some_and(|command| user.has_command(command.id))) {
         return Err(CmdError::new("NOPERM Unsetting 'replicaof' needs the permission to run REPLICAOF"));
     }
