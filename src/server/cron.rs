@@ -47,6 +47,7 @@ const JOBS: &[CronJob] = &[
     (100, |server| server.notifier().limit_tracking_table()),
     (100, Server::expire_local_keys),
     (100, |server| server.with_primary_conn(|conn| conn.primary_link_cron())),
+    (100, Server::ask_source_for_offset),
     (100, Server::standby_cron),
     (100, Server::ask_source_about_users),
     (100, Server::failover_cron),

@@ -2,7 +2,7 @@
 //! its snapshots carry this state as JSON. `server::ha::standby` has the link to the source. See
 //! `docs/design/standby.md`.
 
-use aikv_config::PrimaryAddress;
+use aikv_config::{ClusterVersion, PrimaryAddress};
 use aikv_db::propagation::{ReplId, ReplOffset};
 use aikv_sys::process;
 use serde::{Deserialize, Serialize};
@@ -56,6 +56,9 @@ pub(crate) struct Position {
     pub as_of_ms: i64,
     /// The token of the source, if its demotion ends exactly here.
     pub source_token: Option<Token>,
+    /// The source gives no date, so `as_of_ms` is only the time of the last arrival. From cluster version 7.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_undated: bool,
 }
 
 /// States that this cluster's stream, at this ID and offset, had the data that `token` names.
@@ -101,7 +104,17 @@ impl Standby {
 
 impl Position {
     pub(crate) fn new((replid, offset): (ReplId, ReplOffset), db: usize, as_of_ms: i64) -> Position {
-        Position { replid, offset: offset.0, db, as_of_ms, source_token: None }
+        Position { replid, offset: offset.0, db, as_of_ms, source_token: None, is_undated: false }
+    }
+
+    /// Returns the position without its time, which advances while nothing else does.
+    pub(crate) fn without_time(&self) -> Position {
+        Position { as_of_ms: 0, ..self.clone() }
+    }
+
+    /// Returns the position with only the fields that the log of a cluster of this version may have.
+    pub(crate) fn for_version(self, version: ClusterVersion) -> Position {
+        if version >= ClusterVersion::V7 { self } else { Position { is_undated: false, ..self } }
     }
 
     pub(crate) fn psync_point(&self) -> (ReplId, ReplOffset) {

@@ -2,9 +2,11 @@
 
 use super::standby::Position;
 use super::standby_copy::FullCopy;
+use aikv_db::client_id::ClientId;
 use aikv_db::propagation::ReplOffset;
 use aikv_persistence::replication::PrimaryLink;
 use aikv_sys::clock::MonoMs;
+use std::collections::VecDeque;
 
 /// The reason why the link stays closed until the next `REPLICAOF` or term.
 pub(crate) enum Stop {
@@ -33,10 +35,25 @@ pub(crate) struct UsersCheck {
     pub are_different: bool,
 }
 
+/// A second connection, which asks a source without time marks for its offset.
+#[derive(Default)]
+pub(crate) struct OffsetProbe {
+    pub client: Option<ClientId>,
+    /// The Unix time of the request that has no reply yet.
+    pub asked_ms: Option<i64>,
+    /// When the next request is sent, or the pending one times out.
+    pub due: MonoMs,
+    /// The reported offsets that the position has not reached, each with the Unix time of its request.
+    pub reports: VecDeque<(u64, i64)>,
+    /// The last reply had no offset of the stream that the link reads.
+    pub is_refused: bool,
+}
+
 #[derive(Default)]
 pub(crate) struct StandbyLink {
     /// `None` after a stop, and in a cluster that is not a standby.
     pub connection: Option<PrimaryLink>,
+    pub probe: OffsetProbe,
     /// The position of the dataset. It is ahead of the logged one only by commands that changed nothing.
     pub position: Option<Position>,
     /// The bytes after `position` that belong to an open transaction.

@@ -226,6 +226,7 @@ const TABLES = [
       ["State", { text: info.standby_state || "see the leader", css: warningCss(data, "standby_stopped") }],
       ["Age of the copy", { css: warningCss(data, "standby_behind"),
         text: !info.standby_state ? "see the leader" : info.standby_copy_age_ms < 0 ? "no complete copy"
+          : info.standby_copy_age_ms === "unknown" ? "unknown"
           : uptime(Math.round(info.standby_copy_age_ms / 1000)) }],
     ] },
   { id: "commands", title: "Top commands", note: "by execution time", empty: "No commands executed yet.",

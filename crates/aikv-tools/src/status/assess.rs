@@ -134,8 +134,10 @@ impl Data {
 pub(super) struct Standby {
     pub source: String,
     pub state: String,
-    /// `None` without a complete copy.
+    /// `None` without a complete copy, and if its age is unknown.
     pub copy_age_ms: Option<u64>,
+    /// The copy is complete, but the source reports neither times nor offsets.
+    pub is_age_unknown: bool,
 }
 
 impl Standby {
@@ -147,6 +149,7 @@ impl Standby {
                 .unwrap_or(UNKNOWN)
                 .to_owned(),
             copy_age_ms: info.field("standby_copy_age_ms").parse().ok(),
+            is_age_unknown: info.field("standby_copy_age_ms") == "unknown",
         })
     }
 }

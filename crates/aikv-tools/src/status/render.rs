@@ -98,9 +98,10 @@ fn memory(stats: &NodeStats) -> String {
     }
 }
 
-fn standby_line(Standby { source, state, copy_age_ms }: &Standby) -> String {
+fn standby_line(Standby { source, state, copy_age_ms, is_age_unknown }: &Standby) -> String {
     let copy = match copy_age_ms {
         Some(age_ms) => format!("Has the writes up to {} ago", describe_duration(age_ms.div_ceil(1000))),
+        None if *is_age_unknown => "The age of its copy is unknown; allow INFO on the source".to_owned(),
         None if state == UNKNOWN => "Only its leader knows the link".to_owned(),
         None => "Has no complete copy".to_owned(),
     };

@@ -6,10 +6,12 @@
 //!
 //! - `stream`: applies the source's stream.
 //! - `copy`: runs a full copy.
+//! - `age`: dates the copy of a source without time marks.
 //! - `source`: a source's replies to a standby.
 //! - `users`: compares the users of both sides.
 //! - `report`: INFO and the warnings.
 
+mod age;
 mod copy;
 pub(in crate::server) mod report;
 pub(in crate::server) mod source;
@@ -144,9 +146,11 @@ impl Server {
     pub(in crate::server) fn close_standby_link(&mut self) {
         let standby = self.standby_link();
         standby.copy = None;
+        let probe = std::mem::take(&mut standby.probe);
         if let Some(link) = standby.connection.take() {
             self.close_primary_link(link);
         }
+        self.close_probe(probe);
     }
 
     /// Closes the connection of a term that has ended.
@@ -157,6 +161,7 @@ impl Server {
         if let Some(link) = ended.connection {
             self.close_primary_link(link);
         }
+        self.close_probe(ended.probe);
     }
 
     pub(in crate::server) fn stop_standby(&mut self, stop: Stop) {

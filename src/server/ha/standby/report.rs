@@ -9,7 +9,7 @@ use aikv_persistence::replication::PrimaryLink;
 pub(in crate::server) struct StandbyReport<'a> {
     /// The value of `standby_state`.
     pub state: &'static str,
-    /// `None` without a complete copy.
+    /// `None` without a complete copy. Only a lower bound if the position is undated.
     pub age_ms: Option<u64>,
     /// The position that the leader has reached, which may not have committed yet.
     pub position: Option<&'a Position>,
@@ -41,11 +41,14 @@ impl Server {
     }
 
     pub(in crate::server) fn standby_warnings(&self) -> Vec<Warning> {
-        let Some(StandbyReport { state, age_ms, .. }) = self.standby_report() else { return Vec::new() };
+        let Some(StandbyReport { state, age_ms, position, .. }) = self.standby_report() else {
+            return Vec::new();
+        };
         let problem = match age_ms.map(|ms| ms / 1000) {
             None => Some("has no complete copy of its source".to_owned()),
             Some(age_s) if age_s >= u64::from(self.config.repl_timeout) => {
-                Some(format!("is missing its source's writes of the last {age_s} seconds"))
+                let bound = if position.is_some_and(|at| at.is_undated) { " or more" } else { "" };
+                Some(format!("is missing its source's writes of the last {age_s} seconds{bound}"))
             }
             Some(_) => None,
         };

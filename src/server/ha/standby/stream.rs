@@ -172,8 +172,11 @@ impl Server {
         };
         position.offset += (std::mem::take(&mut standby.partial_bytes) + complete_bytes) as u64;
         position.db = db;
-        let arrival_ms = (!link.has_time_marks).then_some(self.time.now.wall_ms);
-        position.as_of_ms = found.marked_ms.or(arrival_ms).unwrap_or(position.as_of_ms);
+        if let Some(marked_ms) = found.marked_ms {
+            (position.as_of_ms, position.is_undated) = (marked_ms, false);
+        } else if standby.probe.is_refused && standby.probe.reports.is_empty() {
+            (position.as_of_ms, position.is_undated) = (self.time.now.wall_ms, true);
+        }
         position.source_token =
             if let Some(BatchEnd::Demoted(token)) = found.end { Some(token) } else { None };
         link.set_resume_from(position.psync_point());
@@ -185,6 +188,7 @@ impl Server {
         let standby = self.standby_link();
         let position = standby.position.clone().expect("a link that has been up has a position");
         standby.log_due = due;
+        let position = position.for_version(self.cluster.version());
         self.propagate_record(&PrivateRecord::Position(position.clone()));
         self.adopt_position(position);
     }
@@ -203,7 +207,8 @@ impl Server {
             return;
         };
         let standby = &primary.standby;
-        let has_moved = standby.position.as_ref() != self.cluster.standby_state().position();
+        let logged = self.cluster.standby_state().position().map(Position::without_time);
+        let has_moved = standby.position.as_ref().map(Position::without_time) != logged;
         if self.config.cluster_write_acks != WriteAcks::Quorum && standby.stop.is_none() {
             self.stop_standby(Stop::Halted(format!("{NEEDS_QUORUM}; set that on all nodes")));
         } else if has_moved && self.time.now.mono() >= standby.log_due && self.can_log_source_writes() {

@@ -11,7 +11,7 @@ use crate::server::exec::held_replies::hold_output;
 use aikv_clients::client::{Client, ClientRole, Clients, CloseMode, ConnInfo, HeldReply};
 use aikv_cluster::topology::PortPair;
 use aikv_config::{Config, PrimaryAddress};
-use aikv_db::client_id::ClientIndex;
+use aikv_db::client_id::{ClientId, ClientIndex};
 use aikv_db::propagation::{ReplOffset, ReplStream};
 use aikv_persistence::manager::Persistence;
 use aikv_persistence::replication::handshake::HandshakeParams;
@@ -21,10 +21,13 @@ use aikv_sys::log;
 
 /// Interval between `REPLCONF ACK` messages.
 const ACK_INTERVAL_MS: u64 = 1000;
+/// A standby sends this request on its second connection.
+pub(in crate::server) const OFFSET_REQUEST: &[u8] = b"*2\r\n$4\r\nINFO\r\n$11\r\nreplication\r\n";
 
 /// The parts of the server that the connection to the primary can access.
 pub(crate) struct PrimaryConn<'a> {
     link: Option<&'a mut PrimaryLink>,
+    probe_client: Option<ClientId>,
     clients: &'a mut Clients,
     env: &'a mut Environment,
     repl_stream: &'a ReplStream,
@@ -40,12 +43,18 @@ pub(crate) struct PrimaryConn<'a> {
 }
 
 impl Server {
+    /// Returns the second connection of a standby's leader to its source.
+    pub(super) fn probe_client(&self) -> Option<ClientId> {
+        self.cluster.primary_term()?.standby.probe.client
+    }
+
     /// Runs an operation on the connection to the primary, and applies its [`Effects`].
     pub(crate) fn with_primary_conn<R>(&mut self, work: impl FnOnce(&mut PrimaryConn<'_>) -> R) -> R {
         let mut effects = Effects::default();
         let result = work(&mut PrimaryConn {
             is_stalled_on_disk: self.is_replica_stalled_on_disk(),
             is_promoting: self.replication.failover.as_ref().is_some_and(|failover| failover.promoting),
+            probe_client: self.probe_client(),
             link: link_of(&mut self.replication, &mut self.cluster),
             clients: &mut self.clients,
             env: &mut self.env,
@@ -87,24 +96,33 @@ impl PrimaryConn<'_> {
 
     /// Creates the client that represents the primary and requests a non-blocking connect.
     pub(in crate::server) fn connect_to_primary(&mut self) {
-        let Some(link) = &mut self.link else { return };
-        let address = link.standby_source.as_ref().or(self.config.replicaof.as_ref());
-        let Some(PrimaryAddress { host, port }) = address.cloned() else { return };
+        let Some(PrimaryAddress { host, port }) = self.address() else { return };
         log::info!("Connecting to MASTER {host}:{port}");
-        let now = self.now;
+        let (Some(id), Some(link)) = (self.open_connection(), &mut self.link) else { return };
+        link.start_connecting(id, self.now);
+        log::info!("MASTER <-> REPLICA sync started");
+    }
+
+    fn address(&self) -> Option<PrimaryAddress> {
+        self.link.as_ref()?.standby_source.as_ref().or(self.config.replicaof.as_ref()).cloned()
+    }
+
+    /// Creates a client, and requests a non-blocking connect to the primary.
+    pub(in crate::server) fn open_connection(&mut self) -> Option<ClientId> {
+        let (PrimaryAddress { host, port }, now) = (self.address()?, self.now);
         let index =
             self.clients.add(ConnInfo { addr: format!("{host}:{port}"), fd: -1, ..ConnInfo::default() }, now);
         let mut client = self.clients.check_out(index).expect("just added");
         client.role = ClientRole::Primary;
         client.set_authenticated(true);
-        link.start_connecting(client.id, now);
+        let id = client.id;
         self.clients.check_in(client);
         let source_addr = self.config.bind_source_addr.clone();
         self.env.request(NetOp::Connect(
             index,
             RemoteAddress { host, port, source_addr, tls: self.config.tls_replication },
         ));
-        log::info!("MASTER <-> REPLICA sync started");
+        Some(id)
     }
 
     /// Starts the handshake. The network layer calls this when the connection to the primary is established.
@@ -116,6 +134,15 @@ impl PrimaryConn<'_> {
         {
             log::info!("Non blocking connect for SYNC fired the event.");
             client.reply.raw(&link.start_handshake());
+        } else if self.probe_client == Some(client.id) {
+            let (credentials, mut bytes) = (self.handshake_params().auth_args, Vec::new());
+            if !credentials.is_empty() {
+                let mut args: Vec<&[u8]> = vec![b"AUTH"];
+                args.extend(credentials.iter().map(Vec::as_slice));
+                aikv_db::resp::push_request(&mut bytes, args.iter().copied());
+            }
+            bytes.extend_from_slice(OFFSET_REQUEST);
+            client.reply.raw(&bytes);
         }
         self.clients.check_in(client);
     }

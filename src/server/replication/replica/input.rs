@@ -46,6 +46,12 @@ impl Server {
     }
 
     fn step_primary_link(&mut self, client: &mut Client) -> LinkStep {
+        if self.probe_client() == Some(client.id) {
+            client.query_buf.set_read_paused(false);
+            let Some(line) = take_line(client) else { return LinkStep::Stop };
+            self.read_offset_reply(client, &line);
+            return LinkStep::Continue;
+        }
         let now = self.time.now.mono();
         let has_disk_error = self.is_replica_stalled_on_disk();
         let is_paused = self.lifecycle.current_pause().is_some();

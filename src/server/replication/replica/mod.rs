@@ -4,7 +4,7 @@
 
 pub(crate) mod apply;
 mod buffer;
-mod connection;
+pub(in crate::server) mod connection;
 pub(crate) mod full_resync;
 mod input;
 

@@ -77,7 +77,8 @@ impl FakeSource {
             if words[0] == Reply::Text("PSYNC".into()) {
                 return (link, text(words.remove(2)));
             }
-            link.send_raw(b"-NOPERM not for this user\r\n");
+            // The connection that asks for the offset may have been closed.
+            let _ = link.try_send_raw(b"-NOPERM not for this user\r\n");
         }
     }
 
@@ -260,6 +261,43 @@ fn only_a_valid_copy_that_was_requested_replaces_the_data() {
         [Reply::Array(vec![Reply::Text("new".into())]), none(), none(), none()]
     );
     wait_until("the end of the warnings", || !text(client.line("INFO health")).contains("standby_"));
+}
+
+#[test]
+fn copy_is_dated_by_the_offsets_that_it_has_reached_or_not_at_all() {
+    let (source, standby) = (FakeSource::new(), ServiceCluster::start(ARGS));
+    let (mut client, rdb) = (standby.connect(0), rdb_of(&[]));
+    run(&mut client, &["CONFIG SET repl-timeout 4", &source.replicaof("")]);
+    let mut link = source.send_copy(rdb.len(), &rdb);
+    wait_for_state(&mut client, "streaming");
+    // Each round sends a PING, and replies to a request for the offset.
+    let (mut probe, mut offset) = (Client::new(source.0.accept().unwrap().0), 100);
+    let mut report = |lead: Option<usize>| {
+        assert_eq!(
+            probe.read(),
+            Some(Reply::Array(["INFO", "replication"].map(|it| Reply::Text(it.into())).into()))
+        );
+        send_commands(&mut link, &["PING"]);
+        offset += b"*1\r\n$4\r\nPING\r\n".len();
+        let info =
+            lead.map(|lead| format!("master_replid:{REPLID}\r\nmaster_repl_offset:{}\r\n", offset + lead));
+        let reply = info.map_or("-NOPERM\r\n".to_owned(), |it| format!("${}\r\n{it}\r\n", it.len()));
+        probe.send_raw(reply.as_bytes());
+    };
+    // Six rounds make up the first lead.
+    for (lead, is_behind) in [(84, true), (0, false)] {
+        wait_until("the warning to follow the offsets", || {
+            report(Some(lead));
+            text(client.line("INFO health")).contains("standby_behind") == is_behind
+        });
+    }
+    assert_eq!(client.info("standby_state"), "streaming");
+    report(None);
+    wait_until("an unknown age", || {
+        send_commands(&mut link, &["PING"]);
+        client.info("standby_copy_age_ms") == "unknown"
+    });
+    assert!(!text(client.line("INFO health")).contains("standby_behind"));
 }
 
 #[test]

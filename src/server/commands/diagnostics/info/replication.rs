@@ -67,7 +67,11 @@ fn standby_link(s: &Server, f: &mut Fields) {
     f.add("standby_source", format!("{}:{}", subfield(&standby.host), standby.port));
     let Some(report) = s.standby_report() else { return };
     f.add("standby_state", report.state);
-    f.add("standby_copy_age_ms", report.age_ms.map_or(-1, |ms| ms as i64));
+    if report.position.is_some_and(|at| at.is_undated) {
+        f.add("standby_copy_age_ms", "unknown");
+    } else {
+        f.add("standby_copy_age_ms", report.age_ms.map_or(-1, |ms| ms as i64));
+    }
     if let Some(position) = report.position {
         f.add("standby_source_replid", &position.replid);
     }
