@@ -59,6 +59,9 @@ pub(crate) struct Position {
     /// The source gives no date, so `as_of_ms` is only the time of the last arrival. From cluster version 7.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_undated: bool,
+    /// The source is an HA cluster, whose stream has no published messages. From cluster version 7.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub lacks_messages: bool,
 }
 
 /// States that this cluster's stream, at this ID and offset, had the data that `token` names.
@@ -72,6 +75,11 @@ pub(crate) struct Promotion {
 impl StandbyState {
     pub(crate) fn is_incomplete(&self) -> bool {
         self.standby.as_ref().is_some_and(|standby| standby.data == StandbyData::Incomplete)
+    }
+
+    /// Returns true if this cluster is a standby that does not get the messages published on its source.
+    pub(crate) fn lacks_messages(&self) -> bool {
+        self.standby.is_some() && self.position().is_none_or(|position| position.lacks_messages)
     }
 
     /// Returns the token of this cluster's own data.
@@ -104,7 +112,15 @@ impl Standby {
 
 impl Position {
     pub(crate) fn new((replid, offset): (ReplId, ReplOffset), db: usize, as_of_ms: i64) -> Position {
-        Position { replid, offset: offset.0, db, as_of_ms, source_token: None, is_undated: false }
+        Position {
+            replid,
+            offset: offset.0,
+            db,
+            as_of_ms,
+            source_token: None,
+            is_undated: false,
+            lacks_messages: false,
+        }
     }
 
     /// Returns the position without its time, which advances while nothing else does.
@@ -114,7 +130,11 @@ impl Position {
 
     /// Returns the position with only the fields that the log of a cluster of this version may have.
     pub(crate) fn for_version(self, version: ClusterVersion) -> Position {
-        if version >= ClusterVersion::V7 { self } else { Position { is_undated: false, ..self } }
+        if version >= ClusterVersion::V7 {
+            self
+        } else {
+            Position { is_undated: false, lacks_messages: false, ..self }
+        }
     }
 
     pub(crate) fn psync_point(&self) -> (ReplId, ReplOffset) {

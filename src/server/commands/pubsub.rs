@@ -4,6 +4,7 @@
 use crate::server::notify::names_key;
 use crate::server::{ServerCtx, ServerHandler};
 use aikv_clients::client::AdmissionFlags;
+use aikv_clients::client::push::INVALIDATE_CHANNEL;
 use aikv_clients::pubsub::SubscriptionKind;
 use aikv_cluster::message::PublishedMessage;
 use aikv_db::command::error::{self, CmdError, CmdResult};
@@ -234,11 +235,22 @@ fn reply_labels(kind: SubscriptionKind) -> (&'static str, &'static str) {
 
 /// SSUBSCRIBE is rejected in a transaction, where each command must have exactly one reply.
 const DENY_BLOCKING: CmdError = CmdError::new("ERR SSUBSCRIBE isn't allowed for a DENY BLOCKING client");
+const LACKS_MESSAGES: CmdError = CmdError::new(
+    "ERR This standby does not get the messages that are published on its source. Subscribe on the source",
+);
+
+/// Returns true for a channel or pattern of keyspace events or invalidations, which follow from the writes.
+fn follows_writes(name: &[u8]) -> bool {
+    name.starts_with(b"__key") || name.starts_with(b"__subkey") || name == INVALIDATE_CHANNEL
+}
 
 fn subscribe(ctx: &mut ServerCtx<'_>, kind: SubscriptionKind) -> CmdResult {
     // SUBSCRIBE and PSUBSCRIBE remain allowed in transactions for backward compatibility.
     if kind == SubscriptionKind::Shard && ctx.server.unit.deny_blocking {
         return Err(DENY_BLOCKING);
+    }
+    if ctx.server.cluster.standby_state().lacks_messages() && !ctx.args.iter().skip(1).all(follows_writes) {
+        return Err(LACKS_MESSAGES);
     }
     let (client, registry) = (&mut *ctx.client, &mut ctx.server.pubsub);
     let subscriptions = client.subscriptions.get_or_insert_default();

@@ -119,7 +119,8 @@ impl Server {
             link.reconnect_at(now.mono());
             link.record_outage(Some(point.clone()), now.wall_ms / 1000);
         }
-        standby.position = Some(Position::new(point, stream_db, standby.copy_as_of_ms));
+        let position = Position::new(point, stream_db, standby.copy_as_of_ms);
+        standby.position = Some(Position { lacks_messages: link.has_time_marks, ..position });
         standby.partial_bytes = 0;
         self.enter_unit();
         self.propagate_position();

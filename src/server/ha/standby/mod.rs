@@ -124,8 +124,17 @@ impl Server {
             // A replica keeps its old data, instead of serving a part of the new.
             self.with_primary(|primary| primary.close_replicas());
         }
-        *self.cluster.standby_state_mut() = state;
+        self.change_standby_state(|old| *old = state);
         self.refresh_derived_state();
+    }
+
+    /// Runs `change`, and disconnects the subscribers if they would miss messages from now on.
+    fn change_standby_state(&mut self, change: impl FnOnce(&mut StandbyState)) {
+        let had_messages = !self.cluster.standby_state().lacks_messages();
+        change(self.cluster.standby_state_mut());
+        if had_messages && self.cluster.standby_state().lacks_messages() {
+            self.close_subscribers(|_| true);
+        }
     }
 
     /// Connects the leader of a standby to its source. Does nothing in any other cluster.

@@ -65,7 +65,8 @@ impl Server {
         link.set_resume_from(point.clone());
         // After a translated token, the stream starts with a SELECT.
         let (db, as_of_ms) = standby.position.as_ref().map_or((0, now_ms), |at| (at.db, at.as_of_ms));
-        (standby.position, standby.partial_bytes) = (Some(Position::new(point, db, as_of_ms)), 0);
+        let position = Position { lacks_messages: link.has_time_marks, ..Position::new(point, db, as_of_ms) };
+        (standby.position, standby.partial_bytes) = (Some(position), 0);
         client.db = db;
     }
 
@@ -195,7 +196,7 @@ impl Server {
 
     pub(in crate::server) fn adopt_position(&mut self, position: Position) {
         let was_incomplete = self.cluster.standby_state().is_incomplete();
-        self.cluster.standby_state_mut().set_position(position);
+        self.change_standby_state(|state| state.set_position(position));
         if was_incomplete {
             self.refresh_derived_state();
         }

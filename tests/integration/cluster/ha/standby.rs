@@ -420,6 +420,39 @@ fn unknown_command_halts_before_its_transaction_and_a_failure_discards_the_posit
 }
 
 #[test]
+fn subscriber_gets_the_messages_of_the_source_or_is_refused_or_closed() {
+    let (east, west) = (ServiceCluster::start(ARGS), ServiceCluster::start(ARGS));
+    let on_each_node =
+        |service: &ServiceCluster| Vec::from_iter(service.cluster.nodes.iter().map(|it| it.connect()));
+    let mut subscribers = on_each_node(&west);
+    subscribers.extend((0..3).map(|index| west.connect(index)));
+    for subscriber in &mut subscribers {
+        run(subscriber, &["SUBSCRIBE news"]);
+    }
+    let mut client = follow(&west, east.service_ports[0]);
+    for subscriber in &mut subscribers {
+        assert_eq!(subscriber.read_until_closed(), "");
+    }
+    for mut subscriber in on_each_node(&west).into_iter().chain([west.connect(0)]) {
+        for line in ["SUBSCRIBE __keyevent@0__:set news", "PSUBSCRIBE *"] {
+            subscriber.line(line).assert_error("Subscribe on the source");
+        }
+    }
+    let mut watcher = west.connect(0);
+    run(&mut client, &["CONFIG SET notify-keyspace-events E$"]);
+    run(&mut watcher, &["PSUBSCRIBE __key*__:*"]);
+    run(&mut east.connect(0), &["SET k v"]);
+    assert!(format!("{:?}", watcher.read()).contains("pmessage"));
+
+    // The stream of a standalone server has the messages.
+    let (source, mut subscriber) = (start_source(AIKV, &[]), west.connect(0));
+    run(&mut client, &[&format!("REPLICAOF 127.0.0.1 {} REPLACE", source.port)]);
+    wait_until("a subscription", || !matches!(subscriber.line("SUBSCRIBE news"), Reply::Error(_)));
+    run(&mut source.connect(), &["PUBLISH news hello"]);
+    assert!(format!("{:?}", subscriber.read()).contains("hello"));
+}
+
+#[test]
 fn replicaof_is_refused_where_it_would_be_unsafe() {
     let standby = ServiceCluster::start(ARGS);
     let (mut client, leader) = (standby.connect(0), standby.leader(&[0, 1, 2]));
