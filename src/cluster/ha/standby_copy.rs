@@ -154,6 +154,10 @@ impl FullCopy {
         self.contents.commands.is_none()
     }
 
+    pub(crate) fn file(&self) -> &File {
+        &self.file
+    }
+
     /// Returns the commands that have not run yet, or `None` during the check.
     pub(crate) fn commands(&mut self) -> Option<&mut QueryBuffer> {
         self.contents.commands.as_mut()

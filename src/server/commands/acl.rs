@@ -295,7 +295,12 @@ fn draft_setuser(ctx: &ClusterCtx<'_>, settings: &SharedSettings, args: Args<'_>
         _ => {
             let (base, all_channels) =
                 (ctx.acl.user_to_change(name), ctx.config.new_users_have_all_channels());
-            ctx.acl.apply_rules(name, base.as_ref(), &rules, all_channels).map_err(rules_error)?
+            if ctx.lifecycle.is_standby() && name != DEFAULT_USER {
+                // The same change may have arrived from the source.
+                ctx.acl.repeat_rules(name, base.as_ref(), &rules, all_channels).map_err(rules_error)?
+            } else {
+                ctx.acl.apply_rules(name, base.as_ref(), &rules, all_channels).map_err(rules_error)?
+            }
         }
     };
     let sets_password = rules.iter().any(|rule| User::is_password_rule(rule));

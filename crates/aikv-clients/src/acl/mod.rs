@@ -252,6 +252,29 @@ impl Acl {
         Ok(user)
     }
 
+    /// Like [`Acl::apply_rules`], for a user that may have the effect of these rules already. Removing a
+    /// missing password succeeds, and no selector is added twice.
+    ///
+    /// # Errors
+    /// Fails for an invalid rule.
+    pub fn repeat_rules(
+        &self,
+        name: &[u8],
+        base: Option<&Arc<User>>,
+        args: &[&[u8]],
+        all_channels: bool,
+    ) -> Result<User, RuleListError> {
+        let mut user = self.apply_rules(name, base, &[], all_channels)?;
+        for rule in merge_selector_args(args).map_err(|at| RuleListError::Unmatched(args[at].to_vec()))? {
+            match user.apply(&rule, self.rule_context(all_channels)) {
+                Ok(()) | Err(RuleError::NoSuchPassword) => {}
+                Err(error) => return Err(RuleListError::Rule(rule, error)),
+            }
+        }
+        user.remove_repeated_selectors();
+        Ok(user)
+    }
+
     /// Stores a user, replacing any user of the same name.
     pub fn replace(&mut self, user: User) -> Arc<User> {
         let user = Arc::new(user);

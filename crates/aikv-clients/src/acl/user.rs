@@ -257,6 +257,12 @@ impl User {
         self.passwords.clone_from(&other.passwords);
     }
 
+    pub(super) fn remove_repeated_selectors(&mut self) {
+        let (mut others, mut seen) = (self.selectors.split_off(1), std::collections::BTreeSet::new());
+        others.retain(|selector| seen.insert(selector.describe()));
+        self.selectors.extend(others);
+    }
+
     fn add_password(&mut self, digest: String) {
         if !self.passwords.contains(&digest) {
             self.passwords.push(digest);

@@ -90,6 +90,7 @@ impl Server {
         let step = copy.step()?;
         if let CopyStep::Checked = step {
             log::info!("The full copy is valid, and replaces the data of this standby");
+            self.apply_copied_users(copy.file())?;
             copy.start_loading(&self.config, &self.search)?;
             self.enter_unit();
             self.propagate_standby_data(StandbyData::Incomplete);

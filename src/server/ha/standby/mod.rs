@@ -8,7 +8,7 @@
 //! - `copy`: runs a full copy.
 //! - `age`: dates the copy of a source without time marks.
 //! - `source`: a source's replies to a standby.
-//! - `users`: compares the users of both sides.
+//! - `users`: applies the source's users, and compares those of both sides.
 //! - `report`: INFO and the warnings.
 
 mod age;

@@ -145,10 +145,11 @@ impl Server {
         })
     }
 
-    /// Handles a `REPLCONF`. The source's users, options and other records have no effect here.
+    /// Handles a `REPLCONF`. The source's options and other records have no effect here.
     fn read_source_record(&mut self, client: &mut Client, args: Args<'_>, found: &mut Findings) {
         match (PrivateRecord::parse(args), self.primary_link_mut()) {
             (Ok(None), Some(link)) => link.ack_requested = true,
+            (Ok(Some(PrivateRecord::AclUser { name, rules })), _) => self.apply_source_user(name, rules),
             _ if client.multi.is_some() => {}
             (Ok(Some(PrivateRecord::Time(time))), _) => found.marked_ms = Some(time.as_ms()),
             (Ok(Some(PrivateRecord::UsersMatch { id, are_equal })), _) => {

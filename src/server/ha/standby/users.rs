@@ -1,18 +1,53 @@
-//! Compares the ACL users of a standby with those of its source. The standby sends a digest, and the source
-//! only reports whether it matches. A digest in the stream would let any replica guess passwords offline.
+//! Applies the records of users of an HA source, and compares the ACL users of both sides, because the users
+//! in files have no records. The standby sends a digest, and the source only reports whether it matches. A
+//! digest in the stream would let any replica guess passwords offline.
 
+use crate::cluster::data_files::{USER_FIELD, read_aux_fields};
 use crate::cluster::ha::standby::new_token;
 use crate::cluster::private_record::PrivateRecord;
 use crate::server::Server;
+use aikv_clients::acl::DEFAULT_USER;
 use aikv_clients::client::Client;
+use aikv_config::ClusterVersion;
 use aikv_db::resp::push_request;
 use aikv_metrics::health::{Warning, WarningKind};
 use aikv_sys::util::digest::hmac_sha256_hex;
+use aikv_sys::util::quote::{join_delimited, split_args};
+use std::fs::File;
+use std::io::Seek;
 
 const DIFFER: &str = "the ACL users of this standby differ from those of its source; compare ACL LIST, and \
-    make each change on both";
+    correct the files or the users here";
 
 impl Server {
+    /// Returns the aux fields that carry this cluster's records of users in the full copy for a standby.
+    pub(in crate::server) fn user_fields_for_standby(&self) -> Vec<(&'static str, String)> {
+        let records = self.acl.records().filter(|(name, _)| *name != DEFAULT_USER);
+        records.map(|(name, record)| (USER_FIELD, join_delimited(&[name], record.as_bytes()))).collect()
+    }
+
+    /// Applies and logs the records of users in a full copy. Moves the offset of `file`.
+    pub(super) fn apply_copied_users(&mut self, mut file: &File) -> Result<(), String> {
+        file.rewind().map_err(|error| error.to_string())?;
+        self.enter_unit();
+        for field in read_aux_fields(&self.config, file).iter().filter(|field| field.name == USER_FIELD) {
+            if let Some([name, rules]) = split_args(&field.value).as_deref() {
+                self.apply_source_user(name, rules);
+            }
+        }
+        self.leave_unit();
+        Ok(())
+    }
+
+    /// Applies and logs a record of the source, like a command on the service port. A repetition after a lost
+    /// link is harmless. The default user stays, because the operator and the peers log in with it.
+    pub(super) fn apply_source_user(&mut self, name: &[u8], rules: &[u8]) {
+        if name != DEFAULT_USER && self.cluster.version() >= ClusterVersion::V7 {
+            self.with_users(|users| users.apply_replicated_user(name, rules));
+            self.propagate_record(&PrivateRecord::AclUser { name, rules });
+        }
+    }
+
     fn users_digest(&self, check_id: u64) -> String {
         hmac_sha256_hex(&check_id.to_le_bytes(), self.acl.users_digest().sha256.as_bytes())
     }

@@ -40,6 +40,8 @@ pub(super) struct FullResync {
     replicas: Vec<ClientId>,
     filter: SyncFilter,
     target: RdbTarget,
+    /// The replicas are standbys of this cluster, and the snapshot has its users.
+    pub has_users: bool,
 }
 
 impl FullResync {
@@ -48,6 +50,7 @@ impl FullResync {
         &self,
         persistence: &mut Persistence,
         ctx: &mut PersistCtx<'_>,
+        user_fields: Vec<(&'static str, String)>,
     ) -> io::Result<Option<RdbPipe>> {
         let to = if self.target == RdbTarget::File { "disk" } else { "replicas sockets" };
         log::info!("Starting BGSAVE for SYNC with target: {to}");
@@ -57,12 +60,17 @@ impl FullResync {
         }
         let eof_mark = new_repl_id();
         let content = RdbContent { keys: self.filter.keys, functions: self.filter.functions };
-        let pipe = persistence.start_diskless_transfer(ctx, content, &eof_mark)?;
+        let pipe = persistence.start_diskless_transfer(ctx, content, user_fields, &eof_mark)?;
         Ok(Some(RdbPipe::new(pipe, eof_mark)))
     }
 }
 
 impl Primary<'_> {
+    /// A standby of a cluster gets a diskless snapshot, so that the users reach no other replica or dump.
+    fn needs_users(&self, replica: &Replica) -> bool {
+        self.is_node && replica.is_standby() && replica.capa.eof
+    }
+
     /// Lets a replica share a running `BGSAVE`, provided that the save was started for another replica that
     /// requested the same data (the same `SyncFilter`). Returns true whenever a `BGSAVE` is running, even if
     /// this replica cannot share it and must wait for the next one.
@@ -75,6 +83,7 @@ impl Primary<'_> {
             other.is_waiting_for_rdb(RdbTarget::File)
                 && other.filter == replica.filter
                 && other.sink.is_some()
+                && !self.needs_users(replica)
         };
         let start_offset = self
             .replication
@@ -104,21 +113,22 @@ impl Primary<'_> {
             matches!(replica.state, ReplicaState::WaitBgsaveStart(_))
                 && !self.replication.replicas.is_resync_delayed(replica, self.now)
         };
-        let filter = self.replication.replicas.iter().find(|(_, r)| is_waiting(r))?.1.filter;
+        let first = self.replication.replicas.iter().find(|(_, r)| is_waiting(r))?.1;
+        let (filter, has_users) = (first.filter, self.needs_users(first));
         if self.persistence.has_child() || self.replication.rdb_pipe.is_some() {
             return None;
         }
         let (mut ids, mut waited_ms, mut diskless) = (Vec::new(), 0, true);
         for (id, replica) in self.replication.replicas.iter() {
             let ReplicaState::WaitBgsaveStart(since) = replica.state else { continue };
-            if replica.filter == filter {
+            if replica.filter == filter && self.needs_users(replica) == has_users {
                 ids.push(id);
                 waited_ms = waited_ms.max(self.now.ms_since(since));
                 diskless &= replica.capa.eof;
             }
         }
         let config = self.config;
-        let diskless = diskless && (config.repl_diskless_sync || !filter.is_unfiltered());
+        let diskless = diskless && (config.repl_diskless_sync || !filter.is_unfiltered() || has_users);
         let max_replicas = config.repl_diskless_sync_max_replicas;
         // The delay lets several replicas share a snapshot. A backup, which takes no stream, starts at once.
         let due = !diskless
@@ -126,7 +136,7 @@ impl Primary<'_> {
             || (max_replicas > 0 && ids.len() >= max_replicas as usize)
             || waited_ms >= u64::from(config.repl_diskless_sync_delay) * 1000;
         let target = if diskless { RdbTarget::Sockets } else { RdbTarget::File };
-        due.then_some(FullResync { replicas: ids, filter, target })
+        due.then_some(FullResync { replicas: ids, filter, target, has_users })
     }
 
     /// Handles the result of [`FullResync::start_snapshot`].

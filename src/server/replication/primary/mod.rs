@@ -110,7 +110,8 @@ impl Server {
             && !self.is_loading()
             && let Some(resync) = self.with_primary(|primary| primary.due_full_resync())
         {
-            let started = self.with_persistence(|persistence, ctx| resync.start_snapshot(persistence, ctx));
+            let users = if resync.has_users { self.user_fields_for_standby() } else { Vec::new() };
+            let started = self.with_persistence(|persist, ctx| resync.start_snapshot(persist, ctx, users));
             self.with_primary(|primary| primary.on_snapshot_started(&resync, started));
         }
         self.with_primary(|primary| primary.feed_all());

@@ -480,7 +480,36 @@ fn replicaof_is_refused_where_it_would_be_unsafe() {
 }
 
 #[test]
-fn clusters_swap_roles_without_a_copy_and_keep_their_own_users_and_options() {
+fn users_of_the_source_arrive_in_the_copy_and_the_stream_except_for_the_default_user() {
+    let args = [ARGS, &["--repl-diskless-sync", "no", "--user", "leaver", "on", "nopass", "+@all"]].concat();
+    let (east, mut west) = (ServiceCluster::start(&args), ServiceCluster::start(&args));
+    let (mut source, mut session) = (east.connect(0), west.connect(0));
+    run(&mut session, &["ACL SETUSER local on", "AUTH leaver any"]);
+    run(&mut source, &["ACL DELUSER leaver", "ACL SETUSER app on >old", "ACL SETUSER default -lolwut"]);
+    let mut client = follow(&west, east.service_ports[0]);
+    let names = |names: [&str; 3]| Reply::Array(names.map(|name| Reply::Text(name.into())).into());
+    assert_eq!(client.line("ACL USERS"), names(["app", "default", "local"]));
+    assert_eq!(session.read_until_closed(), "");
+
+    let rotation = "ACL SETUSER app >new <old (~k +get)";
+    run(&mut source, &["MULTI", rotation, "ACL SETUSER default -time", "SET k v", "EXEC"]);
+    wait_until("the write", || client.line("EXISTS k") == Reply::Int(1));
+    let app = source.line("ACL GETUSER app");
+    assert_eq!(client.line("ACL GETUSER app"), app);
+    run(&mut client, &[rotation, "ACL DELUSER leaver", "LOLWUT", "TIME"]);
+    assert_eq!(client.line("ACL GETUSER app"), app);
+    source.line(rotation).assert_error("does not exist");
+
+    run(&mut source, &["ACL DELUSER app", "ACL SETUSER next on", "DEL k"]);
+    wait_until("the deletion", || client.line("EXISTS k") == Reply::Int(0));
+    restart_all(&mut west);
+    wait_until("the users", || {
+        (0..3).all(|index| west.cluster.run(index, "ACL USERS") == names(["default", "local", "next"]))
+    });
+}
+
+#[test]
+fn clusters_swap_roles_without_a_copy_and_keep_their_own_options() {
     let (east, west) = (ServiceCluster::start(ARGS), ServiceCluster::start(ARGS));
     let (mut old, mut new) = (east.connect(0), follow(&west, east.service_ports[0]));
     let changes = ["ACL SETUSER app on nopass", "CONFIG SET timeout 999", "INCR n"];
@@ -503,6 +532,6 @@ fn clusters_swap_roles_without_a_copy_and_keep_their_own_users_and_options() {
     wait_for_state(&mut old, "streaming");
     wait_until("the write", || old.line("GET n") == Reply::Text("4".into()));
     assert_eq!(new.info("sync_full"), "0");
-    assert_eq!(new.line("ACL GETUSER app"), Reply::Nil);
+    assert_eq!(new.line("ACL LIST"), old.line("ACL LIST"));
     assert!(!text(new.line("INFO cluster")).contains("timeout"));
 }

@@ -54,10 +54,10 @@ fn switchover_checks_its_sides_and_continues_an_interrupted_run() {
     expect(&format!("switchover 127.0.0.1:{} --to {to} --yes", other.port), false, "which is not");
     expect(&format!("switchover {from} --to {to}"), false, "Add --yes");
 
-    assert_eq!(old.line("ACL SETUSER app on >secret"), ok());
+    assert_eq!(new.line("ACL SETUSER app on >other"), ok());
     wait_for_users_warning(&mut new, true);
     expect(&switch, false, "The user 'app' differs");
-    assert_eq!(new.line("ACL SETUSER app on >secret"), ok());
+    assert_eq!(old.line("ACL SETUSER app on >secret"), ok());
     wait_for_users_warning(&mut new, false);
 
     // An earlier run has demoted the source, and a later one finds the work done.

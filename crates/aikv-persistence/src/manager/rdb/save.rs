@@ -420,11 +420,14 @@ impl Persistence {
         &mut self,
         ctx: &mut PersistCtx<'_>,
         content: RdbContent,
+        aux_fields: Vec<(&'static str, String)>,
         eof_mark: &str,
     ) -> io::Result<PipeReader> {
         let (reader, mut writer) = fork::transfer_pipe()?;
         let version = VersionPolicy::Pinned(streaming_rdb_version(ctx));
-        let contents = rdb_file(ctx, RdbWriteOptions { content, version, ..self.transfer_options(ctx) });
+        let mut options = RdbWriteOptions { content, version, ..self.transfer_options(ctx) };
+        options.aux_fields.extend(aux_fields);
+        let contents = rdb_file(ctx, options);
         let (fd, eof_mark) = (writer.as_raw_fd(), eof_mark.to_owned());
         let should_spool = ctx.config.snapshot_method == SnapshotMethod::Thread && !self.inline_child;
         let work: ChildWork = Box::new(move |dataset, reporter| {
