@@ -91,10 +91,10 @@ impl Databases {
         self.open(db)
     }
 
-    /// Returns a database for a prefetch, which reveals nothing, and so counts as no read.
+    /// Returns the databases for a prefetch, which reveals nothing, and so counts as no read.
     #[inline(always)]
-    pub(super) fn for_prefetch(&self, db: usize) -> &Db {
-        &self.dbs[db]
+    pub(super) fn for_prefetch(&self) -> &[Db] {
+        &self.dbs
     }
 
     pub(super) fn get_mut(&mut self, db: usize) -> Option<&mut Db> {

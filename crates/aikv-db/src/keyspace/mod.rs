@@ -311,13 +311,14 @@ impl Keyspace {
         &self,
         keys: impl Iterator<Item = (usize, u64)> + Clone,
     ) -> [Option<DictRef<'_, Entry>>; PREFETCH_BATCH_SIZE] {
-        Db::prefetch(keys.map(move |(db, hash)| (self.dbs.for_prefetch(db), hash)))
+        let dbs = self.dbs.for_prefetch();
+        Db::prefetch(keys.map(move |(db, hash)| (&dbs[db], hash)))
     }
 
     /// Prefetches the memory needed to insert a new key.
     #[inline]
     pub fn prefetch_insertion(&self, db: usize, hash: u64) {
-        self.dbs.for_prefetch(db).prefetch_insertion(hash);
+        self.dbs.for_prefetch()[db].prefetch_insertion(hash);
     }
 
     // ---- lookups ----

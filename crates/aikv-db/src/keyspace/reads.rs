@@ -97,10 +97,21 @@ impl ReadSet {
     #[inline(never)]
     fn push(&self, read: Read) {
         let mut reads = self.reads.borrow_mut();
-        reads.push(read);
+        if reads.len() < reads.capacity() {
+            return reads.push(read);
+        }
+        drop(reads);
+        self.push_into_full_list(read);
+    }
+
+    #[cold]
+    #[inline(never)]
+    fn push_into_full_list(&self, read: Read) {
+        let mut reads = self.reads.borrow_mut();
         if reads.len() >= MAX_RECORDED_READS {
             self.is_complete.set(merge_by_database(&mut reads));
         }
+        reads.push(read);
     }
 }
 

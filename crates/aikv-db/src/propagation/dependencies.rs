@@ -31,8 +31,10 @@ pub(super) struct Dependencies {
     relaxed_end: ReplOffset,
     /// The end of the last change to [`OtherReads::Definitions`].
     definitions_end: ReplOffset,
-    /// The offset that the readers of the last unit's changes wait for, if that unit was relaxed.
-    inherited: Option<ReplOffset>,
+    /// The offset that the reads of a unit of the kind [`UnitKind::ReadsCache`] depend on.
+    of_running_unit: ReplOffset,
+    /// The offset that the readers of the last unit's changes wait for.
+    of_last_changes: ReplOffset,
     /// The end of the last change to `cache_databases`, on which every reply about data depends.
     option_end: ReplOffset,
     /// True until the record that replicates that change has been appended, if there is one.
@@ -44,8 +46,8 @@ pub(super) struct Dependencies {
 pub(super) enum UnitKind {
     #[default]
     Strict,
-    /// The unit has read only cache databases, and its reads depend on this offset.
-    ReadsCache(ReplOffset),
+    /// The unit has read only cache databases.
+    ReadsCache,
     ChangesDefinitions,
 }
 
@@ -65,7 +67,7 @@ impl Dependencies {
     }
 
     pub(super) fn on_strict_bytes(&mut self, end: ReplOffset) {
-        (self.strict_end, self.inherited) = (end, None);
+        (self.strict_end, self.of_last_changes) = (end, end);
     }
 
     /// Forgets all writes, because the stream now starts at `offset`.
@@ -123,23 +125,33 @@ impl ReplStream {
         let is_cached =
             reads.list().is_some_and(|all| all.iter().all(|it| self.dependencies.is_cache(it.db())));
         if is_cached && !self.pending.is_empty() && self.pending.kind == UnitKind::Strict {
-            self.pending.kind = UnitKind::ReadsCache(dependency);
+            (self.pending.kind, self.dependencies.of_running_unit) = (UnitKind::ReadsCache, dependency);
         }
     }
 
     /// Classifies the unit that has just been appended. `changes` must still have all of its changes.
     #[inline]
     pub(super) fn on_unit_appended(&mut self, kind: UnitKind, changes: &ChangeLog) {
+        if kind == UnitKind::Strict {
+            self.dependencies.on_strict_bytes(self.buffer.end());
+        } else {
+            self.on_other_unit_appended(kind, changes);
+        }
+    }
+
+    #[inline(never)]
+    fn on_other_unit_appended(&mut self, kind: UnitKind, changes: &ChangeLog) {
         let (end, state) = (self.buffer.end(), &mut self.dependencies);
+        let dependency = std::mem::take(&mut state.of_running_unit);
         match kind {
-            UnitKind::ReadsCache(dependency)
+            UnitKind::ReadsCache
                 if !state.cache_databases.is_empty()
                     && self.holding_replies
                     && !self.aof_write_deferred
                     && changes.entries().iter().all(|change| state.is_in_cache(change)) =>
             {
                 state.has_new_databases = false;
-                (state.relaxed_end, state.inherited) = (end, Some(dependency));
+                (state.relaxed_end, state.of_last_changes) = (end, dependency);
                 return;
             }
             UnitKind::ChangesDefinitions => {
@@ -157,11 +169,9 @@ impl ReplStream {
     /// reply is held until that unit is durable, unless the unit is relaxed.
     #[inline]
     pub fn record_change(&mut self, change: &KeyspaceChange) {
-        let state = &mut self.dependencies;
-        match state.inherited {
-            None => state.keys.record(change, state.strict_end),
-            Some(offset) if offset > self.durable_offset => state.keys.record(change, offset),
-            Some(_) => {}
+        let offset = self.dependencies.of_last_changes;
+        if offset > self.durable_offset {
+            self.dependencies.keys.record(change, offset);
         }
     }
 }

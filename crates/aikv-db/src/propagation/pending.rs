@@ -2,7 +2,6 @@
 //! prefixed with `SELECT` and wrapped in `MULTI`/`EXEC` as needed. The Redis counterpart is
 //! `propagatePendingCommands`.
 
-use super::ReplOffset;
 use super::dependencies::UnitKind;
 use crate::command::Propagate;
 use crate::command::spec::{Acl, Flags};
@@ -79,8 +78,8 @@ impl PendingCommands {
                 }
             }
         }
-        if !self.is_empty()
-            && command.spec.keys.is_empty()
+        if command.spec.keys.is_empty()
+            && !self.is_empty()
             && !command.has_flag(Flags::PUBSUB)
             && !command.acl.has(Acl::KEYSPACE)
         {
@@ -143,11 +142,7 @@ impl PendingCommands {
     ) -> Option<UnitKind> {
         let individual = self.is_empty() && atomicity == Atomicity::Individual;
         // Expiry and eviction store nothing that the unit has read.
-        let kind = if self.is_empty() {
-            UnitKind::ReadsCache(ReplOffset(0))
-        } else {
-            std::mem::take(&mut self.kind)
-        };
+        let kind = if self.is_empty() { UnitKind::ReadsCache } else { std::mem::take(&mut self.kind) };
         self.push_implicit_deletes(changes);
         if self.is_empty() {
             return None;
