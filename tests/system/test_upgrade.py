@@ -10,7 +10,16 @@ import unittest
 from pathlib import Path
 
 from mixed_cluster import NEW, OLD, Cluster, Writer, free_port, log_in, url
-from servers import TIMEOUT_S, Client, ErrorReply, Server, kill_servers, run, wait_until, with_logs
+from servers import (
+    TIMEOUT_S,
+    Client,
+    ErrorReply,
+    Server,
+    kill_servers,
+    run,
+    wait_until,
+    with_logs,
+)
 
 FIXTURES = Path(__file__).resolve().parents[1] / "fixtures"
 names = (f"name{number}" for number in itertools.count())
