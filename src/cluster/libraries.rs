@@ -67,7 +67,16 @@ impl ClusterState {
         // A former primary may lack libraries, and a sealed topology rejects the change.
         let may_propose = topology.is_primary(self.my_id()) && topology.merging_into.is_none();
         if is_needed && may_propose && !self.proposals.purposes().any(|it| matches!(it, Purpose::Adoption)) {
-            let change = LibraryChange::Adopt(shard_id, to_shared(functions));
+            let mut offered = to_shared(functions);
+            if !topology.has_slots(shard_id) {
+                // Clients update only the shards that have slots, so the shared version is the newer one.
+                offered = offered
+                    .iter()
+                    .filter(|(name, _)| topology.libraries.get(name).is_none())
+                    .map(|(name, library)| (name.into(), library.clone()))
+                    .collect();
+            }
+            let change = LibraryChange::Adopt(shard_id, offered);
             self.propose_for(Purpose::Adoption, TopologyChange::Libraries(change));
         }
         true

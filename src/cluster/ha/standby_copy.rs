@@ -53,6 +53,8 @@ pub(crate) struct FullCopy {
     /// `None` once the second pass has reached the end of the file.
     reader: Option<ItemReader<'static>>,
     contents: Contents,
+    /// How much of the file has been read since the end of the last key.
+    open_key_bytes: u64,
     /// The database that the commands run so far have selected.
     pub db: usize,
 }
@@ -90,7 +92,7 @@ impl FullCopy {
             libraries: Vec::new(),
             definitions: Vec::new(),
         };
-        Ok(FullCopy { reader: Some(reader_of(&file, config)?), file, contents, db: 0 })
+        Ok(FullCopy { reader: Some(reader_of(&file, config)?), file, contents, open_key_bytes: 0, db: 0 })
     }
 
     /// # Errors
@@ -107,9 +109,11 @@ impl FullCopy {
             .map_err(|error| error.to_string())?;
         self.contents.pieces.rewind().map_err(|error| error.to_string())?;
         let Contents { commands, stream_db, libraries, databases, bytes, .. } = &self.contents;
+        // A step that ends no key has added to a large one.
+        self.open_key_bytes = if *bytes == checked_bytes { self.open_key_bytes + STEP_BYTES } else { 0 };
+        let is_key_large = self.open_key_bytes > LARGE_KEY_BYTES as u64;
         match (status, commands) {
-            // A step that ends no key has added to a large one.
-            (RdbLoadStatus::More, None) if *bytes == checked_bytes && headroom::for_buffers() == 0 => {
+            (RdbLoadStatus::More, None) if is_key_large && headroom::for_buffers() == 0 => {
                 Err("the memory beside the old data is too small to check a large key".to_owned())
             }
             (RdbLoadStatus::More, _) => Ok(CopyStep::More),

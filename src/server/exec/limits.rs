@@ -273,7 +273,7 @@ impl RequestLimiter<'_> {
     }
 
     /// Returns false if a transaction would pad strings beyond the memory that it can get, as with a mistyped
-    /// offset of SETBIT. The estimate is a lower bound, so that no transaction that would finish is refused.
+    /// offset of SETBIT. The estimate is a lower bound, unless a key has another type.
     pub(crate) fn has_room_for_padding(&mut self, client: &Client, queue: &MultiQueue) -> bool {
         let len_max = self.config.proto_max_bulk_len;
         let padded_len = |command: &Command, args: &Args<'_>| (command.spec.padded_len?)(args, len_max);

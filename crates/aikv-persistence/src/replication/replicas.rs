@@ -25,6 +25,8 @@ pub struct ReplicaCapa {
     pub psync2: bool,
     /// The replica is the leader of a standby cluster (`REPLCONF standby`).
     pub standby: bool,
+    /// The replica is a standby whose user may run `ACL LIST`, and so may get the password hashes.
+    pub users: bool,
 }
 
 /// The data that a replica requested with `REPLCONF rdb-only` and `rdb-filter-only`.

@@ -39,7 +39,7 @@ impl Server {
         let has_timed_out = probe.asked_ms.replace(now.wall_ms).is_some();
         match index {
             Some(index) if has_timed_out => self.close_client(index, CloseMode::Now),
-            Some(index) => _ = self.clients.send(index, OFFSET_REQUEST),
+            Some(index) => self.clients.send(index, OFFSET_REQUEST),
             None => self.standby_link().probe.client = self.with_primary_conn(|conn| conn.open_connection()),
         }
     }

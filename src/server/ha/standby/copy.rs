@@ -70,7 +70,7 @@ impl Server {
 
     pub(in crate::server) fn full_copy_due(&self) -> Due {
         let Some(copy) = self.full_copy() else { return Due::Never };
-        // The check needs no free memory, because it ends by deleting the old data.
+        // The check does not wait for free memory, because it ends by deleting the old data.
         let can_check = !self.active_checks.intersects(AdmissionFlags::PAUSE | AdmissionFlags::DISK);
         let can_load = self.can_log_source_writes() && self.uncommitted_bytes() < MAX_UNCOMMITTED_BYTES;
         Due::now_if(if copy.is_checking() { can_check } else { can_load }, Due::Never)

@@ -65,7 +65,12 @@ impl Server {
         link.set_resume_from(point.clone());
         // After a translated token, the stream starts with a SELECT.
         let (db, as_of_ms) = standby.position.as_ref().map_or((0, now_ms), |at| (at.db, at.as_of_ms));
-        let position = Position { lacks_messages: link.has_time_marks, ..Position::new(point, db, as_of_ms) };
+        let is_undated = standby.position.as_ref().is_some_and(|at| at.is_undated);
+        let position = Position {
+            lacks_messages: link.has_time_marks,
+            is_undated,
+            ..Position::new(point, db, as_of_ms)
+        };
         (standby.position, standby.partial_bytes) = (Some(position), 0);
         client.db = db;
     }

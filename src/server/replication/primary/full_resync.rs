@@ -68,7 +68,7 @@ impl FullResync {
 impl Primary<'_> {
     /// A standby of a cluster gets a diskless snapshot, so that the users reach no other replica or dump.
     fn needs_users(&self, replica: &Replica) -> bool {
-        self.is_node && replica.is_standby() && replica.capa.eof
+        self.is_node && replica.capa.users && replica.capa.eof
     }
 
     /// Lets a replica share a running `BGSAVE`, provided that the save was started for another replica that

@@ -509,6 +509,18 @@ fn users_of_the_source_arrive_in_the_copy_and_the_stream_except_for_the_default_
 }
 
 #[test]
+fn full_copy_has_the_users_only_for_a_login_that_may_list_them() {
+    let (east, west) = (ServiceCluster::start(ARGS), ServiceCluster::start(ARGS));
+    run(&mut east.connect(0), &["ACL SETUSER link on >secret +@all ~* -acl|list", "SET k v"]);
+    for index in 0..3 {
+        assert_eq!(west.cluster.run(index, "CONFIG SET masteruser link masterauth secret"), ok());
+    }
+    let mut client = follow(&west, east.service_ports[0]);
+    assert_eq!(client.line("EXISTS k"), Reply::Int(1));
+    assert_eq!(client.line("ACL USERS"), Reply::Array(vec![Reply::Text("default".into())]));
+}
+
+#[test]
 fn clusters_swap_roles_without_a_copy_and_keep_their_own_options() {
     let (east, west) = (ServiceCluster::start(ARGS), ServiceCluster::start(ARGS));
     let (mut old, mut new) = (east.connect(0), follow(&west, east.service_ports[0]));
