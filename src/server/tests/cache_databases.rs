@@ -54,7 +54,7 @@ fn relaxed_units_wait_for_no_fsync_and_cause_none() {
         &format!("MULTI\r\nEXISTS{many_keys}\r\nINCR k\r\nEXEC"),
         "COPY k copy DB 2",
         "SWAPDB 1 2",
-        "FLUSHDB",
+        "FLUSHDB ASYNC",
         "SET k 2\r\nPUBLISH channel message",
     ] {
         assert!(is_answered(env, 1, requests), "{requests:.80}");

@@ -9,14 +9,14 @@ pub const REQUEST: [&[u8]; 3] = [b"CONFIG", b"GET", b"ts-*"];
 pub(super) const MAX_STRINGS: usize = 64;
 
 /// Returns a warning if any option in `reply`, the strings that [`REQUEST`] has returned, has another value
-/// here. Options that AiKv lacks or ignores are left out.
+/// here. Options that AiKv lacks, and the number of threads, are left out.
 pub fn describe_differences(
     reply: &[String],
     own_value: impl Fn(&OptionSpec) -> Option<String>,
 ) -> Option<String> {
     let differing = reply.chunks_exact(2).filter_map(|pair| {
-        let option =
-            lookup(pair[0].as_bytes()).filter(|it| it.name.starts_with("ts-") && it.is_replicated())?;
+        let option = lookup(pair[0].as_bytes())
+            .filter(|it| it.name.starts_with("ts-") && it.name != "ts-num-threads")?;
         (!is_same_value(&own_value(option)?, &pair[1])).then_some(option.name)
     });
     let names = Vec::from_iter(differing).join(", ");
