@@ -138,17 +138,20 @@ impl ClusterState {
     }
 
     /// Returns true if the default user of another running node needs a password. A minority cannot tell
-    /// which nodes run, so there the last report of each node counts. A peer that is not current may have a
-    /// password that the cluster has removed, and so counts only while no peer is current.
+    /// which nodes run, so there the last report of each node counts. A peer without data that is not
+    /// current may have a password that the cluster has removed. A peer with data always counts, because it
+    /// is briefly not current whenever it is elected.
     pub(crate) fn has_peer_with_password(&self) -> bool {
         let health = self.raft_status.health();
         let running = health.running_nodes();
         let is_minority = 2 * running.len() <= self.topology().nodes.len();
         let is_peer = |id: &NodeId| id != self.my_id() && (is_minority || running.contains(id));
-        let users =
-            || health.nodes.iter().filter(|(id, _)| is_peer(id)).filter_map(|(_, it)| it.default_user);
-        let has_current = users().any(|user| user.is_current);
-        users().any(|user| user.needs_password && (user.is_current || !has_current))
+        let topology = self.topology();
+        let has_data =
+            |id: &NodeId| topology.shard_of(id).is_some_and(|(shard, _)| topology.has_slots(shard));
+        health.nodes.iter().filter(|(id, _)| is_peer(id)).any(|(id, report)| {
+            report.default_user.is_some_and(|user| user.needs_password && (user.is_current || has_data(id)))
+        })
     }
 
     /// Returns true if this node is the primary of the shard that holds the data of an HA cluster.

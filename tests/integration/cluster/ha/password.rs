@@ -74,6 +74,7 @@ fn password_is_added_rotated_and_removed_with_rolling_restarts() {
     let [second, third] = [(first + 1) % 3, (first + 2) % 3];
     nodes.restart(second, &PASSWORD);
     nodes.expect_unfit(&[first, third]);
+    wait_until("the refusal", || text(nodes.run(first, "INFO health")).contains("lacks the password"));
     wait_until("the handover", || nodes.leader() == second);
     nodes.run_on_service_port("SET key value");
     nodes.run(first, "KEYS *").assert_error("LOADING");
