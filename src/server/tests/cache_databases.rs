@@ -128,7 +128,9 @@ fn relaxed_write_is_synced_after_a_second_or_by_waitaof() {
         env.advance_time(1000);
         assert_eq!(durable_value(env), "+OK\r\n:2\r\n");
 
+        env.disk.block();
         assert_eq!(exchange(env, client, "INCR k\r\nWAITAOF 1 0 0"), ":3\r\n");
+        env.disk.unblock();
         env.drain_background();
         assert_eq!(env.take_text(client), "*2\r\n:1\r\n:0\r\n");
         assert_eq!(durable_value(env), "+OK\r\n:3\r\n");

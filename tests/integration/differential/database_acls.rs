@@ -44,7 +44,7 @@ impl Pair {
 }
 
 fn start_valkey_and_aikv() -> [ServerProcess; 2] {
-    [crate::start_program(&reference("valkey"), ""), crate::start("")]
+    [crate::start_program(&reference("valkey"), ""), crate::start("--acl-strict-keys no")]
 }
 
 #[test]
