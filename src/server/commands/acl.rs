@@ -296,7 +296,7 @@ fn draft_setuser(ctx: &ClusterCtx<'_>, settings: &SharedSettings, args: Args<'_>
             let (base, all_channels) =
                 (ctx.acl.user_to_change(name), ctx.config.new_users_have_all_channels());
             if ctx.lifecycle.is_standby() && name != DEFAULT_USER {
-                // The same change may have arrived from the source.
+                // The source may have sent this change already.
                 ctx.acl.repeat_rules(name, base.as_ref(), &rules, all_channels).map_err(rules_error)?
             } else {
                 ctx.acl.apply_rules(name, base.as_ref(), &rules, all_channels).map_err(rules_error)?

@@ -4,7 +4,7 @@
 use crate::server::Server;
 use std::collections::VecDeque;
 
-/// The number of intervals, of one second each, that the figures cover.
+/// The number of intervals, of one second each, that the averages cover.
 const WINDOW_INTERVALS: usize = 10;
 /// A shorter wait is comparable to a round trip in a data center, and never dominates.
 const MIN_DOMINANT_US: u64 = 1000;

@@ -8,7 +8,7 @@ pub struct WaitMeter {
     current: u64,
     /// The waits that have ended since the last [`WaitMeter::advance`].
     ended: u64,
-    /// The waits that have begun since then.
+    /// The waits that have started since then.
     begun: u64,
     count: u64,
     total_us: u64,

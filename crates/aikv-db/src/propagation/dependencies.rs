@@ -41,7 +41,7 @@ pub(super) struct Dependencies {
     has_new_databases: bool,
 }
 
-/// What is known of a unit that has queued a command, before its changes are examined.
+/// The class of a unit that has queued a command, before its changes are examined.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum UnitKind {
     #[default]

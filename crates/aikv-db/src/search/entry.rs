@@ -391,7 +391,7 @@ impl CatalogEntry {
             return;
         };
         self.refresh(ks, &key, work);
-        // The attempt measures the headroom anew, and may find less. The retries must end even then.
+        // The attempt measures the headroom again, and may find less. The retries must end even then.
         if let Some(bytes) = self.starved.get_mut(&key[..]) {
             *bytes = next_attempt_bytes(due_bytes).max(*bytes);
         }

@@ -61,7 +61,7 @@ pub enum SearchError {
     /// The index is not up to date and cannot catch up.
     #[error(transparent)]
     Paused(#[from] Pause),
-    /// The memory of this node keeps this key out of the index. Whoever may query an index may read all of
+    /// The memory of this node keeps this key out of the index. A user of an index may read all of
     /// its keys, so the reply can name the key. The server log must not.
     #[error(
         "OOM The index is incomplete, because the server has too little memory to index the key '{}'. Add \
