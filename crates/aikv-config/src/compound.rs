@@ -438,6 +438,8 @@ impl NotifyFlags {
         (b'A', NotifyFlags::ALL),
         (b'g', NotifyFlags::GENERIC),
         (b'$', NotifyFlags::STRING),
+        // Redis 8.12 has a class for its compressed bitmaps, which are strings here.
+        (b'b', NotifyFlags::STRING),
         (b'l', NotifyFlags::LIST),
         (b's', NotifyFlags::SET),
         (b'h', NotifyFlags::HASH),
@@ -500,7 +502,8 @@ impl Setting<NotifyFlags> for EventClasses {
         _occurrence: Occurrence,
     ) -> Result<NotifyFlags, ValueError> {
         let mut flags = NotifyFlags::NONE;
-        for flag_char in single(args)? {
+        // Valkey's class `p` is for path hashes, so it has no events here.
+        for flag_char in single(args)?.iter().filter(|flag_char| **flag_char != b'p') {
             let found = NotifyFlags::FLAG_CHARS.iter().find(|(known, _)| known == flag_char);
             let (_, flag) = found.ok_or_else(|| {
                 ValueError::new("Invalid event class character. Use 'Ag$lshzxeKEtmdnocaSTIV'.")
@@ -921,6 +924,7 @@ mod tests {
         assert_eq!(set("Eg$lshzxet").unwrap(), "g$lshzxetE");
         assert_eq!(set("Amn").unwrap(), "Anm");
         assert_eq!(set("").unwrap(), "");
+        assert_eq!(set("Kbp"), set("K$"));
         assert!(set("Q").unwrap_err().starts_with("Invalid event class character"));
     }
 

@@ -34,7 +34,7 @@ starts with `~` is an error, unless that directory exists.
 Configurations, ACL files and PEM files may have a byte order mark, and with one they may be in UTF-16.
 `CONFIG REWRITE` and `ACL SAVE` write no mark.
 
-This page is generated from `crates/aikv-config/src/options.rs` and `crates/aikv-config/src/ignored.rs`.
+This page is generated from `options.rs`, `options/links.rs` and `ignored.rs` in `crates/aikv-config/src`.
 
 ## Defaults
 

@@ -4,6 +4,8 @@
 //! The entries have the same format as the option table in the `options` module. That module invokes the
 //! macro below, which appends these entries to the table.
 
+use super::setting::{Occurrence, Setting, ValueError, utf8};
+
 pub(super) const NO_IO_TUNING: Option<&str> =
     Some("I/O threads do all reads and writes of their clients, and need no tuning");
 pub(super) const UNSUPPORTED_TRANSPORT: Option<&str> = Some("AiKv supports only TCP, TLS and Unix sockets");
@@ -25,6 +27,9 @@ pub(super) const NO_FORK_POLICY: Option<&str> = Some("snapshot-method selects ho
 pub(super) const NO_REPL_COMPRESSION: Option<&str> = Some("the replication stream is not compressed");
 pub(super) const OWN_HOT_KEYS: Option<&str> = Some("use HOTKEYS START or INFO hotkeys");
 pub(super) const ONE_CERTIFICATE: Option<&str> = Some("every client gets the certificate in tls-cert-file");
+pub(super) const NO_DISK_INDEX: Option<&str> = Some("indexes are always in memory");
+pub(super) const OWN_AOF_THREAD: Option<&str> = Some("AiKv decides by itself which thread writes the AOF");
+pub(super) const NO_TS_NETWORK: Option<&str> = Some("queries reach all shards without setup");
 pub(super) const ONLY_DEFAULT: Option<&str> =
     Some("AiKv cannot do this, and refuses any value but the default");
 
@@ -39,6 +44,23 @@ pub(super) fn only_no(text: &str) -> Result<(), &'static str> {
         Ok(())
     } else {
         Err("AiKv lacks this feature, and accepts only 'no'")
+    }
+}
+
+/// Any words, for an ignored option that takes several arguments.
+pub(super) struct Words;
+
+impl Setting<Vec<String>> for Words {
+    fn parse(&self, args: &[&[u8]], _old: &Vec<String>, _: Occurrence) -> Result<Vec<String>, ValueError> {
+        args.iter().map(|arg| utf8(arg).map(str::to_owned)).collect()
+    }
+
+    fn show(&self, value: &Vec<String>) -> String {
+        value.join(" ")
+    }
+
+    fn describe(&self) -> String {
+        "words".to_owned()
     }
 }
 
@@ -104,6 +126,15 @@ macro_rules! options_with_ignored { ($($table:tt)*) => { super::spec::options! {
         /// Interval in microseconds at which connections with priority are polled during heavy load.
         "priority-preemptive-poll-interval-us" priority_preemptive_poll_interval_us: u32 = 2000,
             int(0, INT_MAX), MODIFIABLE, note: Some("heartbeats between nodes have their own thread");
+        /// Kinds of connections that I/O threads serve.
+        "io-threads-client-types" io_threads_client_types: Vec<String> = vec!["all".to_owned()], Words,
+            IMMUTABLE | MULTI_ARG, note: NO_IO_TUNING;
+        /// Report the time for which the main thread has waited for a CPU.
+        "off-cpu-tracking" off_cpu_tracking: bool = true, YesNo, MODIFIABLE,
+            note: Some("CPU time is not measured for each command");
+        /// Keep the settings of the command line and of included files out of CONFIG REWRITE.
+        "config-rewrite-source-aware" config_rewrite_source_aware: bool = false, YesNo, IMMUTABLE | HIDDEN,
+            note: Some("CONFIG REWRITE has one set of rules");
     }
     Clients(Scope::Cluster) {
         /// RESP version of new connections.
@@ -121,6 +152,18 @@ macro_rules! options_with_ignored { ($($table:tt)*) => { super::spec::options! {
         /// Whether snapshots use a fork.
         "forkless-policy" forkless_policy: String = "require-fork".to_owned(), TEXT, MODIFIABLE,
             note: NO_FORK_POLICY;
+        /// Add checksums to the AOF (Valkey option).
+        "aof-integrity-check" aof_integrity_check: bool = false, YesNo, MODIFIABLE,
+            note: Some("aof-checksum selects whether the AOF has checksums");
+        /// Record the replication offset in the AOF.
+        "aof-replication-offset" aof_replication_offset: bool = false, YesNo, MODIFIABLE,
+            note: Some("AiKv has its own annotations in the AOF");
+        /// Write the AOF on a background thread.
+        "bio-aof-offload-enabled" bio_aof_offload_enabled: bool = false, YesNo, MODIFIABLE,
+            note: OWN_AOF_THREAD;
+        /// Soft and hard time limits in milliseconds for a write to the AOF on a background thread.
+        "aof-offload-write-timeout" aof_offload_write_timeout: Vec<String> =
+            vec!["2000".to_owned(), "15000".to_owned()], Words, MODIFIABLE | MULTI_ARG, note: OWN_AOF_THREAD;
         /// RDB file or AOF to load at startup, in place of the files in the data directory.
         "preload-file" preload_file: String = String::new(),
             checked("empty", |text| refuse(text, NO_PRELOAD)), MODIFIABLE, note: ONLY_DEFAULT;
@@ -202,6 +245,13 @@ macro_rules! options_with_ignored { ($($table:tt)*) => { super::spec::options! {
         /// Run vector set commands on the main thread.
         "vset-force-single-threaded-execution" vset_force_single_threaded_execution: bool = false, YesNo,
             MODIFIABLE, note: Some("vector set commands always run on the main thread");
+    }
+    Types(Scope::Node) {
+        /// Protocol for time series queries that span shards.
+        "ts-libmr-protocol" ts_libmr_protocol: String = "INTERNAL".to_owned(), TEXT, IMMUTABLE,
+            note: NO_TS_NETWORK;
+        /// Tell the time series module about changes of the cluster.
+        "ts-topology-events" ts_topology_events: bool = true, YesNo, MODIFIABLE, note: NO_TS_NETWORK;
     }
     Replication(Scope::Node) {
         /// Send the RDB to replicas over a separate connection during a full resync.
@@ -412,6 +462,41 @@ macro_rules! options_with_ignored { ($($table:tt)*) => { super::spec::options! {
         /// Path of the configuration for Chinese word segmentation.
         "search-friso-ini" search_friso_ini: String = String::new(), TEXT, IMMUTABLE | ALLOW_SAME_VALUE,
             note: Some("Chinese text is indexed without a dictionary");
+    }
+    Search(Scope::Node) {
+        /// Minimum number of threads that repair vector indexes.
+        "search-min-maintenance-workers" search_min_maintenance_workers: u32 = 1, int(0, UINT_MAX),
+            MODIFIABLE, note: NO_SEARCH_THREADS;
+        /// Send the names of the columns only once in replies between shards.
+        "search-internal-resp-schema" search_internal_resp_schema: bool = false, YesNo, MODIFIABLE,
+            note: Some("shards use AiKv's own protocol");
+        /// Reindex only the fields that a write has changed.
+        "search-optimize-partial-update" search_optimize_partial_update: bool = true, YesNo, MODIFIABLE,
+            note: Some("AiKv always compares the indexed fields");
+        /// Share of the memory that indexes on disk may use.
+        "search-disk-memory-limit-percentage" search_disk_memory_limit_percentage: u32 = 60,
+            int(0, UINT_MAX), IMMUTABLE | HIDDEN, note: NO_DISK_INDEX;
+        /// Minimum share of that memory for write buffers.
+        "search-disk-write-buffer-min-percentage" search_disk_write_buffer_min_percentage: u32 = 20,
+            int(0, UINT_MAX), IMMUTABLE | HIDDEN, note: NO_DISK_INDEX;
+        /// Size in megabytes of the write buffer of an index on disk.
+        "search-disk-write-buffer-per-index-mb" search_disk_write_buffer_per_index_mb: u32 = 3,
+            int(0, UINT_MAX), IMMUTABLE | HIDDEN, note: NO_DISK_INDEX;
+        /// Maximum number of open files of an index on disk.
+        "search-disk-max-open-files" search_disk_max_open_files: i32 = 200,
+            int(-1, INT_MAX), IMMUTABLE | HIDDEN, note: NO_DISK_INDEX;
+        /// Number of concurrent reads of a query from the disk.
+        "search-_disk-async-read-pool-size" search_disk_async_read_pool_size: u32 = 16,
+            int(0, UINT_MAX), MODIFIABLE, note: NO_DISK_INDEX;
+        /// Number of queued reads for each concurrent one.
+        "search-_disk-async-read-queue-factor" search_disk_async_read_queue_factor: u32 = 1,
+            int(0, UINT_MAX), MODIFIABLE, note: NO_DISK_INDEX;
+        /// Drop the pages of an index from the page cache after a read.
+        "search-disk-drop-read-cache" search_disk_drop_read_cache: bool = false,
+            YesNo, IMMUTABLE, note: NO_DISK_INDEX;
+        /// Read indexes on disk without the page cache.
+        "search-disk-use-direct-reads" search_disk_use_direct_reads: bool = false,
+            YesNo, IMMUTABLE, note: NO_DISK_INDEX;
     }
     Tls(Scope::Node) {
         /// Allowed groups for key exchange.

@@ -75,17 +75,21 @@ fn acl_rules_of_peers_are_accepted() {
     assert_eq!(client.line("GET key"), Reply::Nil);
 }
 
-/// These options of Redis 8.10 and Valkey 9.2 are taken from their documentation, not from a running server.
+/// The options are those of Redis 8.10 and 8.12, and of Valkey 9.2 and its next release.
 #[test]
 fn options_of_newer_releases_are_accepted_unless_they_protect_something() {
     let lines = "hash-min-template-entries 4\nforkless-policy prefer-forkless\nrepl-compression lz4\n\
         rdbcompression zstd\ncluster-replica-no-failover if-empty\ncluster-bus-port-protected-mode yes\n\
-        tls-expected-peer-name \"\"\nstream-stats no\njson-legacy-rdb-depth-limit no\nmaxmemory \"\"\n";
+        tls-expected-peer-name \"\"\nstream-stats no\njson-legacy-rdb-depth-limit no\nmaxmemory \"\"\n\
+        off-cpu-tracking yes\nio-threads-client-types normal replica\nconfig-rewrite-source-aware yes\n\
+        aof-integrity-check no\naof-replication-offset no\nbio-aof-offload-enabled no\n\
+        aof-offload-write-timeout 1000 9000\nsearch-optimize-partial-update no\nts-topology-events no\n";
     let dir = dir_with(&[("a.conf", lines)]);
     let server = start_command(dir.path(), aikv(&["a.conf"], &[]));
     let mut client = server.connect();
     assert!(server.log().contains("repl-compression: accepted but ignored"), "{}", server.log());
     assert_eq!(get(&mut client, "rdbcompression"), "yes");
+    assert_eq!(get(&mut client, "aof-offload-write-timeout"), "1000 9000");
     assert_eq!(get(&mut client, "cluster-replica-no-failover"), "no");
     assert!(client.line("CLUSTER ADDSLOTS 1").text().contains("requires tls-cluster yes"));
     for (option, value, reason) in [
