@@ -9,7 +9,7 @@ use crate::cluster::Cluster;
 use crate::lifecycle::Lifecycle;
 use aikv_clients::acl::{Acl, DEFAULT_USER, User, Users};
 use aikv_clients::client::{Client, Clients, CloseMode};
-use aikv_config::Config;
+use aikv_config::{Config, role_name};
 use aikv_db::command::table::CommandTable;
 use aikv_db::propagation::ReplStream;
 use aikv_sys::file::read_user_text;
@@ -58,6 +58,9 @@ impl UserAdmin<'_> {
     pub(crate) fn change_user(&mut self, user: User, running: Option<&mut Client>) {
         let old = self.acl.user(&user.name).cloned();
         let new = self.acl.replace(user);
+        if let Some(role) = role_name(&new.name) {
+            return self.refresh_members(role, running);
+        }
         let Some(old) = old else { return };
         let change_of = |name: &[u8]| (name == old.name.as_slice()).then(|| Some(new.clone()));
         self.refresh_users(running, &change_of);
@@ -77,8 +80,17 @@ impl UserAdmin<'_> {
         if !self.acl.remove(name) {
             return false;
         }
-        self.refresh_users(running, &|other: &[u8]| (other == name).then_some(None));
+        match role_name(name) {
+            Some(role) => self.refresh_members(role, running),
+            None => self.refresh_users(running, &|other: &[u8]| (other == name).then_some(None)),
+        }
         true
+    }
+
+    /// Applies a change of a role as a change of each user that holds the role.
+    fn refresh_members(&mut self, role: &[u8], running: Option<&mut Client>) {
+        let members = Users::from_iter(self.acl.role_members(role).map(|it| (it.name.clone(), it.clone())));
+        self.refresh_users(running, &|name: &[u8]| members.get(name).cloned().map(Some));
     }
 
     /// Applies user changes to all clients. The running client is closed only after its reply is sent.
@@ -107,7 +119,9 @@ impl UserAdmin<'_> {
     pub(crate) fn refresh_running_client(&mut self, client: &mut Client) {
         let Some(old) = client.user() else { return };
         let new = self.acl.user(&old.name).cloned();
-        if new.as_ref() != Some(old) && self.refresh_user(client, &|_| Some(new.clone())) == KeepClient::No {
+        let is_current =
+            new.as_ref().is_some_and(|new| new == old && new.linked_roles() == old.linked_roles());
+        if !is_current && self.refresh_user(client, &|_| Some(new.clone())) == KeepClient::No {
             client.close_after_reply();
         }
     }
@@ -126,8 +140,9 @@ impl UserAdmin<'_> {
             }
             Some(Some(new)) => switch_user(self.clients, self.table, client, new),
             Some(None) => {
-                // Log the client out, in case it runs another command before it is closed.
-                self.clients.set_user(client, self.acl.default_user().clone());
+                // The rest of a transaction runs before the client is closed, and checks only permissions.
+                let blank = self.acl.blank_user(&user.name);
+                self.clients.set_user(client, blank);
                 client.set_authenticated(false);
                 KeepClient::No
             }

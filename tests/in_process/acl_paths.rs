@@ -14,8 +14,13 @@ use std::collections::BTreeSet;
 const FLUSH_CACHE: &str = ">2\r\n$10\r\ninvalidate\r\n_\r\n";
 /// The ways in which a connection of the user `wide` becomes restricted: through a command that the
 /// administrator sends, or one that the connection itself sends.
-const RESTRICTIONS: [(Sender, &str); 3] = [
+const RESTRICTIONS: [(Sender, &str); 4] = [
     (Sender::Admin, "ACL SETUSER wide resetkeys resetchannels ~mine:* &mine:*"),
+    (
+        Sender::Admin,
+        "ACL SETROLE all +@all ~* &*\r\nACL SETUSER wide resetkeys resetchannels ~mine:* &mine:* role=all\r\n\
+         ACL SETROLE all resetkeys resetchannels -@all",
+    ),
     (Sender::Client, "AUTH narrow x"),
     (Sender::Client, "HELLO 3 AUTH narrow x"),
 ];
@@ -156,13 +161,117 @@ fn listing_names_needs_the_command_permission() {
 
 #[test]
 fn blocked_client_is_checked_again() {
+    for (_, restriction) in &RESTRICTIONS[..2] {
+        let mut fixture = Fixture::with_users();
+        let client = fixture.login("wide");
+        fixture.send(client, "BLPOP list 0");
+        fixture.admin(restriction);
+        fixture.admin("RPUSH list SECRET");
+        assert!(fixture.server.output(client).starts_with("-NOPERM"));
+        assert_eq!(fixture.admin("LLEN list"), ":1\r\n");
+    }
+}
+
+#[test]
+fn client_of_a_deleted_user_runs_nothing_as_the_default_user() {
     let mut fixture = Fixture::with_users();
-    let client = fixture.login("wide");
-    fixture.send(client, "BLPOP list 0");
-    fixture.admin(RESTRICTIONS[0].1);
-    fixture.admin("RPUSH list SECRET");
-    assert!(fixture.server.output(client).starts_with("-NOPERM"));
-    assert_eq!(fixture.admin("LLEN list"), ":1\r\n");
+    fixture.admin("SET other SECRET");
+    let (client, blocked) = (fixture.login("narrow"), fixture.login("wide"));
+    let script = "EVAL \"return redis.call('get', 'other')\" 0";
+    let reply =
+        fixture.send(client, &format!("MULTI\r\nACL DELUSER narrow\r\n{script}\r\nSET mine:a 1\r\nEXEC"));
+    assert!(reply.contains("*3\r\n:1\r\n-NOPERM") && !reply.contains("SECRET"), "{reply}");
+    assert!(fixture.is_closed(client));
+    fixture.send(blocked, "BLPOP list 0");
+    fixture.admin("MULTI\r\nRPUSH list SECRET\r\nACL DELUSER wide\r\nEXEC");
+    assert!(!fixture.server.output(blocked).contains("SECRET"));
+    assert_eq!(fixture.admin("EXISTS mine:a\r\nLLEN list"), ":0\r\n:1\r\n");
+}
+
+#[test]
+fn subscription_follows_the_user_of_the_latest_login() {
+    for revocation in ["ACL SETUSER narrow resetchannels", "ACL DELUSER narrow"] {
+        let mut fixture = Fixture::with_users();
+        let client = fixture.login("wide");
+        fixture.send(client, "SUBSCRIBE mine:news\r\nAUTH narrow x");
+        fixture.admin(revocation);
+        assert_eq!(fixture.admin("PUBLISH mine:news SECRET"), ":0\r\n");
+        assert!(fixture.is_closed(client));
+    }
+}
+
+#[test]
+fn near_miss_of_a_role_is_refused() {
+    for (role, own, allowed, refused) in [
+        ("+get ~a*", "", "GET ab", "GET ba"),
+        ("+get ~a*", "", "GET ab", "STRLEN ab"),
+        ("+@all %R~a", "", "GET a", "SET a 1"),
+        ("+get ~a", "+set ~b", "SET b 1", "SET a 1"),
+        ("+get ~a", "+get ~b", "GET a", "MGET a b"),
+        ("+get ~a", "-get", "GET a", "GET b"),
+        ("(+get ~a) (+set ~b)", "", "SET b 1", "GET b"),
+        ("+publish &a*", "", "PUBLISH ab x", "PUBLISH ba x"),
+        ("+select db=0,1", "", "SELECT 1", "SELECT 2"),
+        ("+sort ~a", "%R~*", "SORT a", "SORT a BY *"),
+        ("+get ~a", "role=R", "PING", "GET a"),
+        ("+get ~a", "role=R,r", "GET a", "GET b"),
+        ("+get ~a", "resetroles +ping", "PING", "GET a"),
+        ("+get ~a", "reset on nopass +ping", "PING", "GET a"),
+    ] {
+        let mut fixture = Fixture::with_users();
+        fixture
+            .run(&format!("ACL SETROLE R +ping; ACL SETROLE r {role}; ACL SETUSER u on nopass role=r {own}"));
+        let client = fixture.login("u");
+        assert!(fixture.send(client, refused).starts_with('-'), "{role}: {refused}");
+        assert_eq!(fixture.admin(&format!("ACL DRYRUN u {allowed}")), "+OK\r\n");
+        assert!(!fixture.send(client, allowed).starts_with('-'), "{role}: {allowed}");
+    }
+}
+
+#[test]
+fn change_of_a_role_reaches_listings_and_its_own_transaction_and_spares_others() {
+    let mut fixture = Fixture::with_options(&[("acl-strict-keys", "yes")]);
+    fixture.run("MSET a 1 SECRET 1; ACL SETROLE r +@all ~* &a &b; ACL SETUSER u on nopass role=r");
+    let (client, subscriber) = (fixture.login("u"), fixture.login("u"));
+    fixture.send(subscriber, "SUBSCRIBE a");
+    assert!(fixture.send(client, "KEYS *").contains("SECRET"));
+    let change = "ACL SETROLE r resetkeys ~a resetchannels &a";
+    let reply = fixture.send(client, &format!("MULTI\r\n{change}\r\nKEYS *\r\nGET SECRET\r\nEXEC"));
+    assert!(reply.contains("*3\r\n+OK\r\n*1\r\n$1\r\na\r\n-NOPERM"), "{reply}");
+    assert!(fixture.send(client, "FLUSHDB").starts_with("-NOPERM"));
+    assert_eq!(fixture.admin("PUBLISH a x"), ":1\r\n");
+}
+
+#[test]
+fn commands_for_users_and_roles_keep_them_apart() {
+    let mut fixture = Fixture::with_options(&[]);
+    fixture.run("ACL SETROLE u +get; ACL SETROLE free; ACL SETUSER u role=u,u");
+    for (request, start) in [
+        ("ACL USERS", "*2 $7 default $1 u "),
+        ("ACL ROLES", "*2 $4 free $1 u "),
+        ("ACL LIST", "*4 $29 role free resetchannels -@all $31 role u resetchannels -@all +get "),
+        ("ACL GETROLE u", "*12 $8 commands $10 -@all +get "),
+        ("ACL GETROLE default", "$-1"),
+        ("ACL GETUSER 'role u'", "$-1"),
+        ("ACL DELUSER 'role free' free", ":0"),
+        ("ACL SETUSER 'role u' +set", "-ERR Usernames"),
+        ("ACL DRYRUN 'role u' GET a", "-ERR User 'role u' not found"),
+        ("AUTH 'role u' x", "-WRONGPASS"),
+        ("ACL SETROLE u on", "-ERR Error in ACL SETROLE modifier 'on': Syntax error"),
+        ("ACL SETROLE u >x", "-ERR Error in ACL SETROLE modifier '>x': Syntax error"),
+        ("ACL SETROLE u role=free", "-ERR Error in ACL SETROLE modifier 'role=free': Syntax error"),
+        ("ACL SETROLE a,b", "-ERR Role names can't contain commas"),
+        ("ACL SETUSER u role=u,", "-ERR Error in ACL SETUSER modifier 'role=u,': Syntax error"),
+        ("ACL SETUSER u role=U", "-ERR Error in ACL SETUSER modifier 'role=U': The specified ACL role"),
+        ("ACL DELROLE free u", "-ERR Role 'u' is assigned"),
+        ("ACL DELROLE free free default", ":1"),
+    ] {
+        let reply = fixture.request(request).replace("\r\n", " ");
+        assert!(reply.starts_with(start), "{request}: {reply}");
+    }
+    assert!(fixture.request("ACL GETUSER u").ends_with("roles\r\n*1\r\n$1\r\nu\r\n"));
+    assert!(fixture.request("ACL GETROLE u").ends_with("users\r\n*1\r\n$1\r\nu\r\n"));
+    assert_eq!(fixture.request("ACL DELUSER u; ACL DELROLE u"), ":1\r\n:1\r\n");
 }
 
 #[test]

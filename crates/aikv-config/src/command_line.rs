@@ -39,7 +39,9 @@ impl ValueCount {
             Some(option) if option.has(MULTI_ARG) => Some(ValueCount::Several),
             Some(_) => Some(ValueCount::One),
             None if name == "include" => Some(ValueCount::One),
-            None => ["rename-command", "user", "loadmodule"].contains(&name).then_some(ValueCount::Several),
+            None => ["rename-command", "user", "role", "loadmodule"]
+                .contains(&name)
+                .then_some(ValueCount::Several),
         }
     }
 }

@@ -23,9 +23,9 @@ service port.
 If no file is given, AiKv reads `./config.toml` if it exists, except under the name of Redis or Valkey.
 
 Keys in `config.toml` can be written with `_` or `-`, and options that take several values can be arrays.
-The `[security]` section also accepts `users = [\"name rules\", ...]` (ACL users) and
-`rename_command = { old = \"new\" }`. In redis.conf syntax, use the `user` and `rename-command` directives;
-`include` is supported as well. If two files declare the same user, the later declaration wins.
+The `[security]` section also accepts `users = [\"name rules\", ...]` (ACL users), `roles` in that form, and
+`rename_command = { old = \"new\" }`. In redis.conf syntax, use `user`, `role` and `rename-command`;
+`include` is supported as well. If two files declare the same user or role, the later declaration wins.
 
 Relative paths of the log file, the ACL file and the TLS files are resolved against the data directory, as in
 Redis. If `data_dir` contains `{port}`, they are resolved against the startup directory instead. A path that

@@ -1,9 +1,10 @@
 //! Parser for redis.conf syntax: one directive per line, with arguments quoted as in redis-cli. Standard
 //! input and command line options use the same syntax. Directives that are not options (`include`, `user`,
-//! `rename-command`) are handled here; each option parses its own arguments.
+//! `role`, `rename-command`) are handled here; each option parses its own arguments.
 
 use super::error::{ConfigError, Location, option_names, redact_name, redact_value, unknown_name_message};
 use super::load::{Loader, read_error};
+use super::roles::role_entry;
 use super::setting::ValueError;
 use super::spec::{MULTI_ARG, OptionSpec};
 use super::{Defaults, check_line_ends, lookup, lossy, modules};
@@ -123,8 +124,12 @@ fn run_directive(
             loader.config.renamed_commands.push((lossy(old), lossy(new)));
             Ok(())
         }
-        ("user", [_, ..]) => {
-            let directive = lossy(&join_args(args.iter().copied()));
+        ("user" | "role", [first, rules @ ..]) => {
+            let directive = if name == "role" {
+                role_entry(first, rules)
+            } else {
+                lossy(&join_args(args.iter().copied()))
+            };
             if depth > 0 {
                 loader.config.included_users.push(directive.clone());
             }
@@ -138,7 +143,8 @@ fn run_directive(
             Ok(())
         }
         _ => {
-            let startup_text = if ["include", "rename-command", "user", "loadmodule"].contains(&name) {
+            let startup_text = if ["include", "rename-command", "user", "role", "loadmodule"].contains(&name)
+            {
                 format!("{name}: wrong number of arguments")
             } else if name == "password" {
                 "unknown option 'password', did you mean 'requirepass'?".to_owned()

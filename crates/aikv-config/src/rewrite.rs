@@ -6,8 +6,9 @@
 
 use super::error::{ConfigError, Location};
 use super::load::{ConfigSyntax, Loader};
+use super::roles::{role_declaration, role_entry};
 use super::spec::{NEVER_REWRITTEN, OptionSpec, Section};
-use super::toml_file::{self, USERS, is_key, is_key_of};
+use super::toml_file::{self, ROLES, USERS, is_key, is_key_of};
 use super::{Config, OPTIONS, TomlValue, lookup, lossy, redis_conf};
 use aikv_sys::util::quote::{join_args, split_args};
 use std::path::Path;
@@ -74,7 +75,7 @@ enum LineKind {
     Other,
     /// Sets the option with this name.
     Option(&'static str),
-    /// Declares an ACL user.
+    /// Declares an ACL user or role.
     User,
 }
 
@@ -93,7 +94,7 @@ struct ConfFile {
     loaded: Loader,
     /// The configuration that the included files alone produce.
     included: Loader,
-    /// The `user` directives of the old file.
+    /// The `user` and `role` directives of the old file.
     users: Vec<String>,
 }
 
@@ -107,7 +108,10 @@ fn rewrite_conf(
     for option in options {
         file.update_option(option, config, scope);
     }
-    let users = config.inline_users().iter().map(|user| format!("user {user}")).collect();
+    let line = |entry: &String| {
+        role_declaration(entry).map_or(format!("user {entry}"), |role| format!("role {role}"))
+    };
+    let users = config.inline_users().iter().map(line).collect();
     if file.count(LineKind::User) == 0 || !config.included_users.is_empty() {
         file.move_to_end(LineKind::User, users);
     } else if file.users != config.inline_users() {
@@ -150,6 +154,10 @@ impl ConfFile {
         match (name.to_ascii_lowercase().as_slice(), args.as_slice()) {
             (b"user", _) => {
                 self.users.push(lossy(&join_args(args.iter().copied())));
+                Some(LineKind::User)
+            }
+            (b"role", [name, rules @ ..]) => {
+                self.users.push(role_entry(name, rules));
                 Some(LineKind::User)
             }
             (b"include", [pattern]) => {
@@ -278,18 +286,17 @@ fn rewrite_toml_users(config: &Config, loaded: &Config, document: &mut DocumentM
     if loaded.users == config.inline_users() {
         return;
     }
+    let entries = config.inline_users().iter();
+    let roles = Vec::from_iter(entries.clone().filter_map(|entry| role_declaration(entry)));
+    let users = Vec::from_iter(entries.filter(|entry| role_declaration(entry).is_none()).cloned());
     let table = section(document, Section::Security);
-    let key = table.iter().map(|(key, _)| key.to_owned()).find(|key| is_key(key, USERS));
-    let key = key.unwrap_or_else(|| USERS.to_owned());
-    if config.inline_users().is_empty() {
-        table.remove(&key);
-        return;
-    }
-    let users = value(TomlValue::List(config.inline_users().to_vec()));
-    match table.get_mut(&key) {
-        Some(item) => set_value(item, users),
-        None => {
-            table.insert(&key, Item::Value(users));
+    for (name, list) in [(ROLES, roles), (USERS, users)] {
+        let key = table.iter().map(|(key, _)| key.to_owned()).find(|key| is_key(key, name));
+        let key = key.unwrap_or_else(|| name.to_owned());
+        match table.get_mut(&key) {
+            _ if list.is_empty() => _ = table.remove(&key),
+            Some(item) => set_value(item, value(TomlValue::List(list))),
+            None => _ = table.insert(&key, Item::Value(value(TomlValue::List(list)))),
         }
     }
 }

@@ -2,6 +2,10 @@
 //! values: booleans, bounded integers, memory sizes, octal modes, strings and enums. Compound values are in
 //! the `compound` module.
 
+#[cfg(test)]
+mod tests;
+
+use super::info::ValueKind;
 use super::text;
 use aikv_sys::alloc::limit::MemoryLimit;
 use aikv_sys::util::memsize::parse_memory;
@@ -18,6 +22,8 @@ pub(super) trait Setting<V> {
     const IS_PATH: bool = false;
     /// True if `yes` and `no` are keywords or errors. Only then may TOML's booleans stand for them.
     const TAKES_BOOLEAN: bool = false;
+    /// The result of [`Setting::kind`], unless that depends on the setting's bounds.
+    const KIND: ValueKind = ValueKind::Special;
 
     /// Parses `args`, the arguments after the option name. `old` is the current value. For example,
     /// `client-output-buffer-limit` updates only part of `old`, and a relative `dir` is resolved against
@@ -58,6 +64,11 @@ pub(super) trait Setting<V> {
         }]
     }
 
+    /// Returns the type of the value, for CONFIG INFO.
+    fn kind(&self) -> ValueKind {
+        Self::KIND
+    }
+
     /// Describes the accepted values, for the generated documentation.
     fn describe(&self) -> String;
 }
@@ -74,6 +85,8 @@ pub trait OptionValue {
     fn conf_args(&self) -> Vec<String>;
     /// Describes the accepted values.
     fn describe(&self) -> String;
+    /// Returns the type of the value.
+    fn kind(&self) -> ValueKind;
     /// Returns true for a size in bytes.
     fn is_size(&self) -> bool;
     /// Returns true for a path that is relative to the data directory.
@@ -107,6 +120,10 @@ impl<S: Setting<V>, V> OptionValue for Typed<'_, S, V> {
 
     fn describe(&self) -> String {
         self.setting.describe()
+    }
+
+    fn kind(&self) -> ValueKind {
+        self.setting.kind()
     }
 
     fn is_size(&self) -> bool {
@@ -202,6 +219,7 @@ pub(super) fn utf8(arg: &[u8]) -> Result<&str, ValueError> {
 pub(super) struct YesNo;
 
 impl Setting<bool> for YesNo {
+    const KIND: ValueKind = ValueKind::Bool;
     const TAKES_BOOLEAN: bool = true;
 
     fn parse(&self, args: &[&[u8]], _old: &bool, _occurrence: Occurrence) -> Result<bool, ValueError> {
@@ -235,6 +253,7 @@ impl Setting<bool> for YesNo {
 pub(super) struct YesNoOr(pub &'static [&'static str], pub bool);
 
 impl Setting<bool> for YesNoOr {
+    const KIND: ValueKind = ValueKind::Bool;
     const TAKES_BOOLEAN: bool = true;
 
     fn parse(&self, args: &[&[u8]], old: &bool, occurrence: Occurrence) -> Result<bool, ValueError> {
@@ -301,6 +320,10 @@ impl Setting<u16> for ZeroOr {
         self.0.literal(value)
     }
 
+    fn kind(&self) -> ValueKind {
+        ValueKind::Numeric(0, self.0.max)
+    }
+
     fn describe(&self) -> String {
         format!("0, or an integer from {} to {}", self.0.min, self.0.max)
     }
@@ -321,6 +344,10 @@ impl Setting<u32> for SliceSize {
 
     fn literal(&self, value: &u32) -> TomlValue {
         self.0.literal(value)
+    }
+
+    fn kind(&self) -> ValueKind {
+        ValueKind::Numeric(self.0.min, self.0.max)
     }
 
     fn describe(&self) -> String {
@@ -361,6 +388,10 @@ impl<T: Copy + TryFrom<i128> + TryInto<i128>> Setting<T> for Int {
         TomlValue::Int(narrow(widen(value)))
     }
 
+    fn kind(&self) -> ValueKind {
+        ValueKind::Numeric(self.min, self.max)
+    }
+
     fn describe(&self) -> String {
         let (min, max) = self.clamp.unwrap_or((self.min, self.max));
         if max >= INT_MAX {
@@ -394,6 +425,10 @@ impl Setting<u32> for Seconds {
 
     fn literal(&self, value: &u32) -> TomlValue {
         self.0.literal(value)
+    }
+
+    fn kind(&self) -> ValueKind {
+        ValueKind::Numeric(self.0.min, self.0.max)
     }
 
     fn describe(&self) -> String {
@@ -456,6 +491,10 @@ impl<T: Copy + TryFrom<i128> + TryInto<i128>> Setting<T> for Memory {
         vec![text::with_unit(narrow(widen(value)))]
     }
 
+    fn kind(&self) -> ValueKind {
+        ValueKind::Numeric(self.min.into(), self.max.into())
+    }
+
     fn describe(&self) -> String {
         match self.min {
             0 => "bytes, with an optional unit (kb, mb, gb)".to_owned(),
@@ -468,6 +507,7 @@ impl<T: Copy + TryFrom<i128> + TryInto<i128>> Setting<T> for Memory {
 pub(super) struct SizeOrOff;
 
 impl Setting<i64> for SizeOrOff {
+    const KIND: ValueKind = ValueKind::Numeric(-1, LONG_MAX);
     const IS_SIZE: bool = true;
 
     fn parse(&self, args: &[&[u8]], old: &i64, occurrence: Occurrence) -> Result<i64, ValueError> {
@@ -511,6 +551,7 @@ pub enum MemoryOrPercent {
 pub(super) struct SizeOrPercent;
 
 impl Setting<MemoryOrPercent> for SizeOrPercent {
+    const KIND: ValueKind = ValueKind::Numeric(-100, LONG_MAX);
     const IS_SIZE: bool = true;
 
     fn parse(
@@ -585,6 +626,7 @@ pub(super) struct SizeOrHostPercent;
 const ANY_SIZE: Memory = Memory { min: 0, max: u64::MAX };
 
 impl Setting<Maxmemory> for SizeOrHostPercent {
+    const KIND: ValueKind = ValueKind::Numeric(0, u64::MAX as i128);
     const IS_SIZE: bool = true;
 
     fn parse(
@@ -630,6 +672,8 @@ impl Setting<Maxmemory> for SizeOrHostPercent {
 pub(super) struct OctalMode;
 
 impl Setting<u32> for OctalMode {
+    const KIND: ValueKind = ValueKind::Numeric(0, 0o777);
+
     fn parse(&self, args: &[&[u8]], _old: &u32, _occurrence: Occurrence) -> Result<u32, ValueError> {
         let mode = std::str::from_utf8(single(args)?).ok().and_then(|arg| u32::from_str_radix(arg, 8).ok());
         match mode {
@@ -715,6 +759,8 @@ impl fmt::Debug for Password {
 pub(super) struct AnyBytes;
 
 impl Setting<Password> for AnyBytes {
+    const KIND: ValueKind = ValueKind::Text;
+
     fn parse(
         &self,
         args: &[&[u8]],
@@ -756,6 +802,8 @@ pub(super) const fn checked(form: &'static str, check: fn(&str) -> Result<(), &'
 }
 
 impl<T: AsRef<str> + for<'a> From<&'a str>> Setting<T> for TextSetting {
+    const KIND: ValueKind = ValueKind::Text;
+
     fn parse(&self, args: &[&[u8]], _old: &T, _occurrence: Occurrence) -> Result<T, ValueError> {
         let value = utf8(single(args)?)?;
         (self.check)(value).map_err(ValueError::new)?;
@@ -775,6 +823,7 @@ impl<T: AsRef<str> + for<'a> From<&'a str>> Setting<T> for TextSetting {
 pub(super) struct FilePath;
 
 impl Setting<String> for FilePath {
+    const KIND: ValueKind = ValueKind::Text;
     const IS_PATH: bool = true;
 
     fn parse(&self, args: &[&[u8]], old: &String, occurrence: Occurrence) -> Result<String, ValueError> {
@@ -882,81 +931,14 @@ impl<T: Choice> Setting<T> for OneOf {
         vec![self.show(value)]
     }
 
+    fn kind(&self) -> ValueKind {
+        ValueKind::Enum(T::NAMES.iter().map(|(name, _)| *name).collect())
+    }
+
     fn describe(&self) -> String
     where
         T: Choice,
     {
         T::NAMES.iter().map(|(name, _)| *name).collect::<Vec<_>>().join(", ")
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn parse<V, S: Setting<V>>(kind: &S, text: &str, old: V) -> Result<String, String> {
-        let parsed = kind.parse(&[text.as_bytes()], &old, Occurrence::First);
-        parsed.map(|value| kind.show(&value)).map_err(|error| error.redis_text)
-    }
-
-    #[test]
-    fn integers_are_checked_against_bounds() {
-        let kind = int(0, 100);
-        assert_eq!(parse(&kind, "0", 7u32), Ok("0".to_owned()));
-        assert_eq!(parse(&kind, "100", 7u32), Ok("100".to_owned()));
-        let range = "argument must be between 0 and 100 inclusive";
-        for bad in ["-1", "101", "9223372036854775807"] {
-            assert_eq!(parse(&kind, bad, 7u32), Err(range.to_owned()), "{bad}");
-        }
-        for bad in ["", "1 ", "+1", "01", "1k", "0x1", "9223372036854775808"] {
-            let text = "argument couldn't be parsed into an integer";
-            assert_eq!(parse(&kind, bad, 7u32), Err(text.to_owned()), "{bad}");
-        }
-        let port = Setting::<u16>::parse(&PORT, &[b"70000"], &0, Occurrence::First).unwrap_err();
-        assert_eq!(port.redis_text, "argument must be between 0 and 65535 inclusive");
-        assert_eq!(port.startup_message(), "must be between 1 and 65535, or 0 to disable it");
-    }
-
-    #[test]
-    fn memory_sizes_accept_units_and_percentages() {
-        let kind = Memory { min: 1024, max: u64::MAX };
-        assert_eq!(
-            parse(&kind, "1k", 0u64),
-            Err(format!("argument must be between 1024 and {} inclusive", u64::MAX))
-        );
-        assert_eq!(parse(&kind, "1KB", 0u64), Ok("1024".to_owned()));
-        assert_eq!(parse(&kind, "18446744073709551615", 0u64), Ok(u64::MAX.to_string()));
-        assert_eq!(parse(&kind, "-1", 0u64), Err("argument must be a memory value".to_owned()));
-        assert_eq!(Setting::<u64>::conf(&kind, &(3 << 20)), ["3mb"]);
-        assert_eq!(Setting::<u64>::literal(&kind, &1000), TomlValue::Int(1000));
-        let share = |text| parse(&SizeOrPercent, text, MemoryOrPercent::Bytes(0));
-        assert_eq!(share("100%").unwrap(), "100%");
-        assert_eq!(share("0%").unwrap(), "0");
-        assert_eq!(share("5gb").unwrap(), "5368709120");
-        assert_eq!(share("200%").unwrap_err(), "percentage argument must be less or equal to 100");
-        assert_eq!(share("-1%").unwrap_err(), "argument must be a memory or percent value");
-    }
-
-    #[test]
-    fn booleans_and_octal_modes_parse() {
-        assert_eq!(parse(&YesNo, "YES", false), Ok("yes".to_owned()));
-        assert_eq!(parse(&YesNo, "true", false), Err("argument must be 'yes' or 'no'".to_owned()));
-        assert_eq!(parse(&OctalMode, "0755", 0), Ok("755".to_owned()));
-        assert_eq!(
-            parse(&OctalMode, "1000", 0),
-            Err("argument must be between 0 and 777 inclusive".to_owned())
-        );
-        assert!(parse(&OctalMode, "8", 0).is_err());
-        let secret = Secret::from("hush");
-        assert_eq!(format!("{secret:?}"), "Secret(..)");
-    }
-
-    #[test]
-    fn relative_dir_resolves_against_previous_value() {
-        let go = |text| parse(&Directory, text, PathBuf::from("/a/b"));
-        assert_eq!(go("./c/."), Ok("/a/b/c".to_owned()));
-        assert_eq!(go("/x"), Ok("/x".to_owned()));
-        assert_eq!(go("./"), Ok("/a/b".to_owned()));
-        assert!(go("").is_err());
     }
 }

@@ -4,9 +4,11 @@
 
 use super::error::{ConfigError, Location, redact_name, unknown_name_message};
 use super::load::Loader;
+use super::roles::role_entry;
 use super::setting::{OptionValue, ValueError};
 use super::spec::{OptionSpec, Section};
 use super::{OPTIONS, redis_conf};
+use aikv_sys::util::quote::split_args;
 use std::ops::Range;
 use std::path::Path;
 use toml::de::{DeTable, DeValue};
@@ -78,6 +80,7 @@ pub(super) fn is_key_of(key: &str, option: &OptionSpec) -> bool {
 
 /// Keys in the `security` section that are directives rather than options.
 pub(super) const USERS: &str = "users";
+pub(super) const ROLES: &str = "roles";
 pub(super) const RENAME: &str = "rename_command";
 
 /// Parses `text`, the contents of the file at `path`, into `loader`.
@@ -109,7 +112,7 @@ fn read_section(
     for (key, value) in keys {
         let (location, value) = (file.location(key.span()), value.get_ref());
         let key: &str = key.get_ref();
-        if section == Section::Security && (is_key(key, USERS) || is_key(key, RENAME)) {
+        if section == Section::Security && [USERS, ROLES, RENAME].iter().any(|name| is_key(key, name)) {
             read_directive(loader, key, value, &location)?;
             continue;
         }
@@ -192,7 +195,7 @@ fn to_args(value: &DeValue, current: &dyn OptionValue) -> Result<Vec<String>, St
     })
 }
 
-/// Parses `users = ["name rules", ...]` or `rename_command = { old = "new", ... }`.
+/// Parses `users = ["name rules", ...]`, `roles` in that form, or `rename_command = { old = "new", ... }`.
 fn read_directive(
     loader: &mut Loader,
     key: &str,
@@ -203,10 +206,15 @@ fn read_directive(
         Err(ConfigError::about(key, None, &ValueError::new(format!("must be {form}")), location))
     };
     match value {
-        DeValue::Array(items) if is_key(key, USERS) => {
+        DeValue::Array(items) if !is_key(key, RENAME) => {
             for item in items {
                 let DeValue::String(user) = item.get_ref() else { return reject("an array of strings") };
-                loader.add_user(user.to_string(), location);
+                let entry = match split_args(user.as_bytes()).as_deref() {
+                    _ if is_key(key, USERS) => user.to_string(),
+                    Some([name, rules @ ..]) => role_entry(name, rules),
+                    _ => return reject("an array of strings that each have a name and rules"),
+                };
+                loader.add_user(entry, location);
             }
             Ok(())
         }
@@ -217,7 +225,7 @@ fn read_directive(
             }
             Ok(())
         }
-        _ if is_key(key, USERS) => reject("an array of strings"),
+        _ if !is_key(key, RENAME) => reject("an array of strings"),
         _ => reject("a table of strings"),
     }
 }

@@ -1,4 +1,4 @@
-//! `aikv import`: copies the data of files or running servers, and the users and options of a backup.
+//! `aikv import`: copies the data and users of files or running servers, and the options of a backup.
 
 use crate::backup::catalog::Backup;
 use crate::backup::settings::{Passwords, Settings};
@@ -89,7 +89,7 @@ pub(crate) fn command() -> Command {
             without_follow(flag("allow-live-source"))
                 .help("Only warn if a source that must be scanned evicts or takes writes"),
         )
-        .arg(parts.default_value("data").help("The parts of a backup to restore: data,users,options"))
+        .arg(parts.default_value("data").help("The parts to copy: data,users,options"))
         .arg(
             passwords
                 .help("With --parts users: keep the passwords of existing users, or restore the old ones"),
@@ -184,7 +184,7 @@ fn import(options: ImportOptions) -> ToolResult<()> {
     let mut target = Target::discover(&options.target)?;
     let mut import = Import::open(options)?;
     let (endpoint, passwords) = (import.options.target.clone(), import.options.passwords);
-    let settings = load_settings(&import.options.parts, &import.backups)?;
+    let settings = load_settings(&import.options, &import.backups)?;
     settings.iter().try_for_each(|settings| settings.check(&endpoint, passwords))?;
     if import.options.parts.contains(&Part::Data) {
         import.check(&mut target)?;
@@ -198,9 +198,16 @@ fn import(options: ImportOptions) -> ToolResult<()> {
 }
 
 /// Returns `None` if only the data is selected.
-fn load_settings(parts: &[Part], backups: &[Backup]) -> ToolResult<Option<Settings>> {
+fn load_settings(options: &ImportOptions, backups: &[Backup]) -> ToolResult<Option<Settings>> {
     let mut settings: Option<Settings> = None;
-    for part in parts {
+    for part in &options.parts {
+        // With `--follow`, the users would arrive only after the clients.
+        if let (Part::Users, [SourceName::Server(source)]) = (part, &options.sources[..])
+            && options.mode != ImportMode::Follow
+        {
+            settings.get_or_insert_default().load_users_of(source)?;
+            continue;
+        }
         match (part, backups) {
             (Part::Data, _) => {}
             (Part::Users, [Backup { users: Some(file), .. }]) => {
@@ -216,7 +223,11 @@ fn load_settings(parts: &[Part], backups: &[Backup]) -> ToolResult<Option<Settin
                         .to_owned(),
                 );
             }
-            _ => return Err("--parts users and options need exactly one backup of an AiKv server".to_owned()),
+            _ => {
+                return Err("--parts users and options need exactly one backup of an AiKv server. Without \
+                            --follow, the users can also come from one server"
+                    .to_owned());
+            }
         }
     }
     Ok(settings)

@@ -5,7 +5,7 @@ use super::MEET_TIMEOUT_MS;
 use super::Meets;
 use crate::cluster::address::{cluster_port, has_fixed_cluster_port, my_address};
 use crate::cluster::{Cluster, ClusterCtx};
-use aikv_clients::acl::{RuleContext, User};
+use aikv_clients::acl::User;
 use aikv_clients::client::Client;
 use aikv_cluster::meet::auth::{Credential, NO_COMMON_CREDENTIAL, Responder, WRONG_SECRET, challenge_reply};
 use aikv_cluster::meet::{MeetError, MeetResponse};
@@ -107,9 +107,7 @@ impl Meets {
             // The next request contains a topology, which can exceed the request size limit for
             // unauthenticated clients. Lift the limit by logging the client in as a user that may run no
             // commands.
-            let rules = RuleContext { catalog: ctx.acl.catalog(), all_channels: false };
-            let user = Arc::new(User::new(INITIATOR_USER, rules));
-            ctx.clients.set_user(client, user);
+            ctx.clients.set_user(client, ctx.acl.blank_user(INITIATOR_USER));
             client.set_authenticated(true);
         }
         Ok(proof)

@@ -19,8 +19,10 @@ use aikv_cluster::fan_out::Audience;
 use aikv_cluster::ids::Revision;
 use aikv_cluster::topology::settings::{SettingsChange, SharedSettings};
 use aikv_cluster::topology::{Topology, TopologyChange, TopologyError};
+use aikv_config::ClusterVersion;
 use aikv_db::client_id::ClientId;
 use aikv_db::command::CmdError;
+use aikv_db::command::error::check_cluster_version;
 use aikv_db::resp::{Args, Reply};
 use aikv_sys::clock::MonoMs;
 use std::collections::{BTreeMap, VecDeque};
@@ -51,6 +53,14 @@ fn timeout_error() -> CmdError {
     ))
 }
 
+/// Checks that every node of a cluster with this version can apply `change`.
+///
+/// # Errors
+/// Fails for roles before version 7, because an older node would disable the users that hold them.
+pub(crate) fn check_version(change: &UserChange, version: ClusterVersion) -> Result<(), CmdError> {
+    if change.has_roles() { check_cluster_version(version, ClusterVersion::V7, "role") } else { Ok(()) }
+}
+
 /// Computes the effect of a command from the committed settings, and changes nothing.
 pub(crate) type Drafter = fn(&ClusterCtx<'_>, &SharedSettings, Args<'_>) -> Result<Draft, CmdError>;
 
@@ -66,7 +76,7 @@ pub(crate) struct Draft {
     /// The options that only this node sets, after the commit: those of one node, and `requirepass`, by which
     /// it admits other nodes.
     pub own_options: Vec<(&'static str, Vec<u8>)>,
-    /// The reply of ACL DELUSER. `None` stands for OK.
+    /// The reply of ACL DELUSER or DELROLE. `None` stands for OK.
     pub deleted_count: Option<usize>,
 }
 
@@ -200,6 +210,7 @@ impl ClusterState {
         }
         let settings = &self.topology().settings;
         let draft = drafter(ctx, settings, call.args.as_args())?;
+        check_version(&draft.users, self.topology().cluster_version())?;
         settings.check_size(&draft.to_change(settings)).map_err(topology_error)?;
         Ok(Some(draft))
     }

@@ -9,10 +9,12 @@ use crate::server::settings::users::{MAX_LOGGED_NAMES, quote_names};
 use crate::server::users::read_acl_file;
 use crate::server::{ServerCtx, ServerHandler};
 use aikv_clients::acl::{
-    AclLog, CommandCatalog, DEFAULT_USER, RuleListError, Selector, User, UserChange, UserRecord, has_spaces,
+    AclLog, CommandCatalog, DEFAULT_USER, RuleListError, RuleOrigin, Selector, User, UserChange, UserRecord,
+    check_role_name, has_spaces,
 };
 use aikv_clients::client::info::quoted_name;
 use aikv_cluster::topology::settings::SharedSettings;
+use aikv_config::{role_key, role_name};
 use aikv_db::command::Outcome;
 use aikv_db::command::args::{int, is_keyword};
 use aikv_db::command::error::{self, CmdError, CmdResult, wrong_arity};
@@ -22,11 +24,18 @@ use aikv_db::resp::{Args, Reply};
 use aikv_sys::clock::UnixMs;
 use aikv_sys::log;
 use aikv_sys::util::digest::sha256_hex;
+use std::collections::BTreeSet;
 
 const NON_ADMIN: Flags = Flags::NOSCRIPT.with(Flags::LOADING).with(Flags::STALE);
 const ADMIN: Flags = NON_ADMIN.with(Flags::ADMIN);
 const SECRET: Flags = ADMIN.with(Flags::SENSITIVE);
 const BASE_SPEC: Spec = Spec { flags: ADMIN, group: "server", since: "6.0.0", ..SPEC };
+const ROLE_SPEC: Spec = Spec { scope: Some(Scope::Cluster), since: "valkey 9.2.0", ..BASE_SPEC };
+const ROLE_CHANGE: Spec = Spec {
+    flags: SECRET.with(Flags::WITHOUT_USERS),
+    tips: &["request_policy:all_nodes", "response_policy:all_succeeded"],
+    ..ROLE_SPEC
+};
 const PER_USER: &str = "O(N). Where N is the number of configured users.";
 const PER_RULE: &str = "O(N). Where N is the number of rules provided.";
 const PER_DEFINITION: &str =
@@ -55,6 +64,17 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
             ..BASE_SPEC
         },
         ServerHandler::Server(cat),
+    ),
+    (
+        Spec {
+            name: "acl|delrole",
+            arity: -3,
+            summary: "Deletes roles that no user holds.",
+            complexity: PER_USER,
+            usage: "rolename [rolename ...]",
+            ..ROLE_CHANGE
+        },
+        ServerHandler::Server(delrole),
     ),
     (
         Spec {
@@ -95,6 +115,17 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     ),
     (
         Spec {
+            name: "acl|getrole",
+            arity: 3,
+            summary: "Returns the ACL rules and the users of a role.",
+            complexity: PER_USER,
+            usage: "rolename",
+            ..ROLE_SPEC
+        },
+        ServerHandler::Server(getrole),
+    ),
+    (
+        Spec {
             name: "acl|getuser",
             scope: Some(Scope::Cluster),
             arity: 3,
@@ -126,7 +157,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
             name: "acl|list",
             scope: Some(Scope::Cluster),
             arity: 2,
-            summary: "Returns the rules of all users in ACL file format.",
+            summary: "Returns the rules of all roles and users in ACL file format.",
             complexity: PER_USER,
             ..BASE_SPEC
         },
@@ -158,6 +189,16 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     ),
     (
         Spec {
+            name: "acl|roles",
+            arity: 2,
+            summary: "Lists the names of all roles.",
+            complexity: PER_USER,
+            ..ROLE_SPEC
+        },
+        ServerHandler::Server(roles),
+    ),
+    (
+        Spec {
             name: "acl|save",
             scope: Some(Scope::Node),
             arity: 2,
@@ -167,6 +208,17 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
             ..BASE_SPEC
         },
         ServerHandler::Server(save),
+    ),
+    (
+        Spec {
+            name: "acl|setrole",
+            arity: -3,
+            summary: "Creates a role or modifies its rules.",
+            complexity: PER_USER,
+            usage: "rolename [rule [rule ...]]",
+            ..ROLE_CHANGE
+        },
+        ServerHandler::Server(setrole),
     ),
     (
         Spec {
@@ -222,7 +274,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     ),
 ];
 
-// ---- Users ----
+// ---- Users and roles ----
 
 /// Checks that a command for this node alone may turn the user `name` into `new`. `None` is a deletion.
 ///
@@ -270,12 +322,26 @@ fn setuser(ctx: &mut ServerCtx<'_>) -> CmdResult {
     if has_spaces(name) {
         return Err(CmdError::new("ERR Usernames can't contain spaces or null characters"));
     }
+    set_entry(ctx, name, |ctx, settings, args| draft_set(ctx, settings, args.get(2), args))
+}
+
+fn setrole(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    let name = ctx.args.get(2);
+    check_role_name(name).map_err(|reason| CmdError::text(format!("ERR {reason}")))?;
+    set_entry(ctx, &role_key(name), |ctx, settings, args| {
+        draft_set(ctx, settings, &role_key(args.get(2)), args)
+    })
+}
+
+/// Applies the rules in the arguments to a user, or to the role with the key `name`.
+fn set_entry(ctx: &mut ServerCtx<'_>, name: &[u8], drafter: Drafter) -> CmdResult {
     if ctx.is_cluster_wide() {
-        return ctx.change_cluster_settings(draft_setuser, &[&quoted_name(name)]);
+        return ctx.change_cluster_settings(drafter, &[&quoted_name(name)]);
     }
     let rules: Vec<&[u8]> = ctx.args.iter().skip(3).collect();
     let all_channels = ctx.server.config.new_users_have_all_channels();
-    let user = ctx.server.acl.user_with_rules(name, &rules, all_channels).map_err(rules_error)?;
+    let user =
+        ctx.server.acl.user_with_rules(name, &rules, all_channels).map_err(|it| rules_error(name, it))?;
     check_local_change(ctx, name, Some(&user))?;
     ctx.server.store_user(&user, rules.iter().any(|rule| User::is_password_rule(rule)))?;
     ctx.log_change(&[&quoted_name(name)]);
@@ -286,8 +352,13 @@ fn setuser(ctx: &mut ServerCtx<'_>) -> CmdResult {
 
 /// Tools for Redis Cluster send the command to every node. A repetition therefore has the result of the first
 /// command, although it would otherwise fail to remove a password, or add a selector again.
-fn draft_setuser(ctx: &ClusterCtx<'_>, settings: &SharedSettings, args: Args<'_>) -> Result<Draft, CmdError> {
-    let (name, rules) = (args.get(2), Vec::from_iter(args.iter().skip(3)));
+fn draft_set(
+    ctx: &ClusterCtx<'_>,
+    settings: &SharedSettings,
+    name: &[u8],
+    args: Args<'_>,
+) -> Result<Draft, CmdError> {
+    let rules = Vec::from_iter(args.iter().skip(3));
     let mut draft =
         Draft { command_digest: sha256_hex(&encode_list(args.iter().skip(2))), ..Draft::default() };
     let user = match ctx.acl.cluster_user(name) {
@@ -295,12 +366,11 @@ fn draft_setuser(ctx: &ClusterCtx<'_>, settings: &SharedSettings, args: Args<'_>
         _ => {
             let (base, all_channels) =
                 (ctx.acl.user_to_change(name), ctx.config.new_users_have_all_channels());
-            if ctx.lifecycle.is_standby() && name != DEFAULT_USER {
-                // The source may have sent this change already.
-                ctx.acl.repeat_rules(name, base.as_ref(), &rules, all_channels).map_err(rules_error)?
-            } else {
-                ctx.acl.apply_rules(name, base.as_ref(), &rules, all_channels).map_err(rules_error)?
-            }
+            // The source of a standby may have sent this change already.
+            let is_repeated = ctx.lifecycle.is_standby() && name != DEFAULT_USER;
+            let origin = if is_repeated { RuleOrigin::Repetition } else { RuleOrigin::Complete };
+            let user = ctx.acl.apply_rules(name, base.as_ref(), &rules, all_channels, origin);
+            user.map_err(|error| rules_error(name, error))?
         }
     };
     let sets_password = rules.iter().any(|rule| User::is_password_rule(rule));
@@ -311,14 +381,19 @@ fn draft_setuser(ctx: &ClusterCtx<'_>, settings: &SharedSettings, args: Args<'_>
     Ok(draft)
 }
 
-fn rules_error(error: RuleListError) -> CmdError {
+fn rules_error(name: &[u8], error: RuleListError) -> CmdError {
+    let (command, place) = if role_name(name).is_some() {
+        ("SETROLE", "selector definition")
+    } else {
+        ("SETUSER", "acl selector")
+    };
     CmdError::text(match error {
         RuleListError::Unmatched(arg) => {
-            [b"ERR Unmatched parenthesis in acl selector starting at '", arg.as_slice(), b"'."].concat()
+            [format!("ERR Unmatched parenthesis in {place} starting at '").as_bytes(), &arg, b"'."].concat()
         }
         RuleListError::Rule(rule, error) => {
             let reason = format!("': {error}");
-            [b"ERR Error in ACL SETUSER modifier '", rule.as_slice(), reason.as_bytes()].concat()
+            [format!("ERR Error in ACL {command} modifier '").as_bytes(), &rule, reason.as_bytes()].concat()
         }
     })
 }
@@ -328,41 +403,68 @@ fn deluser(ctx: &mut ServerCtx<'_>) -> CmdResult {
         return Err(CmdError::new("ERR The 'default' user cannot be removed"));
     }
     if ctx.is_cluster_wide() {
-        return change_named_users(ctx, draft_deluser);
+        return change_named_users(ctx, |ctx, _, args| Ok(draft_deletion(ctx, user_deletions(args))));
     }
-    let args = ctx.args;
-    args.iter().skip(2).try_for_each(|name| check_local_change(ctx, name, None))?;
-    let mut deletions = change_to(&UserRecord::Deleted, args).records;
+    delete_entries(ctx, user_deletions(ctx.args))
+}
+
+fn delrole(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    if ctx.is_cluster_wide() {
+        return change_named_users(ctx, |ctx, _, args| {
+            Ok(draft_deletion(ctx, role_deletions(ctx.acl, args)?))
+        });
+    }
+    let change = role_deletions(&ctx.server.acl, ctx.args)?;
+    delete_entries(ctx, change)
+}
+
+/// The permission for ACL DELUSER must not suffice to delete a role.
+fn user_deletions(args: Args<'_>) -> UserChange {
+    change_to(&UserRecord::Deleted, args.iter().skip(2).filter(|name| role_name(name).is_none()))
+}
+
+fn role_deletions(acl: &aikv_clients::acl::Acl, args: Args<'_>) -> Result<UserChange, CmdError> {
+    let held = BTreeSet::from_iter(acl.users().values().flat_map(|user| user.roles()).map(Vec::as_slice));
+    if let Some(name) = args.iter().skip(2).find(|name| held.contains(name)) {
+        let advice = b"' is assigned to one or more users. Remove it from them first.";
+        return Err(CmdError::text([b"ERR Role '", name, advice].concat()));
+    }
+    Ok(change_to(&UserRecord::Deleted, args.iter().skip(2).map(role_key)))
+}
+
+/// Deletes users or roles on this server alone.
+fn delete_entries(ctx: &mut ServerCtx<'_>, change: UserChange) -> CmdResult {
+    let mut deletions = change.records;
+    deletions.keys().try_for_each(|name| check_local_change(ctx, name, None))?;
     deletions.retain(|name, _| exists(&ctx.server.acl, name));
-    ctx.server.store_users(deletions)?;
-    for name in args.iter().skip(2) {
+    ctx.server.store_users(deletions.clone())?;
+    for name in deletions.keys() {
         if ctx.server.acl.user(name).is_some() {
             ctx.log_change(&[&quoted_name(name)]);
         }
     }
     let removed = ctx.server.with_users(|users| {
-        args.iter().skip(2).filter(|name| users.remove_user(name, Some(ctx.client))).count()
+        deletions.keys().filter(|name| users.remove_user(name, Some(ctx.client))).count()
     });
     ctx.client.reply.len_int(removed);
     Ok(Outcome::Done)
 }
 
-/// Runs a cluster-wide command whose arguments are the names of users.
+/// Runs a cluster-wide command whose arguments are the names of users or roles.
 fn change_named_users(ctx: &mut ServerCtx<'_>, drafter: Drafter) -> CmdResult {
     let names = Vec::from_iter(ctx.args.iter().skip(2).take(MAX_LOGGED_NAMES).map(quoted_name));
     ctx.change_cluster_settings(drafter, &Vec::from_iter(names.iter().map(|name| &name[..])))
 }
 
-/// Returns the change that gives `record` to each user in `args`.
-fn change_to(record: &UserRecord, args: Args<'_>) -> UserChange {
-    let records = args.iter().skip(2).map(|name| (name.to_vec(), record.clone())).collect();
+/// Returns the change that gives `record` to each of `names`.
+fn change_to(record: &UserRecord, names: impl Iterator<Item = impl Into<Vec<u8>>>) -> UserChange {
+    let records = names.map(|name| (name.into(), record.clone())).collect();
     UserChange { records, ..UserChange::default() }
 }
 
-fn draft_deluser(ctx: &ClusterCtx<'_>, _: &SharedSettings, args: Args<'_>) -> Result<Draft, CmdError> {
-    let users = change_to(&UserRecord::Deleted, args);
+fn draft_deletion(ctx: &ClusterCtx<'_>, users: UserChange) -> Draft {
     let count = users.records.keys().filter(|name| exists(ctx.acl, name)).count();
-    Ok(Draft { deleted_count: Some(count), users, ..Draft::default() })
+    Draft { deleted_count: Some(count), users, ..Draft::default() }
 }
 
 /// Returns true if the user is in effect, or has an override that this server ignores.
@@ -393,7 +495,7 @@ fn unset(ctx: &mut ServerCtx<'_>) -> CmdResult {
     if !is_standalone {
         return change_named_users(ctx, draft_unset);
     }
-    let change = change_to(&UserRecord::Unset, ctx.args);
+    let change = change_to(&UserRecord::Unset, ctx.args.iter().skip(2));
     ctx.server.store_users(change.records.clone())?;
     ctx.log_change(&[&quote_names(&Vec::from_iter(change.records.keys().cloned()))]);
     ctx.server.with_users(|admin| {
@@ -406,26 +508,18 @@ fn unset(ctx: &mut ServerCtx<'_>) -> CmdResult {
 }
 
 fn draft_unset(_: &ClusterCtx<'_>, _: &SharedSettings, args: Args<'_>) -> Result<Draft, CmdError> {
-    Ok(Draft { users: change_to(&UserRecord::Unset, args), ..Draft::default() })
+    Ok(Draft { users: change_to(&UserRecord::Unset, args.iter().skip(2)), ..Draft::default() })
 }
 
 fn getuser(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let reply = &mut ctx.client.reply;
-    let Some(user) = ctx.server.acl.user(ctx.args.get(2)) else {
+    let Some(user) = ctx.server.acl.named_user(ctx.args.get(2)) else {
         reply.null();
         return Ok(Outcome::Done);
     };
-    // Redis has no field `databases`, and some of its clients read the reply by position.
-    let has_databases = user.has_database_rules();
-    let selector_fields = 3 + usize::from(has_databases);
-    let push_selector = |reply: &mut Reply, selector: &Selector| {
-        push_permissions(reply, selector);
-        if has_databases {
-            reply.bulk_str("databases");
-            reply.bulk_str(&selector.databases_text());
-        }
-    };
-    reply.map(3 + selector_fields);
+    // Redis has no fields `databases` and `roles`, and some of its clients read the reply by position.
+    let (has_databases, has_roles) = (user.has_database_rules(), !user.roles().is_empty());
+    reply.map(6 + usize::from(has_databases) + usize::from(has_roles));
     reply.bulk_str("flags");
     reply.set(user.flags().count());
     for flag in user.flags() {
@@ -436,42 +530,72 @@ fn getuser(ctx: &mut ServerCtx<'_>) -> CmdResult {
     for digest in user.passwords() {
         reply.bulk_str(digest);
     }
-    let (root, others) = user.selectors().split_first().expect("a user has a selector");
-    push_selector(reply, root);
-    reply.bulk_str("selectors");
-    reply.array(others.len());
-    for selector in others {
-        reply.map(selector_fields);
-        push_selector(reply, selector);
+    push_selectors(reply, user, has_databases);
+    if has_roles {
+        reply.bulk_str("roles");
+        push_texts(reply, user.roles().iter().map(Vec::as_slice));
     }
     Ok(Outcome::Done)
 }
 
-/// Writes the `commands`, `keys` and `channels` fields of a selector.
-fn push_permissions(reply: &mut Reply, selector: &Selector) {
-    reply.bulk_str("commands");
-    reply.bulk_str(&selector.commands_text());
-    reply.bulk_str("keys");
-    reply.bulk(&selector.keys_text());
-    reply.bulk_str("channels");
-    reply.bulk(&selector.channels_text());
+fn getrole(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    let (name, reply) = (ctx.args.get(2), &mut ctx.client.reply);
+    let Some(role) = ctx.server.acl.user(&role_key(name)) else {
+        reply.null();
+        return Ok(Outcome::Done);
+    };
+    reply.map(6);
+    push_selectors(reply, role, true);
+    reply.bulk_str("users");
+    push_texts(reply, ctx.server.acl.role_members(name).map(|user| &user.name[..]));
+    Ok(Outcome::Done)
+}
+
+/// Writes the fields of the root selector, and the field `selectors`.
+fn push_selectors(reply: &mut Reply, user: &User, has_databases: bool) {
+    let push_fields = |reply: &mut Reply, selector: &Selector| {
+        reply.bulk_str("commands");
+        reply.bulk_str(&selector.commands_text());
+        reply.bulk_str("keys");
+        reply.bulk(&selector.keys_text());
+        reply.bulk_str("channels");
+        reply.bulk(&selector.channels_text());
+        if has_databases {
+            reply.bulk_str("databases");
+            reply.bulk_str(&selector.databases_text());
+        }
+    };
+    let (root, others) = user.selectors().split_first().expect("a user has a selector");
+    push_fields(reply, root);
+    reply.bulk_str("selectors");
+    reply.array(others.len());
+    for selector in others {
+        reply.map(3 + usize::from(has_databases));
+        push_fields(reply, selector);
+    }
+}
+
+pub(super) fn push_texts<'a>(reply: &mut Reply, texts: impl Iterator<Item = &'a [u8]>) {
+    let texts = Vec::from_iter(texts);
+    reply.array(texts.len());
+    for text in texts {
+        reply.bulk(text);
+    }
 }
 
 fn list(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    let lines = ctx.server.acl.lines();
-    ctx.client.reply.array(lines.len());
-    for line in &lines {
-        ctx.client.reply.bulk(line);
-    }
+    push_texts(&mut ctx.client.reply, ctx.server.acl.lines().iter().map(Vec::as_slice));
     Ok(Outcome::Done)
 }
 
 fn users(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    let users = ctx.server.acl.users();
-    ctx.client.reply.array(users.len());
-    for name in users.keys() {
-        ctx.client.reply.bulk(name);
-    }
+    let users = ctx.server.acl.users().values().filter(|user| !user.is_role());
+    push_texts(&mut ctx.client.reply, users.map(|user| &user.name[..]));
+    Ok(Outcome::Done)
+}
+
+fn roles(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    push_texts(&mut ctx.client.reply, ctx.server.acl.users().keys().filter_map(|key| role_name(key)));
     Ok(Outcome::Done)
 }
 
@@ -603,7 +727,7 @@ fn cat(ctx: &mut ServerCtx<'_>) -> CmdResult {
 fn dryrun(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let (name, args) = (ctx.args.get(2), ctx.args.skip(3));
     let missing = |prefix: &[u8], name: &[u8]| CmdError::text([prefix, b" '", name, b"' not found"].concat());
-    let user = ctx.server.acl.user(name).ok_or_else(|| missing(b"ERR User", name))?;
+    let user = ctx.server.acl.named_user(name).ok_or_else(|| missing(b"ERR User", name))?;
     let command = ctx.server.table.resolve(&args).filter(|c| args.len() == 1 || !c.is_container());
     let command = command.ok_or_else(|| missing(b"ERR Command", args.get(0)))?;
     if !command.spec.accepts_argc(args.len()) {
@@ -700,10 +824,14 @@ fn help(ctx: &mut ServerCtx<'_>) -> CmdResult {
         &[
             "CAT [<category>]",
             "    List the command categories, or the commands in <category>.",
+            "DELROLE <rolename> [<rolename> ...]",
+            "    Delete roles that no user holds.",
             "DELUSER <username> [<username> ...]",
             "    Delete users and close their connections.",
             "DRYRUN <username> <command> [<arg> ...]",
             "    Check whether the user may run the command, without running it.",
+            "GETROLE <rolename>",
+            "    Return the rules and the users of a role.",
             "GETUSER <username>",
             "    Return the rules of a user.",
             "GENPASS [<bits>]",
@@ -714,12 +842,16 @@ fn help(ctx: &mut ServerCtx<'_>) -> CmdResult {
             "    Reload the users from the ACL file.",
             "LOG [<count> | RESET]",
             "    Return recent ACL denials, or clear the log.",
+            "ROLES",
+            "    Return the names of all roles.",
             "SAVE",
             "    Save the users to the ACL file.",
+            "SETROLE <rolename> <rule> [<rule> ...]",
+            "    Create a role or modify its rules.",
             "SETUSER <username> <rule> [<rule> ...]",
             "    Create a user or modify its rules.",
             "UNSET <username> [<username> ...]",
-            "    Return overridden users to the files.",
+            "    Return overridden users to the files. Name a role as 'role <rolename>'.",
             "USERS",
             "    Return the names of all users.",
             "WHOAMI",

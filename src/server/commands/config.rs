@@ -1,9 +1,9 @@
-//! CONFIG GET, SET, UNSET, REWRITE and RESETSTAT, and the hooks that put changed options into effect.
+//! CONFIG GET, INFO, SET, UNSET, REWRITE and RESETSTAT, and the hooks that put changed options into effect.
 
-use super::acl::{check_local_change, check_new_passwords};
+use super::acl::{check_local_change, check_new_passwords, push_texts};
 use super::replication::change_role;
 use crate::cluster::ClusterCtx;
-use crate::cluster::settings::changes::Draft;
+use crate::cluster::settings::changes::{Draft, check_version};
 use crate::cluster::state::ClusterState;
 use crate::environment::{Environment, NetOp};
 use crate::server::crash_report::apply_crash_log;
@@ -17,7 +17,7 @@ use aikv_clients::acl::{self, DEFAULT_USER, User, UserChange, UserRecord};
 use aikv_cluster::topology::settings::SharedSettings;
 use aikv_config::{
     ApplyHook, Config, ConfigCaller, ConfigChange, ConfigSyntax, OptionSpec, PendingApply, RewriteScope,
-    SetError, lookup,
+    SetError, ValueKind, lookup,
 };
 use aikv_db::command::Outcome;
 use aikv_db::command::args::is_keyword;
@@ -25,7 +25,7 @@ use aikv_db::command::error::{CmdError, CmdResult, MAX_QUOTED_BYTES, clip};
 use aikv_db::command::spec::{Acl, Flags, OnReaderPort, SPEC, Scope, Spec};
 use aikv_db::keyspace::LazyFreeOptions;
 use aikv_db::keyspace::lru_lfu::AccessPolicy;
-use aikv_db::resp::{Args, OwnedArgs};
+use aikv_db::resp::{Args, OwnedArgs, Reply};
 use aikv_persistence::manager::Persistence;
 use aikv_sys::log;
 use aikv_sys::process;
@@ -67,6 +67,22 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
             ..SPEC
         },
         ServerHandler::Server(config_get),
+    ),
+    (
+        Spec {
+            name: "config|info",
+            on_reader_port: OnReaderPort::Allowed,
+            scope: Some(Scope::Cluster),
+            arity: -3,
+            flags: ADMIN,
+            group: "server",
+            since: "valkey 9.2.0",
+            summary: "Returns the type, flags and range of the parameters that match the patterns.",
+            complexity: "O(N) when N is the number of configuration parameters provided",
+            usage: "pattern [pattern ...]",
+            ..SPEC
+        },
+        ServerHandler::Server(config_info),
     ),
     (
         Spec {
@@ -156,6 +172,42 @@ fn config_get(ctx: &mut ServerCtx<'_>) -> CmdResult {
     Ok(Outcome::Done)
 }
 
+fn config_info(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    let config = &ctx.server.config;
+    let found = config.get_bytes(&Vec::from_iter(ctx.args.iter().skip(2)));
+    let options =
+        BTreeMap::from_iter(found.iter().filter_map(|(name, _)| Some((*name, lookup(name.as_bytes())?))));
+    ctx.client.reply.array(options.len());
+    for (name, option) in options {
+        push_option_info(&mut ctx.client.reply, name, option, option.value(config).kind());
+    }
+    Ok(Outcome::Done)
+}
+
+fn push_option_info(reply: &mut Reply, name: &str, option: &OptionSpec, kind: ValueKind) {
+    let (kind, limits) = match kind {
+        ValueKind::Bool => ("bool", None),
+        ValueKind::Numeric(min, max) => ("numeric", Some(("range", vec![min.to_string(), max.to_string()]))),
+        ValueKind::Text => ("string", None),
+        ValueKind::Enum(names) => ("enum", Some(("values", names.into_iter().map(String::from).collect()))),
+        ValueKind::Special => ("special", None),
+    };
+    let alias = option.other_name(name);
+    reply.map(3 + usize::from(alias.is_some()) + usize::from(limits.is_some()));
+    for text in ["name", name, "type", kind, "flags"] {
+        reply.bulk_str(text);
+    }
+    push_texts(reply, option.flag_names(name).map(str::as_bytes));
+    if let Some(alias) = alias {
+        reply.bulk_str("alias");
+        reply.bulk_str(alias);
+    }
+    if let Some((field, texts)) = limits {
+        reply.bulk_str(field);
+        push_texts(reply, texts.iter().map(String::as_bytes));
+    }
+}
+
 /// Returns the names and values of a CONFIG SET.
 fn pairs_to_set<'a>(acl: &acl::Acl, config: &Config, args: Args<'a>) -> Vec<(&'a [u8], &'a [u8])> {
     let args: Vec<&[u8]> = args.iter().skip(2).collect();
@@ -242,7 +294,9 @@ fn plan_password(ctx: &mut ServerCtx<'_>, pair: (&[u8], &[u8])) -> Result<Passwo
     let (acl, mut config) = (&ctx.server.acl, ctx.server.config.clone());
     let is_changed = !config.set(&[pair]).map_err(|error| set_error(&error))?.pending.is_empty();
     if ctx.client.conn.is_service() {
-        return password_change(acl, &config).map(PasswordPlan::Replicated);
+        let change = password_change(acl, &config)?;
+        return check_version(&change, ctx.server.cluster.version())
+            .map(|()| PasswordPlan::Replicated(change));
     }
     // The file has only hashes, so after a restart `requirepass` may still be a revoked password.
     let is_revoked = !pair.1.is_empty() && !acl.default_user().passwords().contains(&sha256_hex(pair.1));
@@ -472,6 +526,8 @@ fn config_help(ctx: &mut ServerCtx<'_>) -> CmdResult {
         &[
             "GET <pattern> [<pattern> ...]",
             "    Return parameters that match the glob patterns, with their values.",
+            "INFO <pattern> [<pattern> ...]",
+            "    Return the type, flags and range of the parameters that match the glob patterns.",
             "SET <parameter> <value> [<parameter> <value> ...]",
             "    Set parameters atomically: if one is rejected, none is changed.",
             "UNSET <parameter> [<parameter> ...]",

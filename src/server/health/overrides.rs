@@ -2,7 +2,7 @@
 
 use crate::cluster::settings::options::ClusterOptions;
 use aikv_clients::acl::{Acl, DEFAULT_USER};
-use aikv_config::Config;
+use aikv_config::{Config, role_name};
 use aikv_db::command::error::{MAX_QUOTED_BYTES, clip};
 use aikv_metrics::health::{Warning, WarningKind};
 
@@ -43,6 +43,11 @@ pub(super) fn check_overrides(
     };
     let mut found = Vec::new();
     for name in acl.edited_names().iter().take(MAX_NAMED_ENTRIES) {
+        if let Some(role) = role_name(name).map(printable_name) {
+            let remedy = format!("run ACL UNSET 'role {role}', or undo the edit");
+            found.push(lost_edit(format!("role '{role}'"), remedy));
+            continue;
+        }
         let (option, name) =
             (if name == DEFAULT_USER { " or of requirepass" } else { "" }, printable_name(name));
         found.push(lost_edit(

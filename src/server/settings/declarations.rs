@@ -1,7 +1,7 @@
 //! Reads a node's files again for ACL UNSET. One reading serves all the names of a command.
 
-use aikv_clients::acl::{Acl, User};
-use aikv_config::Config;
+use aikv_clients::acl::{Acl, RuleOrigin, User};
+use aikv_config::{Config, role_key};
 use aikv_sys::file::read_user_text;
 use aikv_sys::util::quote::split_args;
 use std::collections::BTreeMap;
@@ -41,11 +41,11 @@ impl Declarations {
     fn parse(&self, acl: &Acl, name: &[u8], text: &[u8]) -> Option<Arc<User>> {
         let (file, all_channels) = (&self.config.aclfile, self.config.new_users_have_all_channels());
         if !file.is_empty() {
-            return acl.parse_file(file, text, all_channels).ok()?.remove(name);
+            return acl.parse_lines(file, text, all_channels, RuleOrigin::Excerpt).ok()?.remove(name);
         }
         let args = split_args(text)?;
         let rules = Vec::from_iter(args[1..].iter().map(Vec::as_slice));
-        acl.apply_rules(name, None, &rules, all_channels).ok().map(Arc::new)
+        acl.apply_rules(name, None, &rules, all_channels, RuleOrigin::Excerpt).ok().map(Arc::new)
     }
 }
 
@@ -62,7 +62,8 @@ fn file_lines(config: &Config) -> Option<Lines> {
         if let (Some(first), Some(name)) = (words.next(), words.next())
             && !first.starts_with(b"#")
         {
-            lines.entry(name.to_vec()).or_default().extend_from_slice(line);
+            let key = if first == b"role" { role_key(name) } else { name.to_vec() };
+            lines.entry(key).or_default().extend_from_slice(line);
         }
     }
     Some(lines)

@@ -4,7 +4,7 @@
 
 use super::options::put_into_effect;
 use crate::cluster::fan_out::coordinator::ClusterCall;
-use crate::cluster::settings::changes::{Attempt, Decision, Draft, Drafter};
+use crate::cluster::settings::changes::{Attempt, Decision, Draft, Drafter, check_version};
 use crate::cluster::settings::options::OptionValues;
 use crate::server::commands::config::set_options;
 use crate::server::users::UserAdmin;
@@ -55,6 +55,7 @@ impl ServerCtx<'_> {
         if self.client.conn.is_service() {
             let (settings, args) = (SharedSettings::default(), self.args);
             let draft = self.server.with_cluster(|_, ctx| drafter(ctx, &settings, args))?;
+            check_version(&draft.users, self.server.cluster.version())?;
             assert!(draft.options.is_empty(), "HA mode replicates the options that the leader has set");
             self.log_change(subjects);
             draft.write_reply(&mut self.client.reply);

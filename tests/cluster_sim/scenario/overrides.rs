@@ -8,6 +8,7 @@ use crate::run_seeds;
 use crate::world::faults::Direction;
 use crate::world::{World, world};
 use aikv_clients::client::PortKind;
+use aikv_config::ClusterVersion;
 use std::ops::Range;
 use tempfile::TempDir;
 
@@ -126,6 +127,53 @@ fn removal_from_the_files_warns_through_two_restarts_until_the_user_is_unset() {
         assert_eq!(warning_nodes("edit_overridden"), NO_NODES);
         assert!(!ask(1, "INFO cluster").contains("replicated_"));
     });
+}
+
+#[test]
+fn acl_roles_follow_commands_restarts_and_files_like_users() {
+    run(|files| {
+        let count_allowed = |command: &str| {
+            let line = format!("ACL DRYRUN app {command}");
+            NODES.filter(|idx| ask_as_admin(*idx, PortKind::Node, &line) == "OK").count()
+        };
+        files.write(NODES, "user app on >file role=r\nrole r +ping");
+        assert_eq!([ask_cluster("ACL LOAD"), ask_cluster("ACL SETROLE r -ping +time")], ["OK"; 2]);
+        assert!(ask_cluster("ACL DELROLE r").contains("is assigned"));
+        files.write(NODES, "user app on >file role=r\nrole r +dbsize");
+        files.restart(1, &[]);
+        assert_eq!(["PING", "TIME", "DBSIZE"].map(count_allowed), [0, 3, 0]);
+        assert_eq!(warning_nodes("ACL UNSET 'role r'"), [1]);
+        assert_eq!(ask_cluster("ACL LOAD"), "OK");
+        assert_eq!(["PING", "TIME", "DBSIZE"].map(count_allowed), [0, 0, 3]);
+        assert_eq!(ask_cluster("ACL SETUSER app resetroles"), "OK");
+        assert_eq!([ask_cluster("ACL DELROLE r"), ask_cluster("ACL UNSET app")], ["Int(1)", "OK"]);
+        assert_eq!(count_allowed("DBSIZE"), 0);
+    });
+}
+
+#[test]
+fn acl_roles_enter_no_log_before_cluster_version_7() {
+    for is_ha_mode in [false, true] {
+        let prepare = |world: &mut World| {
+            world.is_ha_mode = is_ha_mode;
+            for idx in NODES {
+                world.nodes[idx].release = ClusterVersion::V6;
+            }
+        };
+        let scenario = || {
+            let files = start_with_files();
+            files.write(NODES, "role r\nuser app role=r\nuser default on nopass +@all role=r");
+            assert_eq!(ask_cluster("ACL LOAD"), "OK");
+            for line in
+                ["ACL SETROLE r +get", "ACL DELROLE new", "ACL SETUSER app +get", "CONFIG SET requirepass x"]
+            {
+                assert!(ask_cluster(line).contains("needs cluster version 7"), "{line}");
+            }
+            assert_eq!(ask_cluster("ACL SETUSER app resetroles"), "OK");
+            Ok(())
+        };
+        run_seeds(1, |seed| run_in_ha_cluster(seed, NODES.len(), prepare, scenario));
+    }
 }
 
 #[test]

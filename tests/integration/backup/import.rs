@@ -230,3 +230,18 @@ fn following_import_refuses_an_unknown_command_that_the_target_would_run() {
         assert_eq!(send(&target, "ADMIN-ACL USERS"), Reply::Array(vec![Reply::Text("default".into())]));
     }
 }
+
+#[test]
+fn roles_are_copied_from_a_backup_or_a_server() {
+    let (shell, source) = (Shell::new(), start(""));
+    send(&source, "ACL SETROLE r ~a +get (+set ~b)");
+    send(&source, "ACL SETUSER app on >app role=r");
+    shell.run(&backup_line(source.port, "backups"));
+    shell.run("grep -q '\"format\": 2' backups/*/manifest.json");
+    for from in ["backups".to_owned(), format!("127.0.0.1:{}", source.port)] {
+        let target = start("");
+        send(&target, "ACL SETROLE r ~* &* db=1 +@all (+del ~c)");
+        shell.run(&format!("aikv import {from} --to 127.0.0.1:{} --parts users", target.port));
+        assert_eq!(send(&target, "ACL LIST"), send(&source, "ACL LIST"));
+    }
+}

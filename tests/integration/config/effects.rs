@@ -15,6 +15,29 @@ fn slow_log_entries_are_truncated_as_configured() {
 }
 
 #[test]
+fn config_info_describes_each_kind_of_option() {
+    fn words(reply: Reply) -> String {
+        match reply {
+            Reply::Array(items) => format!("[{}]", Vec::from_iter(items.into_iter().map(words)).join(" ")),
+            other => other.text().to_owned(),
+        }
+    }
+    let dir = dir_with(&[]);
+    let server = start_command(dir.path(), aikv(&[], &[]));
+    for (patterns, expected) in [
+        ("nosuch", ""),
+        ("daemonize", "[name daemonize type bool flags [immutable]]"),
+        ("PORT por?", "[name port type numeric flags [] range [0 65535]]"),
+        ("maxmemory", "[name maxmemory type numeric flags [] range [0 18446744073709551615]]"),
+        ("requirepass", "[name requirepass type string flags [sensitive]]"),
+        ("appendfsync", "[name appendfsync type enum flags [] values [everysec always no]]"),
+        ("slaveof", "[name slaveof type special flags [immutable multi-arg alias] alias replicaof]"),
+    ] {
+        assert_eq!(words(server.connect().line(&format!("CONFIG INFO {patterns}"))), format!("[{expected}]"));
+    }
+}
+
+#[test]
 fn sanitize_flag_of_user_decides_whether_restore_is_counted() {
     let dir = dir_with(&[]);
     let server = start_command(dir.path(), aikv(&["--sanitize-dump-payload", "clients"], &[]));

@@ -147,3 +147,22 @@ fn maxmemory_as_a_percentage_is_shown_in_bytes_and_rewritten_as_given() {
         assert_eq!(get(&mut start_command(dir.path(), command).connect(), "maxmemory"), share(70));
     }
 }
+
+#[test]
+fn rewrite_saves_roles_in_both_syntaxes() {
+    let toml = "[security]\nusers = ['app on >x role=r']\nroles = ['r ~a +get', 'gone']\n";
+    let conf = "user app on >x role=r\nrole gone\ninclude b.conf\n";
+    for (name, text, saved) in [("a.toml", toml, "roles = [\"new "), ("a.conf", conf, "\nrole new ")] {
+        let dir = dir_with(&[(name, text), ("b.conf", "role r ~a +get\n")]);
+        let mut server = start_command(dir.path(), aikv(&[name], &[]));
+        let changes = ["ACL SETROLE r -get +set", "ACL SETROLE new +ping", "ACL DELROLE gone"].as_slice();
+        for lines in [changes, &[]] {
+            server = rewrite_and_restart(server, &dir, lines, &[name]);
+            let mut client = server.connect();
+            assert_eq!(texts(client.line("ACL ROLES")), ["new", "r"]);
+            client.assert_reply(b"AUTH app x\r\nSET a 1\r\n", "+OK\r\n+OK\r\n");
+            client.line("GET a").assert_error("NOPERM");
+            assert!(read(&dir, name).contains(saved), "{}", read(&dir, name));
+        }
+    }
+}

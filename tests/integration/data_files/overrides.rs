@@ -520,3 +520,21 @@ fn password_of_a_node_outside_the_shard_does_not_stop_a_restarted_node() {
     nodes[2] = start_node(2, &founder);
     wait_until("the restarted node", || is_ready(&nodes[2]));
 }
+
+#[test]
+fn acl_roles_survive_a_restart_until_they_are_unset_or_saved() {
+    let dir = dir_with("users.acl", "role r +ping\nrole gone\nuser app on >x role=r\n");
+    let mut server = start(dir.path(), ACL_FILE);
+    let rights = |server: &ServerProcess| {
+        ["PING", "DBSIZE"].map(|it| !log_in(server, "app x").inline(it).starts_with('-'))
+    };
+    run_ok(&mut server.connect(), &["ACL SETROLE r -ping +dbsize", "ACL DELROLE gone"]);
+    restart(&mut server, ACL_FILE);
+    assert_eq!(rights(&server), [false, true]);
+    assert_eq!(server.connect().inline("ACL DELROLE gone"), ":0");
+    run_ok(&mut server.connect(), &["ACL UNSET 'role r'"]);
+    assert_eq!(rights(&server), [true, false]);
+    run_ok(&mut server.connect(), &["ACL SETROLE r +dbsize", "ACL SAVE"]);
+    restart(&mut server, ACL_FILE);
+    assert!(rights(&server) == [true, true] && !has_file(&server));
+}

@@ -1,5 +1,5 @@
-//! Access control lists: users, their permissions and the ACL log. Rule syntax and error texts follow Redis
-//! 7.4. The caller reads and writes ACL files; this module only parses and formats their text.
+//! Access control lists: users, roles, their permissions and the ACL log. Rule syntax and error texts follow
+//! Redis 7.4. The caller reads and writes ACL files; this module only parses and formats their text.
 
 mod catalog;
 mod databases;
@@ -8,6 +8,7 @@ mod foreign;
 mod log;
 mod replicated;
 mod request;
+mod roles;
 mod save;
 mod selector;
 mod sources;
@@ -20,11 +21,12 @@ pub use digest::UsersDigest;
 pub use log::{AclLog, DenialContext, DenialEvent, DenialReason};
 pub use replicated::{CommandCounts, ReplicatedUsers, StoredUsers, UserRecord};
 pub use request::AclRequest;
+pub use roles::check_role_name;
 pub use selector::Selector;
 pub use sources::UserChange;
 pub use user::{RuleContext, User};
 
-use aikv_config::Config;
+use aikv_config::{Config, role_key, role_name};
 use aikv_sys::util::quote::split_args;
 use sources::NodeSources;
 use std::cell::OnceCell;
@@ -63,6 +65,8 @@ pub enum RuleError {
     FirstArgOfSubcommand,
     /// A number in a `db=` rule is negative or too large.
     DatabaseOutOfRange,
+    /// A `role=` rule names a role that does not exist.
+    NoSuchRole,
 }
 
 impl fmt::Display for RuleError {
@@ -85,6 +89,7 @@ impl fmt::Display for RuleError {
             }
             RuleError::FirstArgOfSubcommand => "Allowing first-arg of a subcommand is not supported",
             RuleError::DatabaseOutOfRange => "The provided database ID is out of range",
+            RuleError::NoSuchRole => "The specified ACL role does not exist",
         })
     }
 }
@@ -96,6 +101,18 @@ pub enum RuleListError {
     Unmatched(Vec<u8>),
     /// The invalid rule and its error.
     Rule(Vec<u8>, RuleError),
+}
+
+/// The origin of a list of rules, which decides how strictly they are checked.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum RuleOrigin {
+    /// A command, or a declaration that is read with all others.
+    Complete,
+    /// A command whose effect the user may have already. Removing a missing password succeeds, and no
+    /// selector is added twice.
+    Repetition,
+    /// A declaration that is read without the others, and so may assign a role that is not in effect.
+    Excerpt,
 }
 
 /// The reason why users cannot be loaded from `user` directives or an ACL file, or saved to that file.
@@ -110,6 +127,9 @@ pub enum UsersError {
     /// Two directives declare this user.
     #[error("Error in user declaration '{0}': {DUPLICATE_USER}")]
     Duplicate(String),
+    /// The directive of this role is invalid for this reason.
+    #[error("Error in role declaration '{0}': {1}")]
+    InvalidRole(String, String),
     /// The selector that starts with this argument has no closing parenthesis.
     #[error("Unmatched parenthesis in acl selector starting at '{0}'.")]
     Unmatched(String),
@@ -132,7 +152,7 @@ pub enum UsersError {
     Unrepresentable(Vec<u8>),
 }
 
-/// Users by name.
+/// Users by name, and roles by their [`role_key`].
 pub type Users = BTreeMap<Vec<u8>, Arc<User>>;
 
 /// The server's ACL state: users, the command catalog and the ACL log.
@@ -171,7 +191,7 @@ impl Acl {
     }
 
     fn rule_context(&self, all_channels: bool) -> RuleContext<'_> {
-        RuleContext { catalog: &self.catalog, all_channels }
+        RuleContext { catalog: &self.catalog, all_channels, known: None }
     }
 
     fn unrestricted_default_user(&self) -> User {
@@ -183,12 +203,17 @@ impl Acl {
         user
     }
 
+    /// Returns a user that may run no command.
+    pub fn blank_user(&self, name: &[u8]) -> Arc<User> {
+        Arc::new(User::new(name, self.rule_context(false)))
+    }
+
     /// Returns the commands to which rules can refer.
     pub fn catalog(&self) -> &CommandCatalog {
         &self.catalog
     }
 
-    /// Returns all users that are in effect.
+    /// Returns all users and roles that are in effect.
     pub fn users(&self) -> &Users {
         &self.users
     }
@@ -198,7 +223,7 @@ impl Acl {
         &mut self.users
     }
 
-    /// Looks up a user by its case-sensitive name.
+    /// Looks up a user by its case-sensitive name, or a role by its key.
     pub fn user(&self, name: &[u8]) -> Option<&Arc<User>> {
         self.users.get(name)
     }
@@ -230,7 +255,7 @@ impl Acl {
         args: &[&[u8]],
         all_channels: bool,
     ) -> Result<User, RuleListError> {
-        self.apply_rules(name, self.users.get(name), args, all_channels)
+        self.apply_rules(name, self.users.get(name), args, all_channels, RuleOrigin::Complete)
     }
 
     /// Like [`Acl::user_with_rules`], but starts from `base` instead of the user in effect.
@@ -243,42 +268,28 @@ impl Acl {
         base: Option<&Arc<User>>,
         args: &[&[u8]],
         all_channels: bool,
+        origin: RuleOrigin,
     ) -> Result<User, RuleListError> {
-        let rules = self.rule_context(all_channels);
+        let known = (origin != RuleOrigin::Excerpt).then_some(&self.users);
+        let rules = RuleContext { known, ..self.rule_context(all_channels) };
         let mut user = base.map_or_else(|| User::new(name, rules), |user| User::clone(user));
         for rule in merge_selector_args(args).map_err(|at| RuleListError::Unmatched(args[at].to_vec()))? {
-            user.apply(&rule, rules).map_err(|error| RuleListError::Rule(rule, error))?;
-        }
-        Ok(user)
-    }
-
-    /// Like [`Acl::apply_rules`], for a user that may have the effect of these rules already. Removing a
-    /// missing password succeeds, and no selector is added twice.
-    ///
-    /// # Errors
-    /// Fails for an invalid rule.
-    pub fn repeat_rules(
-        &self,
-        name: &[u8],
-        base: Option<&Arc<User>>,
-        args: &[&[u8]],
-        all_channels: bool,
-    ) -> Result<User, RuleListError> {
-        let mut user = self.apply_rules(name, base, &[], all_channels)?;
-        for rule in merge_selector_args(args).map_err(|at| RuleListError::Unmatched(args[at].to_vec()))? {
-            match user.apply(&rule, self.rule_context(all_channels)) {
-                Ok(()) | Err(RuleError::NoSuchPassword) => {}
-                Err(error) => return Err(RuleListError::Rule(rule, error)),
+            match user.apply(&rule, rules) {
+                Err(RuleError::NoSuchPassword) if origin == RuleOrigin::Repetition => {}
+                result => result.map_err(|error| RuleListError::Rule(rule, error))?,
             }
         }
-        user.remove_repeated_selectors();
+        if origin == RuleOrigin::Repetition {
+            user.remove_repeated_selectors();
+        }
         Ok(user)
     }
 
     /// Stores a user, replacing any user of the same name.
     pub fn replace(&mut self, user: User) -> Arc<User> {
-        let user = Arc::new(user);
+        let user = Arc::new(user.linked_to(&self.users));
         self.users_mut().insert(user.name.clone(), user.clone());
+        self.on_entry_changed(&user.name);
         user
     }
 
@@ -286,6 +297,7 @@ impl Acl {
     /// passwords of `config`.
     pub fn replace_all(&mut self, users: Users, config: &Config) {
         *self.users_mut() = self.with_default_user(users, config);
+        roles::link_roles(&mut self.users, |user| !user.roles().is_empty());
     }
 
     /// Returns `users` with the default user that [`Acl::replace_all`] would add.
@@ -303,7 +315,9 @@ impl Acl {
     /// Panics if `name` is the default user.
     pub fn remove(&mut self, name: &[u8]) -> bool {
         assert_ne!(name, DEFAULT_USER, "the default user cannot be removed");
-        self.users_mut().remove(name).is_some()
+        let removed = self.users_mut().remove(name);
+        self.on_entry_changed(name);
+        removed.is_some()
     }
 
     /// Returns a copy of the default user with only the passwords `requirepass` and `second-password`, or
@@ -326,27 +340,37 @@ impl Acl {
         user
     }
 
-    /// Returns one `user <name> <rules>` line per user, in the format of ACL files.
+    /// Returns one line per role and user, in the format of ACL files.
     pub fn lines(&self) -> Vec<Vec<u8>> {
-        let line = |u: &Arc<User>| [b"user ", u.name.as_slice(), b" ", &u.describe()].concat();
-        self.users.values().map(line).collect()
+        // The key of a role starts with its keyword.
+        let keyword = |user: &User| if user.is_role() { &b""[..] } else { b"user " };
+        let line = |user: &Arc<User>| [keyword(user), user.name.as_slice(), b" ", &user.describe()].concat();
+        self.declared_entries().iter().map(line).collect()
     }
 
-    /// Adds the users declared by `user` directives. Each line holds a name followed by rules.
+    /// Adds the roles and users of the directives. Each line holds a name or key, followed by rules.
     ///
     /// # Errors
-    /// Fails at the first invalid or duplicate declaration. The users before it have been added.
+    /// Fails at the first invalid or duplicate declaration. Some of the others have then been added.
     pub fn add_configured(&mut self, lines: &[String], all_channels: bool) -> Result<(), UsersError> {
         let mut seen = BTreeSet::new();
-        for line in lines {
-            let args = split_args(line.as_bytes()).unwrap_or_default();
+        let mut lines =
+            Vec::from_iter(lines.iter().map(|line| split_args(line.as_bytes()).unwrap_or_default()));
+        lines.sort_by_key(|args| args.first().and_then(|key| role_name(key)).is_none());
+        for args in lines {
             let [name, rules @ ..] = args.as_slice() else { return Err(UsersError::MissingName) };
-            let display_name = String::from_utf8_lossy(name);
-            if has_spaces(name) {
-                return Err(UsersError::InvalidName);
+            let role = role_name(name);
+            let display_name = String::from_utf8_lossy(role.unwrap_or(name));
+            let invalid_role =
+                |reason: &str| UsersError::InvalidRole(display_name.to_string(), reason.into());
+            match role {
+                Some(role) => check_role_name(role).map_err(invalid_role)?,
+                None if has_spaces(name) => return Err(UsersError::InvalidName),
+                None => {}
             }
             if !seen.insert(name.clone()) {
-                return Err(UsersError::Duplicate(display_name.into()));
+                let duplicate = UsersError::Duplicate(display_name.to_string());
+                return Err(if role.is_some() { invalid_role(DUPLICATE_ROLE) } else { duplicate });
             }
             let mut args: Vec<&[u8]> = if name == DEFAULT_USER { vec![b"reset"] } else { Vec::new() };
             args.extend(rules.iter().map(Vec::as_slice));
@@ -356,11 +380,12 @@ impl Acl {
                 // command or category.
                 RuleListError::Rule(rule, RuleError::Unknown) => {
                     let rule = String::from_utf8_lossy(&rule).into();
-                    UsersError::UnknownRule { user: display_name.to_string(), rule }
+                    UsersError::UnknownRule { user: String::from_utf8_lossy(name).into(), rule }
                 }
+                RuleListError::Rule(_, error) if role.is_some() => invalid_role(&error.to_string()),
                 RuleListError::Rule(_, error) => UsersError::InvalidRule(display_name.to_string(), error),
             })?;
-            if !user.enabled {
+            if !user.enabled && role.is_none() {
                 aikv_sys::log::info!(
                     "The user '{display_name}' is disabled (there is no 'on' modifier in the user \
                      description). Make sure this is not a configuration error."
@@ -376,19 +401,39 @@ impl Acl {
     /// # Errors
     /// The error lists every invalid line.
     pub fn parse_file(&self, file: &str, text: &[u8], all_channels: bool) -> Result<Users, UsersError> {
-        let rules = self.rule_context(all_channels);
+        self.parse_lines(file, text, all_channels, RuleOrigin::Complete)
+    }
+
+    /// Like [`Acl::parse_file`], but also for some lines of a file.
+    ///
+    /// # Errors
+    /// The error lists every invalid line.
+    pub fn parse_lines(
+        &self,
+        file: &str,
+        text: &[u8],
+        all_channels: bool,
+        origin: RuleOrigin,
+    ) -> Result<Users, UsersError> {
         let mut users = Users::new();
         let mut errors = String::new();
-        for (i, line) in text.split(|b| *b == b'\n').enumerate() {
-            let line = line.trim_ascii();
-            if !line.is_empty() && !line.starts_with(b"#") {
-                parse_line(&format!("{file}:{}", i + 1), i + 1, line, rules, &mut users, &mut errors);
+        let lines = (1_usize..).zip(text.split(|b| *b == b'\n').map(<[u8]>::trim_ascii));
+        let mut lines = Vec::from_iter(lines.filter(|(_, line)| !line.is_empty() && !line.starts_with(b"#")));
+        lines.sort_by_key(|(_, line)| role_name(line).is_none());
+        for (number, line) in lines {
+            let known = (origin != RuleOrigin::Excerpt).then_some(&users);
+            let rules = RuleContext { known, ..self.rule_context(all_channels) };
+            if let Some(user) =
+                parse_line(&format!("{file}:{number}"), number, line, rules, &users, &mut errors)
+            {
+                users.insert(user.name.clone(), Arc::new(user));
             }
         }
         if errors.is_empty() { Ok(users) } else { Err(UsersError::InvalidFile(errors)) }
     }
 }
 
+const DUPLICATE_ROLE: &str = "Duplicate role found. A role can only be defined once in config files";
 const DUPLICATE_USER: &str = "Duplicate user found. A user can only be defined once in config files";
 
 fn parse_line(
@@ -396,27 +441,32 @@ fn parse_line(
     line_number: usize,
     line: &[u8],
     rules: RuleContext<'_>,
-    users: &mut Users,
+    users: &Users,
     errors: &mut String,
-) {
+) -> Option<User> {
     let args: Vec<&[u8]> = line.split(|b| *b == b' ').filter(|arg| !arg.is_empty()).collect();
-    let [b"user", name, args @ ..] = args.as_slice() else {
+    let [kind @ (b"user" | b"role"), name, args @ ..] = args.as_slice() else {
         errors.push_str(&format!("{location} should start with user keyword followed by the username. "));
-        return;
+        return None;
     };
-    let display_name = String::from_utf8_lossy(name);
+    let (kind, display_name) = (String::from_utf8_lossy(kind), String::from_utf8_lossy(name));
+    let key = if kind == "role" { role_key(name) } else { name.to_vec() };
+    if let Some(Err(reason)) = role_name(&key).map(check_role_name) {
+        errors.push_str(&format!("{location}: invalid role name '{display_name}': {reason}. "));
+        return None;
+    }
     if has_spaces(name) {
         errors.push_str(&format!("'{location}: username '{display_name}' contains invalid characters. "));
-        return;
+        return None;
     }
-    if users.contains_key(*name) {
-        errors.push_str(&format!("WARNING: Duplicate user '{display_name}' found on line {line_number}. "));
-        return;
+    if users.contains_key(&key) {
+        errors.push_str(&format!("WARNING: Duplicate {kind} '{display_name}' found on line {line_number}. "));
+        return None;
     }
-    let mut user = User::new(name, rules);
+    let mut user = User::new(&key, rules);
     let Ok(merged) = merge_selector_args(args) else {
         errors.push_str(&format!("{location}: Unmatched parenthesis in selector definition."));
-        return;
+        return None;
     };
     let mut reported = false;
     for rule in merged {
@@ -436,7 +486,7 @@ fn parse_line(
             Err(_) => {}
         }
     }
-    users.insert(name.to_vec(), Arc::new(user));
+    Some(user)
 }
 
 /// Joins the arguments of each parenthesized selector into one rule, like `ACLMergeSelectorArguments` in

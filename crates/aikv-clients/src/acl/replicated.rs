@@ -2,6 +2,7 @@
 //! port of `cluster-mode ha`, or with `cluster-wide-settings` in a sharded cluster. `sources` decides which
 //! users follow from it.
 
+use aikv_config::role_name;
 use aikv_sys::util::quote::{join_delimited, split_args};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -11,7 +12,7 @@ pub(super) const RECENT_DELETIONS: usize = 1024;
 /// The first word of the line that holds the [`CommandCounts`].
 const COUNTS: &str = "counts";
 
-/// The result of the latest cluster-wide command for one user.
+/// The result of the latest cluster-wide command for one user or role.
 #[derive(Clone, PartialEq, Eq)]
 pub enum UserRecord {
     /// The complete rules as in ACL LIST, which contain password hashes and no passwords.
@@ -24,7 +25,7 @@ pub enum UserRecord {
 }
 
 impl UserRecord {
-    /// Returns the form that the Raft log and the files have. Rules start with `on` or `off`.
+    /// Returns the form that the Raft log and the files have. A user's rules start with `on` or `off`.
     pub fn as_bytes(&self) -> &[u8] {
         match self {
             UserRecord::Rules(rules) => rules,
@@ -93,7 +94,9 @@ impl ReplicatedUsers {
         let mut users = ReplicatedUsers::default();
         for words in lines.iter().filter_map(|line| split_args(line.as_bytes())) {
             match &words[..] {
-                [name, record] if is_record(record) => users.insert(name, UserRecord::from_bytes(record)),
+                [name, record] if is_record(record) || role_name(name).is_some() => {
+                    users.insert(name, UserRecord::from_bytes(record))
+                }
                 [first, passwords, loads] if first == COUNTS.as_bytes() => {
                     users.counts =
                         CommandCounts { password_changes: number(passwords), loads: number(loads) };

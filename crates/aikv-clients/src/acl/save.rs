@@ -1,9 +1,10 @@
 //! Formats users for CONFIG REWRITE and ACL SAVE. When the server restarts and loads this output, it must get
 //! the same users.
 
-use super::{Acl, DEFAULT_USER, User, Users, UsersError};
+use super::{Acl, DEFAULT_USER, RuleOrigin, User, Users, UsersError};
 use aikv_config::Config;
 use aikv_sys::util::quote::{join_args, split_args};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 impl Acl {
@@ -23,15 +24,15 @@ impl Acl {
         }
     }
 
-    /// Returns the `user` directives for CONFIG REWRITE. A user is omitted if `requirepass` or an included
+    /// Returns the roles and users for CONFIG REWRITE. A user is omitted if `requirepass` or an included
     /// file already produces the same user. If such a user had a directive, the directive would override
     /// later edits to `requirepass` or to the included file.
     pub fn directives(&self, config: &Config) -> Vec<String> {
         let implied = self.implied_users(config);
         let is_needed =
             |user: &&Arc<User>| implied.get(&user.name).is_none_or(|old| old.describe() != user.describe());
-        let mut users: Vec<User> =
-            self.users.values().filter(is_needed).map(|user| User::clone(user)).collect();
+        let entries = self.declared_entries();
+        let mut users: Vec<User> = entries.iter().filter(is_needed).map(|user| User::clone(user)).collect();
         let rules = self.rule_context(false);
         if config.has_external_password()
             && let Some(default) = users.iter_mut().find(|user| user.name == DEFAULT_USER)
@@ -44,7 +45,8 @@ impl Acl {
         }
         // An included file would recreate a user that has been deleted. A directive cannot delete that user,
         // but it can replace the user with a disabled one.
-        let deleted = implied.keys().filter(|name| !self.users.contains_key(*name));
+        let names = BTreeSet::from_iter(entries.iter().map(|user| &user.name));
+        let deleted = implied.keys().filter(|name| !names.contains(name));
         users.extend(deleted.map(|name| User::new(name, rules)));
         let directive = |user: &User| {
             let rules = user.describe();
@@ -61,9 +63,9 @@ impl Acl {
         let included = config.included_users.iter().filter_map(|directive| {
             let args = split_args(directive.as_bytes())?;
             let (name, rules) = args.split_first()?;
-            let rules: Vec<&[u8]> =
-                std::iter::once(&b"reset"[..]).chain(rules.iter().map(Vec::as_slice)).collect();
-            self.user_with_rules(name, &rules, config.new_users_have_all_channels()).ok()
+            let rules = Vec::from_iter(rules.iter().map(Vec::as_slice));
+            self.apply_rules(name, None, &rules, config.new_users_have_all_channels(), RuleOrigin::Excerpt)
+                .ok()
         });
         let mut users: Users = std::iter::once(default)
             .chain(included)

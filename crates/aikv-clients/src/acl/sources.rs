@@ -6,7 +6,7 @@ use super::{
     Acl, AclRequest, CommandCounts, DEFAULT_USER, ReplicatedUsers, StoredUsers, User, UserRecord, Users,
     merge_selector_args,
 };
-use aikv_config::{Config, EditWatch, EntryDigests};
+use aikv_config::{Config, EditWatch, EntryDigests, role_key, role_name};
 use aikv_sys::log;
 use aikv_sys::util::checksum::crc64;
 use aikv_sys::util::digest::sha256_hex;
@@ -76,6 +76,14 @@ pub struct UserChange {
     pub sets_password: bool,
     /// For ACL LOAD, the users in the file of the node that runs the command.
     pub file_users: Option<Users>,
+}
+
+impl UserChange {
+    /// Returns true if a record is that of a role, or assigns one.
+    pub fn has_roles(&self) -> bool {
+        let assigns = |rules: &[u8]| rules.split(|byte| *byte == b' ').any(|rule| rule.starts_with(b"role="));
+        self.records.iter().any(|(name, record)| role_name(name).is_some() || assigns(record.as_bytes()))
+    }
 }
 
 /// The node's files.
@@ -238,14 +246,15 @@ impl Acl {
     /// Returns true if this node's own files and environment would admit a client of `user`, and its request.
     pub fn is_allowed_without_cluster(&self, user: &User, request: &AclRequest<'_>) -> bool {
         let is_kept = user.name == DEFAULT_USER && self.has_kept_default_user();
-        if !is_kept && !self.is_overridden(&user.name) {
+        let has_overridden_role = user.roles().iter().any(|name| self.is_overridden(&role_key(name)));
+        if !is_kept && !has_overridden_role && !self.is_overridden(&user.name) {
             return true;
         }
         self.file_user(&self.node.files, &user.name).is_some_and(|own| {
             own.enabled
                 && own.nopass == user.nopass
                 && !user.loses_password(own)
-                && own.check(request).is_ok()
+                && User::clone(own).linked_to(&self.node.files).check(request).is_ok()
         })
     }
 
@@ -498,7 +507,7 @@ impl Acl {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::acl::CommandCatalog;
+    use crate::acl::{CommandCatalog, RuleOrigin};
 
     const PASSWORDS: [&str; 5] = ["file", "env", "a", "b", "any"];
 
@@ -527,8 +536,8 @@ mod tests {
 
         fn set_user(&mut self, rules: &str) {
             let (rules, acl) = (Vec::from_iter(rules.split(' ').map(str::as_bytes)), &mut self.acl);
-            let user =
-                acl.apply_rules(DEFAULT_USER, acl.user_to_change(DEFAULT_USER).as_ref(), &rules, false);
+            let base = acl.user_to_change(DEFAULT_USER);
+            let user = acl.apply_rules(DEFAULT_USER, base.as_ref(), &rules, false, RuleOrigin::Complete);
             let mut change = UserChange::default();
             acl.add_to_change(
                 &mut change,

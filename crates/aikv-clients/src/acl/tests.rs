@@ -159,6 +159,53 @@ fn acl_file_reports_every_invalid_line() {
 }
 
 #[test]
+fn acl_file_declares_roles_in_any_order_and_a_missing_role_is_saved_as_empty() {
+    let (mut acl, config) = (acl(), aikv_config::Config::default());
+    let text = b"user u on role=r\nrole r ~a alldbs +get -@pathhash (+set ~b)\n";
+    acl.replace_all(acl.parse_file("f", text, false).unwrap(), &config);
+    let denials =
+        |acl: &Acl| ["get a", "set b x", "get b"].map(|it| denial(&acl.users[&b"u"[..]], it).is_some());
+    assert_eq!(denials(&acl), [false, false, true]);
+    assert_eq!(
+        acl.lines()[0],
+        b"role r ~a resetchannels -@all +get -@pathhash (~b resetchannels -@all +set)"
+    );
+    acl.remove(b"role r");
+    assert_eq!(denials(&acl), [true; 3]);
+    assert!(acl.file_text(&config).unwrap().starts_with(b"role r resetchannels -@all\nuser default"));
+    assert_eq!(acl.directives(&config)[0], "\"role r\" resetchannels -@all");
+    for (text, error) in [
+        ("user u role=r", "f:1: The specified ACL role does not exist"),
+        ("role r\nrole r", "Duplicate role 'r' found on line 2"),
+        ("role r nopass", "f:1: Syntax error"),
+        ("role a,b", "f:1: invalid role name 'a,b'"),
+    ] {
+        assert!(
+            acl.parse_file("f", text.as_bytes(), false).unwrap_err().to_string().contains(error),
+            "{text}"
+        );
+    }
+}
+
+#[test]
+fn override_of_a_role_grants_nothing_without_the_cluster() {
+    let mut acl = acl();
+    let users = acl.parse_file("f", b"role r +get ~a\nuser u on nopass role=r", false).unwrap();
+    acl.replace_all(users.clone(), &aikv_config::Config::default());
+    acl.set_file_users(users);
+    acl.record_replicated(b"role r", UserRecord::from_bytes(b"~* +get"));
+    acl.replace(acl.cluster_user(b"role r").unwrap());
+    let (user, id) = (acl.user(b"u").unwrap(), acl.catalog().find(b"get").unwrap());
+    for (key, is_allowed) in [(b"a", true), (b"b", false)] {
+        let args = OwnedArgs::from_slices(&[b"get", key]);
+        let (spec, args) = (acl.catalog().spec(id), args.as_args());
+        let request = AclRequest { id, spec, args, db: 0, db_count: 16, has_strict_keys: true };
+        assert_eq!(user.check(&request), Ok(()));
+        assert_eq!(acl.is_allowed_without_cluster(user, &request), is_allowed);
+    }
+}
+
+#[test]
 fn authentication_follows_password_changes() {
     let mut acl = acl();
     assert!(!acl.must_authenticate());

@@ -307,7 +307,8 @@ struct Restart<'a> {
 }
 
 fn digest(user: &User) -> String {
-    sha256_hex(&user.describe())
+    let roles = user.linked_roles().iter().map(|role| role.describe());
+    sha256_hex(&Vec::from_iter([user.describe()].into_iter().chain(roles)).join(&b'\n'))
 }
 
 fn subscribed_names(subscriptions: &Subscriptions) -> [Vec<Binary>; 3] {
@@ -415,5 +416,22 @@ impl SessionRecord {
             tracker.restore(client, ctx.tracking)?;
         }
         Ok(self.first_request)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::acl::CommandCatalog;
+
+    #[test]
+    fn digest_of_a_user_covers_the_rules_of_its_roles() {
+        let digests = ["role r &a", "role r &a", "role r &b"].map(|role| {
+            let mut acl = Acl::new(CommandCatalog::new(Vec::new()));
+            let users = acl.parse_file("f", format!("{role}\nuser u role=r").as_bytes(), false).unwrap();
+            acl.replace_all(users, &aikv_config::Config::default());
+            digest(acl.user(b"u").unwrap())
+        });
+        assert!(digests[0] == digests[1] && digests[0] != digests[2]);
     }
 }

@@ -147,8 +147,12 @@ impl Job {
         let primaries = self.plan(&mut seed)?;
         sink.as_store().map(|store| catalog::mark_incomplete(store, name)).transpose()?;
         let (mut users, mut options, mut shards) = (None, None, Vec::new());
+        let mut format = manifest::FORMAT;
         if info.is_aikv() {
             let (acl, json) = (settings::fetch_users(&mut seed)?, settings::fetch_options(&mut seed, &info)?);
+            if settings::has_roles(&acl) {
+                format = manifest::FORMAT_WITH_ROLES;
+            }
             users = Some(write_file(sink, name, USERS_FILE, &acl)?);
             options = json.map(|json| write_file(sink, name, OPTIONS_FILE, &json)).transpose()?;
         }
@@ -160,7 +164,7 @@ impl Job {
         let (time, source, tool_version) =
             (format!("{started:.3}"), self.source.clone(), AIKV_VERSION.to_owned());
         let manifest = Manifest {
-            format: manifest::FORMAT,
+            format,
             time,
             source,
             source_id: Some(self.source_id.clone()),

@@ -8,6 +8,8 @@ use std::ops::RangeInclusive;
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 pub(super) const FORMAT: u32 = 1;
+/// The format of a backup with ACL roles, which 0.2.0 would restore as users.
+pub(super) const FORMAT_WITH_ROLES: u32 = 2;
 pub(super) const MANIFEST_FILE: &str = "manifest.json";
 pub(super) const USERS_FILE: &str = "users.acl";
 pub(super) const OPTIONS_FILE: &str = "options.json";
@@ -120,7 +122,7 @@ pub(super) fn covers_each_slot_once(slots: impl Iterator<Item = u16>) -> bool {
 impl Manifest {
     pub(super) fn parse(json: &[u8]) -> std::io::Result<Manifest> {
         let manifest: Manifest = serde_json::from_slice(json)?;
-        let problem = if manifest.format != FORMAT {
+        let problem = if ![FORMAT, FORMAT_WITH_ROLES].contains(&manifest.format) {
             "the format needs a newer AiKv"
         } else if !manifest.files().all(|file| is_backup_file(&file.name)) {
             "a file name is invalid"

@@ -7,10 +7,13 @@ use crate::layout::{Info, Layout, is_ha_mode};
 use crate::loss::Loss;
 use crate::status::groups;
 use crate::{ToolResult, report};
-use aikv_config::lookup;
+use aikv_config::{lookup, role_name};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Returns the users in the format of an `aclfile`.
+/// A role has no rule `reset`.
+const RESET_ROLE: [&[u8]; 5] = [b"clearselectors", b"resetkeys", b"resetchannels", b"alldbs", b"-@all"];
+
+/// Returns the roles and then the users, in the format of an `aclfile`.
 pub(crate) fn fetch_users(server: &mut Connection) -> ToolResult<Vec<u8>> {
     let lines = server.call(&[b"ACL", b"LIST"])?.into_strings();
     Ok(lines.into_iter().flat_map(|line| line.into_iter().chain(*b"\n")).collect())
@@ -55,6 +58,7 @@ pub(crate) enum Passwords {
 /// A line of `ACL LIST`.
 #[derive(PartialEq, Eq)]
 struct User<'a> {
+    /// The name of a user, or the key of a role.
     name: &'a [u8],
     passwords: BTreeSet<&'a [u8]>,
     rules: Vec<&'a [u8]>,
@@ -64,10 +68,16 @@ fn parse_users(lines: &[u8]) -> impl Iterator<Item = User<'_>> {
     lines.split(|byte| *byte == b'\n').filter_map(|line| {
         let mut words = line.split(|byte| *byte == b' ').skip(1);
         let name = words.next()?;
+        let name = if role_name(line).is_some() { &line[..b"role ".len() + name.len()] } else { name };
         let (passwords, rules): (Vec<_>, _) =
             words.partition(|word| word.starts_with(b"#") || *word == b"nopass");
         Some(User { name, passwords: passwords.into_iter().collect(), rules })
     })
+}
+
+/// Returns true if this output of `ACL LIST` has a role.
+pub(super) fn has_roles(lines: &[u8]) -> bool {
+    parse_users(lines).any(|user| role_name(user.name).is_some())
 }
 
 /// Returns the name of a user that differs between two outputs of `ACL LIST`, or that one of them lacks.
@@ -108,6 +118,11 @@ impl Settings {
         file.copy_to(&mut self.users)
     }
 
+    pub(crate) fn load_users_of(&mut self, source: &Endpoint) -> ToolResult<()> {
+        self.users = fetch_users(&mut Connection::open(&source.address, &source.access)?)?;
+        Ok(())
+    }
+
     pub(crate) fn load_options(&mut self, file: &StoredFile) -> ToolResult<()> {
         let mut json = Vec::new();
         file.copy_to(&mut json)?;
@@ -115,9 +130,9 @@ impl Settings {
         Ok(())
     }
 
-    /// Returns an `ACL SETUSER` for each user, given the users of the target. The tool's own user is last,
-    /// because it may lose permissions. A user that is equal there and on all `other_nodes` is skipped,
-    /// because a cluster-wide command would take it away from the files.
+    /// Returns a command for each role and then each user, given those of the target. The tool's own roles
+    /// and user are last, because it may lose permissions. An entry that is equal there and on all
+    /// `other_nodes` is skipped, because a cluster-wide command would take it away from the files.
     fn user_commands<'a>(
         &'a self,
         existing: &'a [u8],
@@ -129,7 +144,9 @@ impl Settings {
         let by_name = |lines: &'a [u8]| BTreeMap::from_iter(parse_users(lines).map(|user| (user.name, user)));
         let (existing, other_nodes) =
             (by_name(existing), Vec::from_iter(other_nodes.iter().map(|it| by_name(it))));
-        let mut commands = Vec::new();
+        let own_roles = existing.get(own_name).and_then(|user| user.rules.last()?.strip_prefix(b"role="));
+        let own_roles = Vec::from_iter(own_roles.unwrap_or_default().split(|byte| *byte == b','));
+        let (mut commands, mut own_commands) = (Vec::new(), Vec::new());
         for mut user in parse_users(&self.users) {
             let current = existing.get(user.name).map(|user| &user.passwords);
             match (current.filter(|current| **current != user.passwords), passwords) {
@@ -137,7 +154,7 @@ impl Settings {
                 (Some(current), Passwords::Keep) => user.passwords.clone_from(current),
                 (Some(_), Passwords::Refuse) => {
                     return Err(format!(
-                        "The user '{}' has another password on the target than in the backup. Add \
+                        "The user '{}' has another password on the target than in the source. Add \
                          --passwords keep to keep the target's passwords, or --passwords restore to \
                          replace them. A cluster refuses to replace a password from its environment",
                         user.name.escape_ascii()
@@ -147,11 +164,16 @@ impl Settings {
             if other_nodes.iter().chain([&existing]).all(|users| users.get(user.name) == Some(&user)) {
                 continue;
             }
-            let head = [b"ACL", &b"SETUSER"[..], user.name, b"reset"];
-            let command = head.into_iter().chain(user.passwords).chain(user.rules).collect();
-            commands.insert(if user.name == own_name { commands.len() } else { 0 }, command);
+            let (head, is_own) = match role_name(user.name) {
+                Some(name) => {
+                    ([&[&b"ACL"[..], b"SETROLE", name][..], &RESET_ROLE].concat(), own_roles.contains(&name))
+                }
+                None => (vec![&b"ACL"[..], b"SETUSER", user.name, b"reset"], user.name == own_name),
+            };
+            let command: Vec<_> = head.into_iter().chain(user.passwords).chain(user.rules).collect();
+            if is_own { own_commands.push(command) } else { commands.push(command) }
         }
-        Ok(commands)
+        Ok([commands, own_commands].concat())
     }
 
     /// Returns the users of the target, if they are needed.
@@ -193,9 +215,16 @@ impl Settings {
             }
             Sharing::Leader | Sharing::Topology => "",
         };
+        let (roles, users): (Vec<_>, Vec<_>) =
+            parse_users(&self.users).partition(|it| role_name(it.name).is_some());
         report(&format!(
-            "Restored {} and {}.{advice}",
-            crate::count(parse_users(&self.users).count() as u64, "ACL user"),
+            "Restored {}{} and {}.{advice}",
+            crate::count(users.len() as u64, "ACL user"),
+            if roles.is_empty() {
+                String::new()
+            } else {
+                format!(", {}", crate::count(roles.len() as u64, "role"))
+            },
             crate::count(options.len() as u64, "option")
         ));
         if self.options.is_some() {

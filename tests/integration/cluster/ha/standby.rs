@@ -509,6 +509,18 @@ fn users_of_the_source_arrive_in_the_copy_and_the_stream_except_for_the_default_
 }
 
 #[test]
+fn acl_roles_of_the_source_arrive_in_the_copy_and_the_stream() {
+    let (east, west) = (ServiceCluster::start(ARGS), ServiceCluster::start(ARGS));
+    let mut source = east.connect(0);
+    run(&mut source, &["ACL SETROLE r +ping", "ACL SETUSER app on nopass role=r"]);
+    let mut client = follow(&west, east.service_ports[0]);
+    assert_eq!(client.line("ACL DRYRUN app PING"), ok());
+    run(&mut source, &["ACL SETROLE r -ping"]);
+    wait_until("the change", || client.line("ACL DRYRUN app PING") != ok());
+    assert_eq!(client.line("ACL LIST"), source.line("ACL LIST"));
+}
+
+#[test]
 fn full_copy_has_the_users_only_for_a_login_that_may_list_them() {
     let (east, west) = (ServiceCluster::start(ARGS), ServiceCluster::start(ARGS));
     run(&mut east.connect(0), &["ACL SETUSER link on >secret +@all ~* -acl|list", "SET k v"]);
