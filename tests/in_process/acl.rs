@@ -273,7 +273,7 @@ fn every_command_requires_matching_read_write_permissions() {
             const RETURNS_DATA: &[&str] = &["CMS.INCRBY", "TDIGEST.MERGE", "TOPK.ADD", "TOPK.INCRBY"];
             let is_dump = name.ends_with(".DEBUG") || name.ends_with(".SCANDUMP");
             writes = !is_dump && keys.iter().any(|spec| spec.has("RW"));
-            reads = !writes || RETURNS_DATA.contains(&name.as_str());
+            reads = !writes || RETURNS_DATA.contains(&name.as_str()) || name.ends_with("_SEEDED");
         }
         if name.starts_with('V') {
             // Redis requires write access even for the vector set commands that only read.

@@ -14,7 +14,20 @@ const FROZEN_VERSION: ClusterVersion = ClusterVersion::V6;
 
 /// The additions that have no `min_cluster_version`, such as a new argument. Each is a line in the format of
 /// the list, with the version that the code checks before the addition reaches a log or a snapshot.
-const GATED_IN_CODE: &[(&str, ClusterVersion)] = &[];
+const GATED_IN_CODE: &[(&str, ClusterVersion)] = &[
+    // These forms of Redis 8.12 are always propagated and saved as older equivalents.
+    ("command bitconvert: key", ClusterVersion::V7),
+    (
+        "command bitroarop: <AND | OR | XOR | NOT | DIFF | DIFF1 | ANDOR | ONE> destkey key [key ...]",
+        ClusterVersion::V7,
+    ),
+    ("command cms.initbydim: key width depth [CELL_SIZE bytes]", ClusterVersion::V7),
+    ("command cms.initbyprob: key error-rate probability [CELL_SIZE bytes]", ClusterVersion::V7),
+    ("command topk._add_seeded: key seed item [item ...]", ClusterVersion::V7),
+    ("command topk._incrby_seeded: key seed item increment [item increment ...]", ClusterVersion::V7),
+    ("rdb-module trietype0: encoding 2", ClusterVersion::V7),
+    ("rdb-type BITMAP: 33", ClusterVersion::V7),
+];
 
 const INSTRUCTIONS: &str = "\
 A node of the last release would halt at these in a rolling upgrade. Do not add to the frozen list.

@@ -154,6 +154,80 @@ fn internal_search_commands_of_redis_are_applied() {
 }
 
 #[test]
+fn forms_of_redis_8_12_are_applied_and_logged_as_older_ones() {
+    const VECTOR: &str = "TYPE FLOAT32 DIM 2 COMPRESSION SQ8 DISTANCE_METRIC L2 TRAINING_THRESHOLD 0";
+    let create =
+        format!("_FT._CREATEIFNX i LANGUAGE malay STOPWORDS 2 language x SCHEMA v VECTOR HNSW 10 {VECTOR}");
+    let alter = format!("_FT._ALTERIFNX i SCHEMA ADD w VECTOR HNSW 10 {VECTOR} t TEXT");
+    let lines = [
+        "TOPK.RESERVE top 3",
+        "TOPK._ADD_SEEDED top 917 tea",
+        "TOPK._INCRBY_SEEDED top 42 rice 5",
+        "BITCONVERT empty",
+        "SET a a",
+        "BITCONVERT a",
+        "SETBIT b 6 1",
+        "BITROAROP OR c a b",
+        "CMS.INITBYDIM cms 10 2 CELL_SIZE 4",
+        &create,
+        &alter,
+        "HSET doc t makanan",
+    ];
+    let mut primary = ScriptedPrimary::start("", &rdb(b""));
+    let mut replica = primary.replicate(&lines);
+    let (written, logged) = (tempfile::tempdir().expect("create a directory"), start_with_aof(""));
+    std::fs::write(written.path().join("appendonly.aof"), encode_lines(&lines)).expect("write the file");
+    let loaded = ServerProcess::aikv(written.path(), &["--appendonly", "yes"]);
+    let (mut sender, mut stream) = (logged.connect(), logged.connect());
+    stream.send_raw(b"SYNC\r\n");
+    wait_until("the replica", || sender.info("slave0").contains("online"));
+    for line in lines {
+        assert!(!matches!(sender.line(line.trim_start_matches('_')), Reply::Error(_)), "{line}");
+    }
+    for client in [&mut replica, &mut loaded.connect(), &mut sender] {
+        assert_eq!(client.line("TOPK.LIST top"), Reply::Array(vec![text("rice"), text("tea")]));
+        assert_eq!(client.line("MGET empty a c"), Reply::Array(vec![text(""), text("a"), text("c")]));
+        assert_eq!(
+            client.line("FT.SEARCH i makan NOCONTENT"),
+            Reply::Array(vec![Reply::Int(1), text("doc")])
+        );
+    }
+    assert!(sender.inline("CMS.INITBYPROB other 0.1 0.1 CELL_SIZE 8").contains("CELL_SIZE"));
+    run_ok(&mut sender, "SET end 1");
+    sender.send_raw(b"SHUTDOWN NOSAVE\r\n");
+    let stream = stream.read_until_closed().to_uppercase();
+    assert!(stream.contains("INDONESIAN") && stream.contains("TOPK.INCRBY"), "{stream}");
+    for word in ["SEEDED", "BITCONVERT", "BITROAROP", "CELL_SIZE", "MALAY", "SQ8", "TRAINING"] {
+        assert!(!stream.contains(word), "{word}");
+    }
+}
+
+#[test]
+fn json_writes_that_create_deep_paths_are_not_lost_silently() {
+    let mut primary = ScriptedPrimary::start("--hide-user-data-from-log no", &rdb(b""));
+    let mut client = primary.replicate(&["JSON.SET k $ {}"]);
+    primary.send(&[
+        "JSON.SET k $.a.b 1",
+        "JSON.MERGE k $.a.b 1",
+        "JSON.NUMINCRBY k $.n 1",
+        "JSON.ARRAPPEND k $.l 1",
+    ]);
+    wait_until("the skipped writes", || client.info("replica_skipped_writes") == "4");
+    assert!(primary.replica.log().contains("json-auto-create-deep-paths"));
+}
+
+#[test]
+fn count_min_sketch_with_another_cell_size_is_refused_by_name() {
+    // The module ID of `CMSk-TYPE` in encoding 1, then the width, the depth, the count and the cell size.
+    let value = b"\x07\x01k\x81\x08\xc4\xa4\xf9\x36\x0f\x10\x01\x02\x01\x02\x01\x02\x00\x02\x01\x05\x01\0\0";
+    let dir = tempfile::tempdir().expect("create a directory");
+    std::fs::write(dir.path().join("dump.rdb"), rdb(value)).expect("write the file");
+    let check =
+        std::process::Command::new(AIKV).current_dir(&dir).args(["check", "rdb", "dump.rdb"]).output();
+    assert!(String::from_utf8_lossy(&check.expect("run the check").stdout).contains("CELL_SIZE"));
+}
+
+#[test]
 fn skipped_writes_are_reported_until_a_full_resync() {
     let (primary, dir, web) =
         (start_with_aof(""), tempfile::tempdir().expect("create a directory"), free_port());

@@ -28,6 +28,19 @@ pub(super) const BITMAP: Spec = Spec { group: "bitmap", acl: Acl::BITMAP, ..SPEC
 
 const UNIT_HISTORY: &[(&str, &str)] = &[("7.0.0", "Added the `BYTE|BIT` option.")];
 
+const BITOP: Spec = Spec {
+    name: "bitop",
+    arity: -4,
+    flags: Flags::WRITE.with(Flags::DENYOOM),
+    keys: &[key(2, access::OW | access::UPDATE), range(3, -1, 1, access::RO | access::ACCESS)],
+    since: "2.6.0",
+    summary: "Combines strings bit by bit into a destination key.",
+    complexity: "O(N)",
+    usage: "<AND | OR | XOR | NOT | DIFF | DIFF1 | ANDOR | ONE> destkey key [key ...]",
+    history: &[("8.2.0", "Added the `DIFF`, `DIFF1`, `ANDOR` and `ONE` operations.")],
+    ..BITMAP
+};
+
 pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
@@ -100,20 +113,30 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
         },
         bitrangeintarray,
     ),
+    (BITOP, bitop),
     (
         Spec {
-            name: "bitop",
-            arity: -4,
-            flags: Flags::WRITE.with(Flags::DENYOOM),
-            keys: &[key(2, access::OW | access::UPDATE), range(3, -1, 1, access::RO | access::ACCESS)],
-            since: "2.6.0",
-            summary: "Combines strings bit by bit into a destination key.",
-            complexity: "O(N)",
-            usage: "<AND | OR | XOR | NOT | DIFF | DIFF1 | ANDOR | ONE> destkey key [key ...]",
-            history: &[("8.2.0", "Added the `DIFF`, `DIFF1`, `ANDOR` and `ONE` operations.")],
+            name: "bitroarop",
+            since: "8.12.0",
+            summary: "An internal form of BITOP that a Redis primary replicates. The result is a string.",
+            flags: BITOP.flags.with(Flags::NOSCRIPT),
+            history: &[],
+            ..BITOP
+        },
+        bitroarop,
+    ),
+    (
+        Spec {
+            name: "bitconvert",
+            arity: 2,
+            keys: &[key(1, access::RW | access::ACCESS | access::UPDATE)],
+            since: "8.12.0",
+            summary: "An internal command that a Redis primary replicates. Creates a missing string.",
+            usage: "key",
+            flags: BITOP.flags.with(Flags::NOSCRIPT),
             ..BITMAP
         },
-        bitop,
+        bitconvert,
     ),
 ];
 
@@ -355,6 +378,25 @@ fn bitop(ctx: &mut Ctx<'_>) -> CmdResult {
         propagate_result(ctx, key);
     }
     ctx.reply.len_int(len);
+    Ok(Outcome::Done)
+}
+
+/// Propagates only what BITOP does, so that any replica can apply it.
+fn bitroarop(ctx: &mut Ctx<'_>) -> CmdResult {
+    let args = ctx.args;
+    ctx.propagate_as(&Vec::from_iter([&b"BITOP"[..]].into_iter().chain(args.iter().skip(1))));
+    bitop(ctx)
+}
+
+/// Redis converts a string to a Roaring bitmap here. In AiKv, the two are one type.
+fn bitconvert(ctx: &mut Ctx<'_>) -> CmdResult {
+    let key = ctx.key(1);
+    if check_type(ctx.ks.write(ctx.db, key), ValueType::String)?.is_none() {
+        ctx.ks.set(ctx.db, key, ValueType::String, NewPayload::Inline(b""), TtlUpdate::Clear);
+        ctx.ks.record_write(ctx.db, key.bytes, event::NONE);
+        ctx.propagate_as(&[b"SET", key.bytes, b""]);
+    }
+    ctx.reply.ok();
     Ok(Outcome::Done)
 }
 

@@ -23,6 +23,11 @@ pub(super) const NEWER_OPERATOR: CmdError = CmdError::new(
     "ERR JSONPath arithmetic and the ~ operator are not supported. \
      If the sign is part of a name, write ['name']",
 );
+/// A primary propagates only writes that have changed something, so such a write must not be lost silently.
+pub(super) const NO_MATCH_IN_LOG: CmdError = CmdError::new(
+    "ERR the path of a replicated write matches nothing. \
+     AiKv supports neither json-auto-create-deep-paths nor JSONPath arithmetic",
+);
 const NO_UTF8: CmdError = CmdError::new("Couldn't parse as UTF-8 string");
 const TOO_DEEP: CmdError = CmdError::new("ERR recursion limit exceeded");
 

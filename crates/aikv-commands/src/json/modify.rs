@@ -33,6 +33,9 @@ fn modify_matches<T>(
     let path = path_arg.compile_for_write(document, ctx.budget, ctx.is_applying)?;
     let results = modify_each(document, &path, ctx.budget, update, modify)?;
     drop(entry);
+    if results.is_empty() && ctx.is_applying {
+        return Err(common::NO_MATCH_IN_LOG);
+    }
     if results.iter().any(Option::is_some) {
         ctx.ks.record_write(ctx.db, key.bytes, common::event(update.event));
         rewritten.propagate(ctx);

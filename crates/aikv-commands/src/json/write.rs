@@ -202,6 +202,9 @@ fn store(
         return Err(error);
     }
     let target = target(ctx, key, path_arg, condition)?;
+    if ctx.is_applying && matches!(&target, Target::Members(parents, _) if parents.is_empty()) {
+        return Err(common::NO_MATCH_IN_LOG);
+    }
     let has_no_target = matches!(&target, Target::Existing(locations) if locations.is_empty());
     check(ctx, key, &target, &value, mode, &mut Estimate::new(ctx.budget))?;
     let rewritten = RewrittenKeys::plan(ctx, std::slice::from_ref(path_arg))?;

@@ -174,6 +174,17 @@ fn args_from(ctx: &Ctx<'_>, first: usize) -> Definition {
     ctx.args.skip(first).iter().map(<[u8]>::to_vec).collect()
 }
 
+/// Propagates and returns `portable` in place of `original`, which are the last arguments of the command.
+fn use_portable(ctx: &mut Ctx<'_>, original: &Definition, portable: Definition) -> Definition {
+    if portable != *original {
+        let args = ctx.args;
+        let head =
+            [ctx.name.as_bytes()].into_iter().chain((1..args.len() - original.len()).map(|at| args.get(at)));
+        ctx.propagate_as(&Vec::from_iter(head.chain(portable.iter().map(Vec::as_slice))));
+    }
+    portable
+}
+
 fn create(ctx: &mut Ctx<'_>) -> CmdResult {
     let definition = args_from(ctx, 2);
     let schema = if has_index(ctx) { None } else { Some(definition::parse(&definition)?) };
@@ -183,6 +194,7 @@ fn create(ctx: &mut Ctx<'_>) -> CmdResult {
         }
         check_fields(ctx, schema, &schema.fields)?;
     }
+    let definition = use_portable(ctx, &definition, definition::to_portable(&definition));
     let id = ctx.search.create(ctx.ks, ctx.db, ctx.args.get(1), definition, ctx.config)?;
     if schema.is_some_and(|schema| schema.flags.contains(IndexFlags::SKIP_INITIAL_SCAN)) {
         return finish_change(ctx);
@@ -274,6 +286,7 @@ fn alter(ctx: &mut Ctx<'_>) -> CmdResult {
     let Alteration { id, skips_scan, fields } = parse_alteration(ctx)?;
     let entry = index_entry(ctx, id)?;
     check_fields(ctx, entry.schema(), &definition::parse_added_fields(entry.schema(), &fields)?)?;
+    let fields = use_portable(ctx, &fields, definition::to_portable_fields(&fields));
     ctx.search.alter(id, &fields)?;
     if skips_scan {
         return finish_change(ctx);

@@ -20,9 +20,9 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
             name: "cms.initbydim",
-            arity: 4,
+            arity: -4,
             summary: "Creates a count-min sketch with the given dimensions.",
-            usage: "key width depth",
+            usage: "key width depth [CELL_SIZE bytes]",
             ..fast(WRITE)
         },
         |ctx| create(ctx, parse_dimensions),
@@ -30,9 +30,9 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
             name: "cms.initbyprob",
-            arity: 4,
+            arity: -4,
             summary: "Creates a count-min sketch that exceeds an error rate only with the given probability.",
-            usage: "key error-rate probability",
+            usage: "key error-rate probability [CELL_SIZE bytes]",
             ..fast(WRITE)
         },
         |ctx| create(ctx, parse_probabilities),
@@ -104,6 +104,11 @@ fn parse_probabilities(args: Args<'_>) -> Result<Grid, CmdError> {
 }
 
 fn create(ctx: &mut Ctx<'_>, parse: fn(Args<'_>) -> Result<Grid, CmdError>) -> CmdResult {
+    let cell_size = after_keyword(ctx.args.skip(4), "CELL_SIZE").and_then(|rest| rest.try_get(0));
+    check_arity(ctx, ctx.args.len() == if cell_size.is_some() { 6 } else { 4 })?;
+    if cell_size.is_some_and(|bytes| bytes != b"4") {
+        return Err(CmdError::new("CMS: a CELL_SIZE other than 4 is not supported"));
+    }
     let key = ctx.key(1);
     if ctx.ks.exists(ctx.db, key) {
         return Err(CmdError::new("CMS: key already exists"));

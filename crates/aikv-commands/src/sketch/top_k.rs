@@ -13,6 +13,13 @@ use aikv_sys::util::num::parse_f64;
 const READ: Spec = Spec { group: "topk", acl: Acl::TOPK.with(Acl::READ), since: "2.0.0", ..super::READ };
 const WRITE: Spec = Spec { group: "topk", acl: Acl::TOPK.with(Acl::WRITE), since: "2.0.0", ..super::WRITE };
 const PER_ITEM: &str = "O(K+D) for each item, where K is the size of the list and D is the depth.";
+const SEEDED: Spec = Spec {
+    keys: READS_AND_UPDATES_KEY,
+    since: "8.12.0",
+    summary: "An internal form that a Redis primary replicates. The seed has no effect.",
+    complexity: PER_ITEM,
+    ..WRITE
+};
 
 pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
     (
@@ -36,7 +43,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
             usage: "key item [item ...]",
             ..WRITE
         },
-        add,
+        |ctx| add(ctx, 2),
     ),
     (
         Spec {
@@ -48,7 +55,19 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
             usage: "key item increment [item increment ...]",
             ..WRITE
         },
-        incrby,
+        |ctx| incrby(ctx, 2),
+    ),
+    (Spec { name: "topk._add_seeded", arity: -4, usage: "key seed item [item ...]", ..SEEDED }, |ctx| {
+        drop_seed(ctx, b"TOPK.ADD").and_then(|first| add(ctx, first))
+    }),
+    (
+        Spec {
+            name: "topk._incrby_seeded",
+            arity: -5,
+            usage: "key seed item increment [item increment ...]",
+            ..SEEDED
+        },
+        |ctx| drop_seed(ctx, b"TOPK.INCRBY").and_then(|first| incrby(ctx, first)),
     ),
     (
         Spec {
@@ -130,15 +149,25 @@ fn reserve(ctx: &mut Ctx<'_>) -> CmdResult {
     store_and_reply(ctx, sketch)
 }
 
-/// Adds every `step`th argument after the key to the sketch. `increment_of` receives the argument index of an
-/// item and returns the item's increment.
+/// Propagates a seeded command as `name`, which any replica can apply. Returns the index of the first item.
+/// A sketch has its own sequence of random numbers, so its estimates can differ from those in Redis.
+fn drop_seed(ctx: &mut Ctx<'_>, name: &[u8]) -> Result<usize, CmdError> {
+    let args = ctx.args;
+    parse_within(args.get(2), 0..=u64::MAX).ok_or(CmdError::new("TopK: invalid seed"))?;
+    ctx.propagate_as(&Vec::from_iter([name, args.get(1)].into_iter().chain(args.iter().skip(3))));
+    Ok(3)
+}
+
+/// Adds every `step`th argument from `first` on to the sketch. `increment_of` receives the argument index of
+/// an item and returns the item's increment.
 fn add_items(
     sketch: &mut TopK,
     call: Call<'_>,
+    first: usize,
     step: usize,
     increment_of: impl Fn(usize) -> Result<u32, CmdError>,
 ) -> Result<(), CmdError> {
-    let indexes = (2..call.args.len()).step_by(step);
+    let indexes = (first..call.args.len()).step_by(step);
     for index in indexes.clone() {
         charge_item(call.budget, call.args.get(index), sketch.probes(increment_of(index)?))?;
     }
@@ -152,16 +181,16 @@ fn add_items(
     Ok(())
 }
 
-fn add(ctx: &mut Ctx<'_>) -> CmdResult {
-    write(ctx, MISSING, |sketch, call| add_items(sketch, call, 1, |_| Ok(1)))
+fn add(ctx: &mut Ctx<'_>, first: usize) -> CmdResult {
+    write(ctx, MISSING, |sketch, call| add_items(sketch, call, first, 1, |_| Ok(1)))
 }
 
-fn incrby(ctx: &mut Ctx<'_>) -> CmdResult {
-    check_arity(ctx, ctx.args.len().is_multiple_of(2))?;
+fn incrby(ctx: &mut Ctx<'_>, first: usize) -> CmdResult {
+    check_arity(ctx, (ctx.args.len() - first).is_multiple_of(2))?;
     let args = ctx.args;
     let increment_of =
         |index: usize| parse_within(args.get(index + 1), 0..=MAX_INCREMENT).ok_or(INVALID_INCREMENT);
-    write(ctx, MISSING, |sketch, call| add_items(sketch, call, 2, increment_of))
+    write(ctx, MISSING, |sketch, call| add_items(sketch, call, first, 2, increment_of))
 }
 
 fn query(ctx: &mut Ctx<'_>) -> CmdResult {

@@ -10,6 +10,7 @@ use aikv_search::schema::{
     MAX_FIELDS, MAX_TEXT_FIELDS, Schema, TagOptions, TextOptions, VectorAlgorithm, VectorHint, VectorOptions,
     VectorType,
 };
+use aikv_sys::util::text::eq_ignore_case;
 
 /// The upper bound of `search-max-dimensions`.
 const MAX_DIMENSIONS: usize = 32_768;
@@ -59,6 +60,51 @@ pub fn parse(args: &[Vec<u8>]) -> Result<Schema, ArgError> {
 /// Returns the error reply for invalid arguments.
 pub fn parse_added_fields(schema: &Schema, args: &[Vec<u8>]) -> Result<Vec<Field>, ArgError> {
     parse_fields(Arguments::new(&borrow_all(args)), schema)
+}
+
+/// Returns an equivalent of a valid definition without the words that Redis 8.12 has added, so that every
+/// replica and every release can load it. Malay has the stemmer of Indonesian.
+pub fn to_portable(definition: &[Vec<u8>]) -> Definition {
+    let args = borrow_all(definition);
+    let (mut args, mut schema, mut options) = (Arguments::new(&args), Schema::default(), Definition::new());
+    while let Some(option) = args.take() {
+        let is_option = parse_index_option(option, &mut args, &mut schema).is_ok();
+        options.extend_from_slice(&definition[options.len()..definition.len() - args.rest().len()]);
+        if !is_option {
+            break;
+        } else if let (Language::Malay, Some(value)) = (schema.language, options.last_mut()) {
+            schema.language = Language::Indonesian;
+            *value = schema.language.name().into();
+        }
+    }
+    options.extend(to_portable_fields(&definition[options.len()..]));
+    options
+}
+
+/// Like [`to_portable`], for valid fields. Removes the compression of HNSW, which has no effect. Only the
+/// type of a field can read `VECTOR HNSW` and a number.
+pub fn to_portable_fields(fields: &[Vec<u8>]) -> Definition {
+    let is_kept = |pair: &&[&[u8]]| {
+        !eq_ignore_case(pair[0], "COMPRESSION") && !eq_ignore_case(pair[0], "TRAINING_THRESHOLD")
+    };
+    let args = borrow_all(fields);
+    let (mut args, mut portable) = (Arguments::new(&args), Definition::new());
+    while let Some(word) = args.take() {
+        portable.push(word.to_vec());
+        let mut after = args;
+        if eq_ignore_case(word, "VECTOR")
+            && after.take_keyword("HNSW")
+            && let Ok(attributes) = after.list("HNSW")
+        {
+            let kept =
+                Vec::from_iter(attributes.rest().chunks(2).filter(is_kept).flatten().map(|it| it.to_vec()));
+            portable.extend(
+                [args.rest()[0].to_vec(), kept.len().to_string().into_bytes()].into_iter().chain(kept),
+            );
+            args = after;
+        }
+    }
+    portable
 }
 
 /// Checks that the parsed paths of a JSON index and of its new `fields` fit in the budget together.
@@ -349,8 +395,12 @@ fn parse_vector_attribute(name: &[u8], value: &[u8], options: &mut VectorOptions
             let epsilon = parse_number(value).and_then(positive);
             options.epsilon = epsilon.map_err(invalid)?;
         }
-        ("INITIAL_CAP", Flat | Hnsw) => _ = count(0)?,
+        ("INITIAL_CAP", Flat | Hnsw) | ("TRAINING_THRESHOLD", Hnsw) => _ = count(0)?,
         ("BLOCK_SIZE", Flat) => _ = count(1)?,
+        ("COMPRESSION", Hnsw) if !value.eq_ignore_ascii_case(b"SQ8") => {
+            return Err(invalid(Problem::Unknown));
+        }
+        ("COMPRESSION", Hnsw) => {}
         ("COMPRESSION", SvsVamana) => {
             let known = SVS_COMPRESSIONS.iter().find(|known| value.eq_ignore_ascii_case(known.as_bytes()));
             let value = known.ok_or_else(|| invalid(Problem::Unknown))?.to_string();

@@ -12,10 +12,12 @@ use aikv_sys::util::text::lowercase_chars;
 
 /// The suggestion module type.
 pub(crate) static TYPE: ModuleType =
-    ModuleType { kind: ValueType::Suggestions, name: "trietype0", newest_version: VERSION, load };
+    ModuleType { kind: ValueType::Suggestions, name: "trietype0", newest_version: VERSION_COUNTS, load };
 
 /// The encoding version that added payloads.
 const VERSION: u16 = 1;
+/// The version of Redis 8.12, which AiKv only reads. Each string has a number of documents, which is unused.
+const VERSION_COUNTS: u16 = 2;
 /// The approximate cost of one string in the tree, in addition to its text.
 const OVERHEAD_BYTES: usize = 104;
 /// A string that equals the prefix gets this weight, so that it ranks first.
@@ -198,14 +200,14 @@ impl Suggestions {
 }
 
 fn load(version: u16, input: &mut dyn FieldReader) -> Option<Object> {
-    if version > VERSION {
-        return None;
-    }
     let mut suggestions = Suggestions::default();
     for _ in 0..input.unsigned()? {
         let text = read_terminated(input)?;
         let weight = input.double().filter(|weight| !weight.is_nan())?;
-        let payload = if version == VERSION { read_terminated(input)? } else { Vec::new() };
+        let payload = if version >= VERSION { read_terminated(input)? } else { Vec::new() };
+        if version >= VERSION_COUNTS {
+            input.unsigned()?;
+        }
         suggestions.insert(&text, weight as f32, &payload);
     }
     Some(Object::Module(Box::new(suggestions)))

@@ -138,6 +138,7 @@ impl PartialValue {
         };
         let rdb_type = rdb_type.number;
         let entry = match (kind, elements) {
+            _ if rdb_type == types::BITMAP => super::bitmap::read(input, new_key)?,
             (ValueType::String, _) => read_string(input, new_key)?,
             (_, ElementLayout::None) => read_packed(input, rdb_type, new_key, limits)?,
             (kind, _) => new_key.entry(kind, empty_payload(kind)),
@@ -423,7 +424,7 @@ pub(super) fn layout_of(rdb_type: RdbType) -> Option<(ValueType, ElementLayout)>
         return known.then_some((ValueType::Hash, ElementLayout::ValkeyExpiringFields));
     }
     Some(match rdb_type.number {
-        types::STRING => (ValueType::String, ElementLayout::None),
+        types::STRING | types::BITMAP => (ValueType::String, ElementLayout::None),
         types::LIST => (ValueType::List, ElementLayout::List),
         types::LIST_ZIPLIST => (ValueType::List, ElementLayout::None),
         types::LIST_QUICKLIST => (ValueType::List, ElementLayout::Ziplists),

@@ -11,7 +11,7 @@ use super::template::{self, Templates};
 use super::{RdbError, RdbErrorKind};
 use aikv_db::budget::Budget;
 use aikv_db::value::hash::HashView;
-use aikv_db::value::{EncodingLimits, Entry, NewKey, is_empty};
+use aikv_db::value::{EncodingLimits, Entry, NewKey, ValueType, entry_type, is_empty};
 use aikv_sys::util::checksum::crc64;
 use std::io::{self, Read, Write};
 
@@ -125,7 +125,9 @@ pub fn portable(payload: &[u8], entry: &Entry, compression: Compression) -> Opti
     let rdb_type = *payload.first()?;
     let format = format_of(payload);
     let is_valkey_type = format.flavor == RdbFlavor::Valkey && rdb_type >= kind::VALKEY_FIRST_DIVERGENT;
-    if is_valkey_type || template::is_record(format, rdb_type) {
+    // Release 0.2.0 reads neither a bitmap nor the newest encoding of suggestions.
+    let is_newer = rdb_type == kind::BITMAP || entry_type(entry) == ValueType::Suggestions;
+    if is_valkey_type || is_newer || template::is_record(format, rdb_type) {
         return Some(dump(entry, compression));
     }
     with_portable_footer(payload, kind::min_version(rdb_type))
@@ -148,8 +150,11 @@ fn with_portable_footer(payload: &[u8], needed_version: u16) -> Option<Vec<u8>> 
     Some(portable)
 }
 
-/// Describes the type of a payload that has passed [`verify`], if only a newer server can load that type.
+/// Describes the type of a payload that has passed [`verify`], if only a newer server can load the value.
 pub fn unsupported_type(payload: &[u8]) -> Option<String> {
+    if let ([kind::BITMAP, rest @ ..], RdbFlavor::Redis) = (payload, format_of(payload).flavor) {
+        return super::bitmap::refusal(RdbInput::new(rest).length().ok()?);
+    }
     super::unsupported::describe(format_of(payload), *payload.first()?)
 }
 
@@ -201,6 +206,9 @@ pub fn restore_within(
     };
     let complete = partial.step(&mut input, limits, u64::MAX)?;
     debug_assert!(complete, "a step without a byte limit completes the value");
+    if number == kind::BITMAP && budget.reserve(0).is_err() {
+        return Err(input.error(RdbErrorKind::Io(io::ErrorKind::OutOfMemory.into())));
+    }
     if input.position() < body.len() as u64 {
         return Err(input.corrupt("Trailing bytes after the value"));
     }

@@ -233,6 +233,8 @@ pub mod kind {
     pub(crate) const TEMPLATE_STRINGS: u8 = 31;
     /// A hash as a template ID and a sequence of values.
     pub(crate) const TEMPLATE_STRINGS_BY_ID: u8 = 32;
+    /// A string as a Roaring bitmap, which AiKv never writes.
+    pub(crate) const BITMAP: u8 = 33;
 
     /// The first type number whose meaning differs in Valkey.
     pub(crate) const VALKEY_FIRST_DIVERGENT: u8 = 22;
@@ -282,6 +284,7 @@ pub mod kind {
             STREAM_LISTPACKS_5 => "stream-v5",
             ARRAY => "array",
             TEMPLATE_LISTPACK..=TEMPLATE_STRINGS_BY_ID => "hash-template",
+            BITMAP => "bitmap",
             _ => "unknown",
         }
     }

@@ -9,7 +9,7 @@ use aikv_collections::blob::Blob;
 use aikv_sys::util::checksum::Crc64;
 use aikv_sys::util::lzf;
 use std::borrow::Cow;
-use std::io::{self, Read};
+use std::io::{self, BufRead, Read};
 
 /// Minimum number of bytes requested from the source at a time.
 const CHUNK_BYTES: usize = 64 << 10;
@@ -20,7 +20,7 @@ pub(super) const BLOB_MIN_LEN: u64 = 1 << 20;
 
 /// A buffered reader of RDB primitives.
 pub(super) struct RdbInput<R: Read> {
-    source: R,
+    pub(super) source: R,
     buffer: Vec<u8>,
     /// Offset of the next unread byte in `buffer`.
     pos: usize,
@@ -142,6 +142,13 @@ impl<R: Read> RdbInput<R> {
         }
         self.pos += n;
         Ok(&self.buffer[self.pos - n..self.pos])
+    }
+
+    /// Returns the next `n` bytes without consuming them.
+    pub(super) fn peek(&mut self, n: usize) -> RdbResult<&[u8]> {
+        self.take(n)?;
+        self.pos -= n;
+        Ok(&self.buffer[self.pos..self.pos + n])
     }
 
     #[inline]
@@ -356,7 +363,12 @@ impl<R: Read> RdbInput<R> {
                 Ok(_) => {}
                 // The source has no more data for now. The next read waits for more.
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-                Err(error) => return Err(self.error(RdbErrorKind::Io(error))),
+                // A source that decompresses reports damage as an `RdbError`.
+                Err(error) => {
+                    return Err(
+                        self.error(error.downcast().map_or_else(RdbErrorKind::Io, |it: RdbError| it.kind))
+                    );
+                }
             }
         }
         Ok(self.buffer.len())
@@ -367,6 +379,25 @@ impl<R: Read> RdbInput<R> {
             checksum.update(&self.buffer[self.checksummed..self.pos]);
             self.checksummed = self.pos;
         }
+    }
+}
+
+/// Feeds a decoder. A frame ends by itself, so the end of the input is an error.
+pub(super) struct FrameInput<R: Read>(pub RdbInput<R>);
+
+impl<R: Read> BufRead for FrameInput<R> {
+    fn fill_buf(&mut self) -> io::Result<&[u8]> {
+        self.0.peek(self.0.buffered().max(1)).map_err(io::Error::other)
+    }
+
+    fn consume(&mut self, amount: usize) {
+        self.0.pos += amount;
+    }
+}
+
+impl<R: Read> Read for FrameInput<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.fill_buf()?.read(buffer).inspect(|len| self.consume(*len))
     }
 }
 

@@ -8,10 +8,13 @@
 //! - `write`, `read`: complete RDB files. `streaming_loader`: an RDB that arrives in chunks.
 //! - `items`: the contents of an RDB for code that does not load it into a keyspace.
 //! - `dump`: `DUMP` and `RESTORE` payloads. `check`: the `aikv check rdb` report.
-//! - `template`: the hash templates of Redis 8.10. `unsupported`: the messages for features of other servers.
+//! - `template`: the hash templates of Redis 8.10. `bitmap`: the Roaring bitmaps of Redis 8.12. `compressed`:
+//!   the compressed files of Valkey 9.2. `unsupported`: the messages for features of other servers.
 
 mod array;
+mod bitmap;
 pub mod check;
+mod compressed;
 mod decode;
 pub mod dump;
 mod encode;

@@ -91,7 +91,11 @@ pub(super) fn read<R: Read>(input: &mut RdbInput<R>, id: u64, new_key: NewKey<'_
     }
     let mut fields = FieldInput { input, end: None };
     let value = (module_type.load)(version, &mut fields).filter(|_| fields.next_field().is_none());
-    fields.end.transpose()?;
+    // The loader of this encoding stops early at another cell size.
+    let is_unread = fields.end.transpose()?.is_none();
+    if is_unread && module_type.kind == aikv_db::value::ValueType::CountMinSketch && version > 0 {
+        return Err(input.error(RdbErrorKind::Rejected(super::unsupported::describe_cell_size())));
+    }
     let value = value.ok_or_else(|| {
         let name = module_type.name;
         input.error(RdbErrorKind::Corrupt(

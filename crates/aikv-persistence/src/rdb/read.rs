@@ -2,10 +2,10 @@
 //! `RdbLoader::read_record` shows the top-level structure of the format.
 
 use super::RdbErrorKind;
+use super::compressed::{Input, Source};
 use super::decode::PartialValue;
 use super::format::{
-    COMPRESSED_MAGIC, HEADER_BYTES, RdbFlavor, RdbFormat, RdbType, VERSION_CHECKSUM, kind as types, module,
-    opcode,
+    HEADER_BYTES, RdbFlavor, RdbFormat, RdbType, VERSION_CHECKSUM, kind as types, module, opcode,
 };
 use super::input::{RdbInput, RdbResult};
 use super::module_value::{self, module_name};
@@ -144,7 +144,7 @@ pub enum ChecksumMode {
 
 /// An incremental, pull-style RDB loader. Redis: `rdbLoadRio`.
 pub struct RdbLoader<R: Read> {
-    input: RdbInput<R>,
+    input: Input<R>,
     limits: EncodingLimits,
     /// `None` until the header has been read.
     format: Option<RdbFormat>,
@@ -162,7 +162,7 @@ impl<R: Read> RdbLoader<R> {
     /// Creates a loader. `source` does not need its own buffering, and `limits` selects the encodings of the
     /// loaded values.
     pub fn new(source: R, limits: EncodingLimits, verify: ChecksumMode) -> Self {
-        let input = RdbInput::new(source);
+        let input = RdbInput::new(Source::Plain(source));
         let input = if verify == ChecksumMode::Skip { input.without_checksum() } else { input };
         let (expiry, access) = (None, AccessInfo::default());
         RdbLoader {
@@ -180,9 +180,9 @@ impl<R: Read> RdbLoader<R> {
         }
     }
 
-    /// Returns the number of bytes consumed so far.
+    /// Returns the number of bytes of the source that have been consumed so far.
     pub fn position(&self) -> u64 {
-        self.input.position()
+        self.input.file_position()
     }
 
     /// Returns true if the RDB ended with a nonzero checksum. Meaningful only after loading has finished.
@@ -191,8 +191,14 @@ impl<R: Read> RdbLoader<R> {
     }
 
     /// Returns the source and the bytes that were buffered past the end of the RDB.
+    ///
+    /// # Panics
+    /// Can panic if the load is not done.
     pub fn into_source(self) -> (R, Vec<u8>) {
-        self.input.into_source()
+        let (Source::Plain(source), buffered) = self.input.into_source() else {
+            unreachable!("a finished load has left its frame")
+        };
+        (source, buffered)
     }
 
     /// Loads about `budget` bytes.
@@ -200,7 +206,7 @@ impl<R: Read> RdbLoader<R> {
     /// # Errors
     /// Fails on unreadable, corrupt or rejected data. The loader must not be used after an error.
     pub fn step(&mut self, visitor: &mut impl RdbVisitor, budget: u64) -> RdbResult<RdbLoadStatus> {
-        let until = self.position().saturating_add(budget);
+        let until = self.input.position().saturating_add(budget);
         if self.format.is_none() {
             let format = self.read_header()?;
             self.format = Some(format);
@@ -210,16 +216,16 @@ impl<R: Read> RdbLoader<R> {
             if self.read_record(visitor, until)? == RdbLoadStatus::Done {
                 return Ok(RdbLoadStatus::Done);
             }
-            if self.position() >= until {
+            if self.input.position() >= until {
                 return Ok(RdbLoadStatus::More);
             }
         }
     }
 
     fn read_header(&mut self) -> RdbResult<RdbFormat> {
+        self.has_checksum = self.input.enter_frame()?;
         let header: [u8; HEADER_BYTES] = self.input.array()?;
         match RdbFormat::from_header(&header) {
-            None if header.starts_with(COMPRESSED_MAGIC) => Err(self.rejection(unsupported::COMPRESSED_FILE)),
             None => Err(self.input.corrupt("Wrong signature trying to load DB from file")),
             Some(format) => {
                 format.map_err(|digits| self.input.error(RdbErrorKind::unknown("format version", digits)))
@@ -279,6 +285,7 @@ impl<R: Read> RdbLoader<R> {
             }
             opcode::EOF => {
                 self.read_footer()?;
+                self.input.leave_frame()?;
                 let catalog = std::mem::take(&mut self.search).finish();
                 if !catalog.is_empty() {
                     let result = visitor.on_search_catalog(catalog);
@@ -408,7 +415,7 @@ impl<R: Read> RdbLoader<R> {
         let computed = self.input.checksum();
         let stored = self.input.fixed64()?;
         // A zero checksum means that the writer had checksums disabled.
-        self.has_checksum = stored != 0;
+        self.has_checksum |= stored != 0;
         if stored == 0 || !self.input.is_checksum_enabled() || stored == computed {
             return Ok(());
         }

@@ -82,6 +82,9 @@ pub(super) fn skip_value<R: Read>(input: &mut RdbInput<R>, rdb_type: RdbType) ->
     if matches!(rdb_type.number, types::HASH_METADATA | types::HASH_LISTPACK_EX) {
         input.fixed64()?;
     }
+    if rdb_type.number == types::BITMAP {
+        input.length()?;
+    }
     let count = if layout == ElementLayout::None { 1 } else { input.length()? };
     if layout == ElementLayout::ArrayElements {
         return array::skip_elements(input, count);

@@ -4,9 +4,6 @@
 use super::decode::layout_of;
 use super::format::{RdbFlavor, RdbFormat, RdbType, VERSION_IDMP, VERSION_MAX, VERSION_VALKEY, kind};
 
-pub(super) const COMPRESSED_FILE: &str = "The file is compressed with LZ4 or Zstandard (Valkey 9.2), which \
-    AiKv cannot read. On Valkey, run CONFIG SET rdbcompression yes, and then SAVE or BGREWRITEAOF";
-
 /// The aux field with which KeyDB stores the name of a member that has a TTL.
 pub(super) const KEYDB_MEMBER_FIELD: &[u8] = b"keydb-subexpire-key";
 pub(super) const KEYDB_MEMBER_TTLS: &str = "The data has member TTLs of KeyDB (EXPIREMEMBER), which AiKv \
@@ -38,7 +35,6 @@ pub(super) fn describe(format: RdbFormat, number: u8) -> Option<String> {
         }
         (RdbFlavor::Valkey, 242) => ("commands from a forkless sync (Valkey 9.2)", "On Valkey, run SAVE"),
         _ if !is_newer => return None,
-        (RdbFlavor::Redis, 33) => ("a compressed bitmap (Redis 8.12)", COPY_BY_COMMANDS),
         (RdbFlavor::Redis, 34 | 35) => {
             ("set members with a TTL (Redis 8.12)", "On Redis, remove the TTLs with SPERSIST, and save again")
         }
@@ -65,6 +61,11 @@ pub(super) fn describe_encoding(type_name: &str, version: u16) -> String {
          rebuild them in AiKv with ordinary commands"
     );
     message(&format!("a value of type {type_name} in the newer encoding {version}"), &advice)
+}
+
+/// Returns the message for a count-min sketch whose counters do not have 32 bits.
+pub(super) fn describe_cell_size() -> String {
+    message("a count-min sketch with a CELL_SIZE other than 4 (Redis 8.12)", USE_OTHER_TYPE)
 }
 
 fn message(feature: &str, advice: &str) -> String {

@@ -47,6 +47,7 @@ keyword_enum! {
         Irish = "irish",
         Italian = "italian",
         Lithuanian = "lithuanian",
+        Malay = "malay",
         Nepali = "nepali",
         Norwegian = "norwegian",
         Portuguese = "portuguese",
@@ -91,7 +92,8 @@ impl Language {
             Language::Greek => Algorithm::Greek,
             Language::Hindi => Algorithm::Hindi,
             Language::Hungarian => Algorithm::Hungarian,
-            Language::Indonesian => Algorithm::Indonesian,
+            // Snowball has no stemmer for Malay, and Redis makes this choice too.
+            Language::Indonesian | Language::Malay => Algorithm::Indonesian,
             Language::Irish => Algorithm::Irish,
             Language::Italian => Algorithm::Italian,
             Language::Lithuanian => Algorithm::Lithuanian,

@@ -498,3 +498,21 @@ fn template_hashes_of_a_file_must_match_their_template() {
         assert!(load(&bad).unwrap_err().contains(reason), "{reason}");
     }
 }
+
+#[test]
+fn suggestions_with_document_counts_load_and_replicate_in_the_older_encoding() {
+    let payload = |version| {
+        let mut out = RdbOutput::new(Vec::new(), Compression::Off);
+        out.byte(types::MODULE_2);
+        out.length(module_value::module_id("trietype0", version));
+        out.bytes(b"\x02\x01\x05\x04tea\0\x04");
+        out.fixed64(2_f64.to_bits());
+        out.bytes(b"\x05\x02p\0");
+        out.bytes(if version == 2 { b"\x02\0\0" } else { b"\0" });
+        out.bytes(&[10, 0]);
+        let (body, checksum) = out.finish().unwrap();
+        [&body[..], &checksum.value().to_le_bytes()].concat()
+    };
+    let entry = dump::restore(&payload(2), b"k", None, &limits()).unwrap().unwrap();
+    assert_eq!(dump::portable(&payload(2), &entry, Compression::Off), Some(payload(1)));
+}

@@ -96,6 +96,7 @@ const VECTOR_TYPES: [VectorType; 6] = [
     VectorType::Int8,
     VectorType::Uint8,
 ];
+/// The last entry is Malay, which a definition stores as Indonesian.
 const LANGUAGES: &str = "english arabic basque catalan chinese danish dutch finnish french german greek \
     hindi hungarian italian indonesian irish lithuanian nepali norwegian portuguese romanian russian \
-    spanish swedish tamil turkish armenian serbian yiddish tagalog";
+    spanish swedish tamil turkish armenian serbian yiddish tagalog indonesian";
