@@ -137,7 +137,7 @@ fn reads_data(command: &Command) -> bool {
 
 /// Returns true if the command's key arguments are shard channels.
 fn has_shard_channels(spec: &Spec) -> bool {
-    spec.keys.first().is_some_and(|key| key.access & NOT_KEY != 0)
+    spec.flags.has(Flags::PUBSUB) && !spec.keys.is_empty()
 }
 
 #[cold]

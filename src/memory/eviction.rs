@@ -14,6 +14,8 @@ const MAX_EXCESS_DIVISOR: usize = 32;
 
 /// Evictions between clock reads.
 const EVICTIONS_PER_TIME_CHECK: usize = 16;
+/// The fruitless searches among blessed keys after which a write is rejected. The next round searches on.
+const MAX_SEARCH_STEPS: usize = 16;
 /// Used memory may grow by this fraction while eviction waits for the search indexes to free memory.
 const GROWTH_DIVISOR: usize = 8;
 /// The warning that only exempt keys are left is repeated only if that has not happened for this long.
@@ -71,7 +73,7 @@ pub(crate) fn unevictable_percent(keyspace: &mut Keyspace, config: &Config, min_
 /// The outcome of a round of eviction.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum EvictionResult {
-    /// Used memory is within the limit, or will be once lazy free catches up.
+    /// Used memory is within the limit and the allowance for blessed keys, or will be after lazy free.
     WithinLimit,
     /// The time limit was reached with memory still above the limit.
     OutOfTime,
@@ -113,7 +115,9 @@ impl EvictionState {
         let cannot_evict = self.out_of_memory
             || scope_and_order(config.maxmemory_policy).is_none()
             || keyspace.has_only_exempt_keys();
-        cannot_evict && self.excess_bytes(keyspace) > 0 && !keyspace.can_free_by_freezing()
+        cannot_evict
+            && self.excess_bytes(keyspace) > keyspace.blessed_allowance_bytes()
+            && !keyspace.can_free_by_freezing()
     }
 
     /// Returns true if an `allkeys-*` policy is in effect.
@@ -190,7 +194,8 @@ impl EvictionState {
         if now_ns >= std::mem::replace(&mut self.exempt_warning_ns, now_ns + EXEMPT_EPISODE_GAP_NS) {
             log::warn!(
                 "Rejecting writes: maxmemory is reached, and nothing is left to evict outside of \
-                 maxmemory-exempt-databases, or in cache-databases. Raise maxmemory, or delete keys"
+                 maxmemory-exempt-databases, or in cache-databases, except blessed keys. Raise maxmemory, or \
+                 delete keys"
             );
         }
     }
@@ -216,6 +221,7 @@ impl EvictionState {
         let samples = config.maxmemory_samples as usize;
         let time_limit_ns = eviction_time_limit_ns(config.maxmemory_eviction_tenacity);
         let (to_free, mut freed, mut evictions) = (self.excess_bytes(keyspace), 0, 0);
+        let mut searches = 0;
         let tolerated_bytes = self.update_tolerated_excess(to_free, config);
         loop {
             // The indexes free the memory of an evicted key later and in steps. Without waiting for that,
@@ -234,7 +240,19 @@ impl EvictionState {
                 // Pending lazy frees may still bring memory below the limit, and so may freezing the values
                 // that were spared in favor of eviction.
                 let pending = keyspace.free_thread().pending_objects() > 0 || keyspace.can_free_by_freezing();
-                return if pending { EvictionResult::WithinLimit } else { EvictionResult::NothingLeft };
+                let allowance_bytes = keyspace.blessed_allowance_bytes();
+                // A limit that the memory guard has lowered leaves no room for an allowance.
+                let is_allowed = self.excess_bytes(keyspace) <= allowance_bytes
+                    && keyspace.maxmemory_bytes() == Some(config.maxmemory.bytes() as usize);
+                if pending || is_allowed {
+                    return EvictionResult::WithinLimit;
+                }
+                // The search among blessed keys goes in steps, and may have more to find.
+                if allowance_bytes > 0 && keyspace.has_evictable_keys() && searches < MAX_SEARCH_STEPS {
+                    searches += 1;
+                    continue;
+                }
+                return EvictionResult::NothingLeft;
             };
             freed += bytes;
             evictions += 1;

@@ -15,6 +15,14 @@ const FROZEN_VERSION: ClusterVersion = ClusterVersion::V6;
 /// The additions that have no `min_cluster_version`, such as a new argument. Each is a line in the format of
 /// the list, with the version that the code checks before the addition reaches a log or a snapshot.
 const GATED_IN_CODE: &[(&str, ClusterVersion)] = &[
+    ("rdb-opcode KEY_NO_EVICT: 241", ClusterVersion::V7),
+    // Propagated as SET, so NX and XX never reach a log.
+    (
+        "command increx: key [BYINT increment | BYFLOAT increment] [LBOUND lowerbound] [UBOUND upperbound] \
+         [SATURATE] [EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT unix-time-milliseconds | \
+         PERSIST] [ENX] [NX | XX]",
+        ClusterVersion::V7,
+    ),
     // These forms of Redis 8.12 are always propagated and saved as older equivalents.
     ("command bitconvert: key", ClusterVersion::V7),
     (

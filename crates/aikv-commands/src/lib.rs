@@ -22,6 +22,7 @@ mod vectorset;
 mod zset;
 
 use aikv_db::command::{DataFn, Spec};
+pub use generic::scan::{MAX_INLINE_COUNT, ScanOptions, is_listed};
 pub use hash::set_fields;
 pub use search::SEARCH;
 pub use search::manage::drop_commands;
@@ -32,6 +33,7 @@ pub const COMMAND_GROUPS: &[&[(Spec, DataFn)]] = &[
     generic::expire::COMMANDS,
     generic::scan::COMMANDS,
     generic::object::COMMANDS,
+    generic::bless::COMMANDS,
     generic::database::COMMANDS,
     string::COMMANDS,
     string::range::COMMANDS,

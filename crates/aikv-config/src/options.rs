@@ -186,7 +186,7 @@ options_with_links! {
         /// RDB format version to write: 0 for automatic, or a fixed version.
         /// Automatic uses the lowest version that can hold the data, so that older servers can load the file.
         /// With a fixed version, saving fails if the data needs a newer one.
-        "rdb-version" rdb_version: u16 = 0, ZeroOr(int(10, 14)), MODIFIABLE;
+        "rdb-version" rdb_version: u16 = 0, ZeroOr(int(10, 17)), MODIFIABLE;
         /// Reject writes while the most recent RDB snapshot has failed.
         /// With AiKv's own defaults and a working AOF, this applies only if you set the option.
         "stop-writes-on-bgsave-error" stop_writes_on_bgsave_error: bool = true, YesNo, MODIFIABLE,

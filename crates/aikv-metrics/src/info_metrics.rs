@@ -290,6 +290,7 @@ pub(super) const INFO_METRICS: &[InfoMetric] = &[
         "Time that the event loop spent executing commands, in microseconds."),
     counter("eventloop_duration_sum", "eventloop_duration_sum_usec_total",
         "Time spent in the event loop, excluding the wait for events, in microseconds."),
+    gauge("blessed_keys", "blessed_keys", "Number of keys that BLESS protects from eviction."),
     counter("evicted_clients", "evicted_clients_total",
         "Number of clients closed by maxmemory-clients, or because their buffers exhausted the memory."),
     counter("evicted_keys", "evicted_keys_total", "Number of keys evicted because of maxmemory."),

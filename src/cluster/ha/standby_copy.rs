@@ -6,7 +6,8 @@
 use crate::cluster::slot_migration::key_command::restore_command;
 use crate::scripting::functions::Functions;
 use aikv_cluster::raft_group::storage::MAX_ENTRY_BYTES;
-use aikv_config::Config;
+use aikv_config::{ClusterVersion, Config};
+use aikv_db::keyspace::blessed::bless_command;
 use aikv_db::resp::{QueryBuffer, push_request, request_len};
 use aikv_db::search::Catalog;
 use aikv_db::search::saved::{CommandLine, SavedCatalog, redisearch};
@@ -29,13 +30,15 @@ const COMMAND_COPIES: u64 = 4;
 /// The cost of a key in the hash table, and again in the index of expire times.
 const TABLE_BYTES_PER_KEY: usize = 16;
 
-/// The limits of a [`FullCopy`], in bytes.
+/// The limits of a [`FullCopy`]. Sizes are in bytes.
 #[derive(Clone, Copy)]
 pub(crate) struct CopyLimits {
     /// For the keys.
     pub maxmemory: u64,
     /// For the keys and the command that is on its way through the log.
     pub memory: u64,
+    /// Decides which commands may enter the log.
+    pub version: ClusterVersion,
 }
 
 /// The progress of a [`FullCopy`].
@@ -213,6 +216,9 @@ impl Contents {
             None => self.encode(&[b"SET", key, value]),
             Some(at_ms) => self.encode(&[b"SET", key, value, b"PXAT", at_ms.max(1).to_string().as_bytes()]),
         }
+        if entry.is_blessed() {
+            self.encode(&bless_command(key));
+        }
     }
 
     fn add(&mut self, item: Item<'_>) -> Result<(), String> {
@@ -257,7 +263,10 @@ impl Contents {
         let bytes = value::memory_bytes_sampled(entry, 0);
         let command_bytes = piece_bytes(entry, bytes).unwrap_or(bytes);
         self.bytes += (bytes + TABLE_BYTES_PER_KEY * (1 + usize::from(entry.expiry().is_some()))) as u64;
-        let CopyLimits { maxmemory, memory } = self.limits;
+        let CopyLimits { maxmemory, memory, version } = self.limits;
+        if entry.is_blessed() && version < ClusterVersion::V7 {
+            return Err("the source has blessed keys; upgrade all nodes".to_owned());
+        }
         if self.bytes > maxmemory {
             return Err(format!("the keys exceed the maxmemory of {}", human_bytes(maxmemory)));
         }

@@ -272,7 +272,11 @@ fn export_next_keys(keyspace: &mut Keyspace, export: &mut SlotExport, has_time: 
     export.is_resending |= export.cursor.has_sent_all_keys() && export.window.has_space();
     while export.is_resending && export.can_add_key() {
         match export.cursor.next_key_to_resend() {
-            Some(key) => export_key(keyspace, export, &key),
+            Some(key) => {
+                // RESTORE would keep a blessing that the key has lost since it was sent.
+                push_deletion(export, &key);
+                export_key(keyspace, export, &key);
+            }
             None => export.is_resending = false,
         }
     }
@@ -292,7 +296,7 @@ fn read_ahead(keyspace: &mut Keyspace, key: &[u8], upcoming: &[Box<[u8]>]) {
     }
 }
 
-/// Appends a command that recreates the current state of `key` on the target: RESTORE, or DEL if the key
+/// Appends the commands that recreate the current state of `key` on the target: RESTORE, or DEL if the key
 /// no longer exists.
 fn export_key(keyspace: &mut Keyspace, export: &mut SlotExport, key: &[u8]) {
     let hashed = HashedKey::new(key);
@@ -303,10 +307,14 @@ fn export_key(keyspace: &mut Keyspace, export: &mut SlotExport, key: &[u8]) {
     } else if let Some(entry) = keyspace.peek(0, hashed) {
         push_key(export, restore_command(&entry));
     } else {
-        let mut command = Vec::new();
-        push_request(&mut command, [&b"DEL"[..], key].into_iter());
-        export.window.push_key(command.into());
+        push_deletion(export, key);
     }
+}
+
+fn push_deletion(export: &mut SlotExport, key: &[u8]) {
+    let mut command = Vec::new();
+    push_request(&mut command, [&b"DEL"[..], key].into_iter());
+    export.window.push_key(command.into());
 }
 
 fn push_key(export: &mut SlotExport, command: Result<Bytes, String>) {

@@ -2,6 +2,7 @@
 //! serving meanwhile.
 
 use aikv_cluster::raft_group::storage::MAX_ENTRY_BYTES;
+use aikv_db::keyspace::blessed::bless_command;
 use aikv_db::keyspace::snapshot::LentKey;
 use aikv_db::resp::{push_request, request_len};
 use aikv_db::value::Entry;
@@ -15,7 +16,7 @@ use std::sync::mpsc::{Receiver, TryRecvError, channel};
 /// Upper bound on the size of a RESTORE command without its key and payload.
 const RESTORE_OVERHEAD_BYTES: usize = 4096;
 
-/// Encodes the RESTORE command for `entry`. The error completes the sentence "Cannot migrate slots:".
+/// Encodes RESTORE for `entry`, and BLESS if necessary. The error completes "Cannot migrate slots:".
 pub(in crate::cluster) fn restore_command(entry: &Entry) -> Result<Bytes, String> {
     let (key, expiry) = (entry.key(), entry.expiry().unwrap_or(0).to_string());
     let mut payload = Buffer::default();
@@ -24,8 +25,13 @@ pub(in crate::cluster) fn restore_command(entry: &Entry) -> Result<Bytes, String
         return Err(format!("key {} exceeds the Raft entry size limit", loggable(key)));
     }
     let args: [&[u8]; 6] = [b"RESTORE", key, expiry.as_bytes(), &payload, b"REPLACE", b"ABSTTL"];
-    let mut command = Buffer::with_capacity(request_len(args.into_iter()));
+    let bless = entry.is_blessed().then(|| bless_command(key).into_iter());
+    let mut command =
+        Buffer::with_capacity(request_len(args.into_iter()) + bless.clone().map_or(0, request_len));
     command.edit(|bytes| push_request(bytes, args.into_iter()));
+    if let Some(bless) = bless {
+        command.edit(|bytes| push_request(bytes, bless));
+    }
     Ok(command.into())
 }
 

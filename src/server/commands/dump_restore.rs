@@ -162,6 +162,8 @@ fn restore(ctx: &mut ServerCtx<'_>) -> CmdResult {
         server.budget.reserve(propagated_bytes + portable.as_ref().map_or(0, Vec::len))?;
     }
     entry.set_clock(access_clock(server, &options));
+    // A payload has no blessing. As in Redis, the replaced key keeps its own.
+    entry.set_blessed(server.keyspace.is_blessed(db, key));
     let old_kind = server.keyspace.type_before_overwrite(db, key);
     let replaced = options.replace && server.keyspace.remove(db, key, DeleteReason::Server);
     if expiry.is_some_and(|at| server.keyspace.should_expire_now(at)) {

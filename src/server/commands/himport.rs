@@ -7,6 +7,7 @@ use aikv_commands::set_fields;
 use aikv_db::command::error::{self, CmdError, CmdResult};
 use aikv_db::command::spec::{Acl, Flags, SPEC, Spec, access, key};
 use aikv_db::command::{Ctx, Outcome, Propagate};
+use aikv_db::keyspace::blessed::bless_command;
 use aikv_db::keyspace::{DeleteReason, HashedKey};
 use aikv_db::resp::OwnedArgs;
 use aikv_db::value::{ValueType, entry_type};
@@ -108,6 +109,7 @@ fn set(ctx: &mut ServerCtx<'_>) -> CmdResult {
         hset.push(field);
         hset.push_from(&args, 4 + i);
     }
+    let is_blessed = server.keyspace.is_blessed(db, key);
     let replaced = server.keyspace.remove(db, key, DeleteReason::Server);
     let (keyspace, reply) = (&mut server.keyspace, &mut client.reply);
     set_fields(&mut Ctx::new(
@@ -121,7 +123,9 @@ fn set(ctx: &mut ServerCtx<'_>) -> CmdResult {
         "hset",
     ))?;
     let removal = replaced.then(|| OwnedArgs::from_slices(&[b"DEL", key.bytes]));
-    ctx.propagate = Propagate::As(removal.into_iter().chain([hset]).collect());
+    let blessing = is_blessed.then(|| OwnedArgs::from_slices(&bless_command(key.bytes)));
+    server.keyspace.set_blessed(db, key, is_blessed);
+    ctx.propagate = Propagate::As(removal.into_iter().chain([hset]).chain(blessing).collect());
     client.reply.ok();
     Ok(Outcome::Done)
 }

@@ -10,11 +10,13 @@ use aikv_db::command::error::{self, CmdError, CmdResult};
 use aikv_db::command::metering::can_thaw;
 use aikv_db::command::spec::{Acl, BeginSearch, FindKeys, Flags, KeySpec, SPEC, Spec, access, key};
 use aikv_db::command::{Outcome, Propagate};
+use aikv_db::keyspace::blessed::bless_command;
 use aikv_db::keyspace::change_log::event;
 use aikv_db::keyspace::cold::Fetch;
 use aikv_db::keyspace::{DeleteReason, HashedKey};
 use aikv_db::resp::{Args, OwnedArgs, push_request};
 use aikv_persistence::rdb::{Compression, dump};
+use aikv_sys::log;
 use aikv_sys::util::num;
 use std::io;
 use std::ops::Range;
@@ -104,6 +106,9 @@ fn parse<'a>(argv: &Args<'a>) -> Result<MigrateOptions<'a>, CmdError> {
     }
     Ok(options)
 }
+
+/// The number of BLESS commands whose replies the target may have to buffer.
+const BLESS_BATCH: usize = 1000;
 
 /// Finds the keys with the command's own parser, so that no key can bypass ACL checks. Searching for the KEYS
 /// keyword would not be enough, because a password may also be the string KEYS. After a syntax error, only
@@ -207,7 +212,7 @@ struct MigrateJob<'a, 'r> {
     removed: &'r mut Vec<&'a [u8]>,
 }
 
-impl MigrateJob<'_, '_> {
+impl<'a> MigrateJob<'a, '_> {
     fn run(&mut self, server: &mut Server) -> Result<(), MigrateError> {
         let mut conn = match server.env.migrate_conns.take(&self.destination) {
             Some(conn) => conn,
@@ -237,7 +242,35 @@ impl MigrateJob<'_, '_> {
     fn exchange(&mut self, server: &mut Server, conn: &mut MigrateConn) -> Result<(), MigrateError> {
         self.auth_and_select(conn)?;
         self.send(server, conn)?;
-        self.read_replies(server, conn)
+        let mut blessed = Vec::new();
+        let result = self.read_replies(server, conn, &mut blessed);
+        let is_sharded = server.cluster.is_sharded(&server.config);
+        // Redis moves a key without its blessing, so a target without BLESS must not fail the command.
+        if let Err(reason) =
+            blessed.chunks(BLESS_BATCH).try_for_each(|keys| self.bless(keys, is_sharded, conn))
+        {
+            log::warn!("MIGRATE has moved blessed keys, but could not bless all on the target: {reason}");
+            conn.broken = true;
+        }
+        result
+    }
+
+    /// Blesses keys that the target has stored. Doing so together with RESTORE could bless a key of the
+    /// target that RESTORE has refused to replace.
+    fn bless(&self, keys: &[&[u8]], is_sharded: bool, conn: &mut MigrateConn) -> io::Result<()> {
+        let mut out = Vec::new();
+        for key in keys {
+            if is_sharded {
+                push_request(&mut out, [&b"ASKING"[..]].into_iter());
+            }
+            push_request(&mut out, bless_command(key).into_iter());
+        }
+        conn.send(&out, self.idle)?;
+        let mut blessed = 0;
+        for _ in 0..keys.len() * (1 + usize::from(is_sharded)) {
+            blessed += usize::from(conn.receive_line(self.idle)?.starts_with(b":"));
+        }
+        if blessed == keys.len() { Ok(()) } else { Err(io::Error::other("it rejects BLESS SET")) }
     }
 
     /// Sends AUTH and SELECT as needed and waits for their replies. Redis instead pipelines these commands
@@ -296,8 +329,13 @@ impl MigrateJob<'_, '_> {
     }
 
     /// Reads the reply for each key, and deletes the acknowledged keys unless COPY was passed. Returns the
-    /// first error.
-    fn read_replies(&mut self, server: &mut Server, conn: &mut MigrateConn) -> Result<(), MigrateError> {
+    /// first error. Adds the acknowledged keys that are blessed to `blessed`.
+    fn read_replies(
+        &mut self,
+        server: &mut Server,
+        conn: &mut MigrateConn,
+        blessed: &mut Vec<&'a [u8]>,
+    ) -> Result<(), MigrateError> {
         let mut first_error = None;
         for (i, key) in self.keys.iter().enumerate() {
             let line = match conn.receive_line(self.idle) {
@@ -308,6 +346,9 @@ impl MigrateJob<'_, '_> {
                     return Err(first_error.unwrap_or(failure));
                 }
             };
+            if line == b"+OK" && server.keyspace.is_blessed(self.local_db, *key) {
+                blessed.push(key.bytes);
+            }
             if line != b"+OK" {
                 // The key was not stored. A reply that is neither OK nor an error means that the target is
                 // not a Redis server, so the connection must not be reused.

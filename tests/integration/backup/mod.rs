@@ -7,6 +7,7 @@
 //! Also the removal of deleted data from the disks (`erasure`).
 //! `guides` runs the documented examples, with the harness in `reader`.
 
+mod blessed;
 mod directory;
 mod erasure;
 mod formats;

@@ -19,6 +19,7 @@ mod membership;
 mod rebalance;
 mod repair;
 mod safeguards;
+mod scan;
 mod search;
 mod seeds;
 mod shutdown;

@@ -83,6 +83,45 @@ impl Cache {
 }
 
 #[test]
+fn blessed_keys_are_spared_and_may_exceed_maxmemory_by_a_quarter() {
+    let server = start("--cache-databases 0 --debug-cold-values no");
+    let client = &mut server.connect();
+    super::fill(client, 1000, 8000);
+    let script = b"for i = 1, 1000 do redis.call('expire', 'k' .. i, 100000) \
+        redis.call('bless', 'set', 'k' .. i, 'no-evict') end";
+    client.call(&[b"EVAL", script, b"0"]);
+    let full_bytes = number(client, "used_memory") - number(client, "mem_not_counted_for_evict");
+    for policy in POLICIES.split_whitespace() {
+        client.line(&format!("CONFIG SET maxmemory-policy {policy} maxmemory {}", full_bytes * 9 / 10));
+        for key in 0..50 {
+            assert_eq!(client.line(&format!("SET new{key} v EX 1000")), Reply::Text("OK".into()), "{policy}");
+        }
+        client.line(&format!("CONFIG SET maxmemory {}", full_bytes * 7 / 10));
+        assert!(
+            matches!(client.line("SET k v"), Reply::Error(error) if error.starts_with("OOM")),
+            "{policy}"
+        );
+        assert_eq!((client.line("DBSIZE"), number(client, "blessed_keys")), (Reply::Int(1000), 1000));
+    }
+}
+
+#[test]
+fn blessed_values_go_to_disk_and_outlast_a_full_tier() {
+    let server = start("--maxmemory 6mb --maxmemory-policy allkeys-lru --tier-max-size 16mb");
+    let client = &mut server.connect();
+    for key in 0..20 {
+        client.line(&format!("SET blessed{key} {}", "v".repeat(20_000)));
+        client.line(&format!("BLESS SET blessed{key} NO-EVICT"));
+    }
+    super::fill(client, 2000, 40_000);
+    assert!(number(client, "evicted_keys") > 0);
+    for key in 0..20 {
+        assert_eq!(client.line(&format!("STRLEN blessed{key}")), Reply::Int(20_000));
+    }
+    assert_eq!(number(client, "blessed_keys"), 20);
+}
+
+#[test]
 fn eviction_is_proportional_without_a_tier() {
     assert!(Cache::new("", 8 << 20).check_policies() > 0);
 }

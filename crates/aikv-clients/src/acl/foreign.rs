@@ -8,7 +8,7 @@
 use super::catalog::CommandCatalog;
 
 /// Includes a category whose commands are all missing.
-const COMMANDS: &str = "@pathhash acl|digest bitconvert bitroarop cluster|syncslots clusterscan phdel phget \
+const COMMANDS: &str = "@pathhash acl|digest bitconvert bitroarop cluster|syncslots phdel phget \
     phgetall phmget phmset phpathcount phpathdel phpathexists phpathscan phprefixes phscan phset trimslots";
 
 /// Prefixes of module commands, such as `ft` in `ft.search`. An unknown command with one of these prefixes

@@ -184,7 +184,7 @@ mod tests {
     fn cold_bytes_survive_metadata_changes_and_are_released_once() {
         let held = Arc::new(AtomicUsize::new(0));
         let owner: SharedOwner = Arc::new(Box::new(Counter(Arc::clone(&held))));
-        for (key_len, len) in [(0, 0), (5, 4094), (8191, 4095), (8192, 300_000)] {
+        for (key_len, len) in [(0, 0), (5, 4094), (4095, 4095), (4096, 300_000)] {
             let (key, bytes) = (vec![b'k'; key_len], (0..len).map(|n| n as u8).collect::<Vec<u8>>());
             let mut entry = Entry::new(b"old", 3, NewPayload::Object(Box::new(String::from("hot"))), None);
             entry.set_clock(77);

@@ -239,6 +239,7 @@ impl<'a, V> PinnedEntry<'a, V> {
     {
         let mut entry = Entry::new(self.key(), self.kind(), NewPayload::Int(0), self.expiry());
         entry.set_clock(self.clock());
+        entry.set_blessed(self.is_blessed());
         let mut has_lent_blob = false;
         match self.payload() {
             Payload::Inline(bytes) => entry.set_payload(self.kind(), NewPayload::Inline(bytes)),

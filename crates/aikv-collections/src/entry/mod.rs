@@ -9,8 +9,8 @@
 //! `header | expire time? | payload word? | key length? | key bytes | inline value bytes`
 //!
 //! Starting at its lowest bit, the header has these fields, each listed with its width in bits: kind 4, class
-//! 3, has-expiry 1, long-key 1, flag 1, epoch 2, is-lent 1, mark 2, clock 24, inline length 12, key length
-//! 13. A key of 8,192 bytes or more stores its length in a separate word.
+//! 3, has-expiry 1, long-key 1, flag 1, blessed 1, epoch 2, is-lent 1, mark 2, clock 24, inline length 12,
+//! key length 12. A key of 4,096 bytes or more stores its length in a separate word.
 
 mod cold;
 mod loan;
@@ -41,13 +41,14 @@ const CLASS: BitField = BitField { shift: 4, bits: 3 };
 const HAS_EXPIRY: BitField = BitField { shift: 7, bits: 1 };
 const HAS_LONG_KEY: BitField = BitField { shift: 8, bits: 1 };
 const FLAGS: BitField = BitField { shift: 9, bits: 1 };
-const EPOCH: BitField = BitField { shift: 10, bits: 2 };
+const IS_BLESSED: BitField = BitField { shift: 10, bits: 1 };
+const EPOCH: BitField = BitField { shift: 11, bits: 2 };
 /// Set if the payload word of an object points to a `Loan` instead of a box.
-const IS_LENT: BitField = BitField { shift: 12, bits: 1 };
-const MARK: BitField = BitField { shift: 13, bits: 2 };
-const CLOCK: BitField = BitField { shift: 15, bits: 24 };
-const INLINE_LEN: BitField = BitField { shift: 39, bits: 12 };
-const KEY_LEN: BitField = BitField { shift: 51, bits: 13 };
+const IS_LENT: BitField = BitField { shift: 13, bits: 1 };
+const MARK: BitField = BitField { shift: 14, bits: 2 };
+const CLOCK: BitField = BitField { shift: 16, bits: 24 };
+const INLINE_LEN: BitField = BitField { shift: 40, bits: 12 };
+const KEY_LEN: BitField = BitField { shift: 52, bits: 12 };
 
 /// Payload classes. All except `INLINE` have a payload word.
 const INLINE: u64 = 0;
@@ -412,6 +413,18 @@ impl<V> Entry<V> {
     pub fn set_flag(&mut self, flag: EntryFlag, on: bool) {
         let flags = self.header().get(FLAGS) & !(1 << flag as u32) | u64::from(on) << flag as u32;
         self.set_header(self.header().with(FLAGS, flags));
+    }
+
+    /// Returns true if eviction must spare the key. Survives changes of payload, expire time and key.
+    #[inline(always)]
+    pub fn is_blessed(&self) -> bool {
+        self.header().get(IS_BLESSED) != 0
+    }
+
+    /// Sets or clears the blessing, without reallocating the entry.
+    #[inline(always)]
+    pub fn set_blessed(&mut self, is_blessed: bool) {
+        self.set_header(self.header().with(IS_BLESSED, u64::from(is_blessed)));
     }
 
     /// Returns the entry with its key replaced.

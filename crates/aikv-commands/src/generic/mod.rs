@@ -1,5 +1,6 @@
 //! Commands on keys of any type: DEL, UNLINK, EXISTS, TOUCH, TYPE, RENAME, COPY and MOVE.
 
+pub(crate) mod bless;
 pub(crate) mod database;
 pub(crate) mod expire;
 pub(crate) mod object;

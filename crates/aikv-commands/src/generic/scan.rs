@@ -8,7 +8,8 @@ use aikv_db::command::spec::{Acl, Flags, SPEC, Spec};
 use aikv_db::command::{Ctx, DataFn, Outcome, check_type};
 use aikv_db::keyspace::listing::{KeyQuery, KeySample, ReadableKeys, ScanRange};
 use aikv_db::keyspace::{HashedKey, Keyspace};
-use aikv_db::resp::Reply;
+use aikv_db::resp::{Args, Reply};
+use aikv_db::value::cold::StoredEntry;
 use aikv_db::value::{self, Entry, ValueType};
 use aikv_sys::util::num;
 
@@ -60,6 +61,8 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
 ];
 
 const DEFAULT_COUNT: usize = 10;
+/// Limits the COUNT of the scans that cannot continue in time slices.
+pub const MAX_INLINE_COUNT: usize = 10_000;
 /// A SCAN that has too few matches continues until it has visited this many keys.
 const MAX_SEARCHED_KEYS: usize = 1000;
 /// The draws after which RANDOMKEY looks for a key of a restricted user in a pass over the database.
@@ -73,11 +76,11 @@ const TOO_MANY_RESTARTS: CmdError = CmdError::new(
      for one reply. Start again from cursor 0",
 );
 
-/// The options of SCAN, SSCAN, HSCAN or ZSCAN.
+/// The options of SCAN, CLUSTERSCAN, SSCAN, HSCAN or ZSCAN.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct ScanOptions<'a> {
+pub struct ScanOptions<'a> {
     /// COUNT: the approximate number of elements to visit.
-    pub(crate) count: usize,
+    pub count: usize,
     /// The MATCH pattern. `None` if the option is absent or is `*`.
     pattern: Option<&'a [u8]>,
     /// The TYPE filter. `Some(None)` is an unknown type name, which matches nothing.
@@ -88,16 +91,25 @@ pub(crate) struct ScanOptions<'a> {
 }
 
 impl<'a> ScanOptions<'a> {
-    /// Parses the options, starting at argument `from`. `target` is the scanned type, or `None` for SCAN.
+    /// Parses the options of CLUSTERSCAN. Also returns the argument of SLOT.
+    ///
+    /// # Errors
+    /// Fails if an option is unknown or invalid.
+    pub fn parse_with_slot(args: Args<'a>, budget: &'a Budget) -> Result<(Self, Option<&'a [u8]>), CmdError> {
+        let mut slot = None;
+        Ok((Self::parse(args, budget, None, Some(&mut slot))?, slot))
+    }
+
+    /// `target` is the scanned type, or `None` for a database. SLOT is accepted only with `slot`.
     fn parse(
-        args: aikv_db::resp::Args<'a>,
+        args: Args<'a>,
         budget: &'a Budget,
-        from: usize,
         target: Option<ValueType>,
+        mut slot: Option<&mut Option<&'a [u8]>>,
     ) -> Result<Self, CmdError> {
         let mut options =
             ScanOptions { count: DEFAULT_COUNT, pattern: None, kind: None, no_values: false, budget };
-        let mut cursor = ArgCursor::new(args, from);
+        let mut cursor = ArgCursor::new(args, 2 + usize::from(target.is_some()));
         while !cursor.is_done() {
             if cursor.remaining() >= 2 && cursor.take_keyword("count") {
                 options.count = match cursor.int()? {
@@ -107,7 +119,18 @@ impl<'a> ScanOptions<'a> {
             } else if cursor.remaining() >= 2 && cursor.take_keyword("match") {
                 options.pattern = Some(cursor.take()?).filter(|pattern| *pattern != b"*");
             } else if target.is_none() && cursor.remaining() >= 2 && cursor.take_keyword("type") {
-                options.kind = Some(ValueType::from_name(cursor.take()?));
+                let name = cursor.take()?;
+                options.kind = Some(ValueType::from_name(name));
+                if slot.is_some() && options.kind == Some(None) {
+                    return Err(CmdError::text(format!("ERR unknown type name '{}'", name.escape_ascii())));
+                }
+            } else if let Some(slot) = &mut slot
+                && cursor.remaining() >= 2
+                && cursor.take_keyword("slot")
+            {
+                if slot.replace(cursor.take()?).is_some() {
+                    return Err(CmdError::new("ERR SLOT option can only be specified once"));
+                }
             } else if cursor.take_keyword("novalues") {
                 if target != Some(ValueType::Hash) {
                     return Err(NOVALUES_ELSEWHERE);
@@ -125,6 +148,17 @@ impl<'a> ScanOptions<'a> {
         Ok(options)
     }
 
+    /// Returns the only hash slot in which keys can pass the MATCH filter, if there is one.
+    pub fn pattern_slot(&self) -> Option<u16> {
+        super::sort::pattern_slot(self.pattern?)
+    }
+
+    /// Returns true if a key passes the TYPE and MATCH filters.
+    #[inline]
+    pub fn selects(&self, entry: &StoredEntry<&Entry>) -> bool {
+        self.kind.is_none_or(|wanted| wanted == Some(entry.value_type())) && self.is_match(entry.key())
+    }
+
     /// Returns true if `name` passes the MATCH filter.
     #[inline]
     pub(crate) fn is_match(&self, name: &[u8]) -> bool {
@@ -137,7 +171,7 @@ const NOVALUES_ELSEWHERE: CmdError = CmdError::new("ERR NOVALUES option can only
 const NOSCORES_ELSEWHERE: CmdError = CmdError::new("ERR NOSCORES option can only be used in ZSCAN");
 
 /// Parses the cursor argument.
-fn parse_cursor(bytes: &[u8]) -> Result<u64, CmdError> {
+pub(super) fn parse_cursor(bytes: &[u8]) -> Result<u64, CmdError> {
     num::parse_u64_lax(bytes).ok_or(error::INVALID_CURSOR)
 }
 
@@ -154,7 +188,7 @@ pub(crate) fn scan_value(
         reply_scan(ctx.reply, |_| (0, 0));
         return Ok(Outcome::Done);
     };
-    let options = ScanOptions::parse(ctx.args, ctx.budget, 3, Some(kind))?;
+    let options = ScanOptions::parse(ctx.args, ctx.budget, Some(kind), None)?;
     // A script or transaction could repeat the long call without a pause, or fail halfway on the error.
     let is_single_command = ctx.may_defer;
     if !is_single_command || !value::is_last_scan_restart(&entry, cursor) {
@@ -192,7 +226,7 @@ fn reply_all_pages(
 
 /// Writes a SCAN reply. The closure writes the elements and returns the next cursor and the element count.
 /// The header is then inserted before the elements.
-fn reply_scan(reply: &mut Reply, write_elements: impl FnOnce(&mut Reply) -> (u64, usize)) {
+pub(super) fn reply_scan(reply: &mut Reply, write_elements: impl FnOnce(&mut Reply) -> (u64, usize)) {
     let mark = reply.mark();
     let (next, found) = write_elements(reply);
     reply.insert_header(mark, |head| write_scan_header(head, next, found));
@@ -206,7 +240,7 @@ fn write_scan_header(head: &mut Reply, next: u64, found: usize) {
 
 fn scan(ctx: &mut Ctx<'_>) -> CmdResult {
     let cursor = parse_cursor(ctx.args.get(1))?;
-    let options = ScanOptions::parse(ctx.args, ctx.budget, 2, None)?;
+    let options = ScanOptions::parse(ctx.args, ctx.budget, None, None)?;
     let readable = ctx.readable_keys;
     // Only a client that waits for each reply saves round trips. Others could multiply the longer calls.
     let skips_empty_pages =
@@ -224,7 +258,7 @@ fn scan(ctx: &mut Ctx<'_>) -> CmdResult {
 }
 
 /// Must be asked before a pattern is matched, whose work would reveal the names of hidden keys.
-fn is_listed(readable: Option<&ReadableKeys>, key: &[u8]) -> bool {
+pub fn is_listed(readable: Option<&ReadableKeys>, key: &[u8]) -> bool {
     readable.is_none_or(|is_readable| is_readable(key))
 }
 
@@ -243,8 +277,7 @@ fn write_key_pages(
     loop {
         let count = options.count.min(keys_left);
         let step = ks.scan(db, cursor, count, &mut |entry| {
-            let type_matches = options.kind.is_none_or(|wanted| wanted == Some(entry.value_type()));
-            if type_matches && is_listed(readable, entry.key()) && options.is_match(entry.key()) {
+            if is_listed(readable, entry.key()) && options.selects(&entry) {
                 reply.bulk(entry.key());
                 found += 1;
             }

@@ -8,7 +8,7 @@ use aikv_db::command::args::ArgCursor;
 use aikv_db::command::error::{self, CmdError, CmdResult};
 use aikv_db::command::large_read::{ReadCtx, ReplyKind, is_large_value};
 use aikv_db::command::spec::{Acl, BeginSearch, FindKeys, Flags, KeySpec, SPEC, Spec, access, key};
-use aikv_db::command::{Ctx, DataFn, Outcome, Propagate};
+use aikv_db::command::{Ctx, DataFn, Outcome};
 use aikv_db::keyspace::change_log::{EventClass, KeyspaceEvent, event};
 use aikv_db::keyspace::{DeleteReason, HashedKey, Keyspace, TtlUpdate};
 use aikv_db::resp::{Args, OwnedArgs, Reply};
@@ -252,7 +252,7 @@ fn check_pattern_access(
 /// Returns the slot shared by all keys that match the pattern, or `None` if those keys can be in different
 /// slots. A pattern with wildcards has a single slot only if a hash tag precedes the first wildcard, as in
 /// `{user}:*`.
-fn pattern_slot(pattern: &[u8]) -> Option<u16> {
+pub(super) fn pattern_slot(pattern: &[u8]) -> Option<u16> {
     let wild = pattern.iter().position(|b| matches!(b, b'*' | b'?' | b'[' | b'\\'));
     let Some(wild) = wild else { return Some(key_slot(pattern)) };
     let head = &pattern[..wild];
@@ -671,7 +671,7 @@ fn propagate_stored(ctx: &mut Ctx<'_>, key: HashedKey<'_>) {
         });
         commands.push(argv);
     }
-    ctx.propagate = Propagate::As(commands);
+    ctx.propagate_rebuilt(key, commands);
 }
 
 #[cfg(test)]

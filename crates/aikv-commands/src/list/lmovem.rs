@@ -9,7 +9,7 @@ use super::{
 use aikv_db::command::args::{ArgCursor, int_in, timeout_ms};
 use aikv_db::command::error::{self, CmdError, CmdResult};
 use aikv_db::command::spec::{Acl, Flags, OnTimeout, SPEC, Spec, WRITE_DENYOOM};
-use aikv_db::command::{Ctx, DataFn, Outcome, Propagate, check_type};
+use aikv_db::command::{Ctx, DataFn, Outcome, check_type};
 use aikv_db::resp::OwnedArgs;
 use aikv_db::value::list::{self, ListEnd};
 use aikv_db::value::{DigitBuffer, Direction, ValueType};
@@ -168,8 +168,10 @@ fn move_elements(ctx: &mut Ctx<'_>, request: &MoveArgs) -> Result<bool, CmdError
         // without a TTL.
         let entry = ctx.ks.peek(db, source).filter(|_| is_rotation && count == len);
         let expiry = entry.and_then(|entry| entry.expiry());
-        ctx.propagate =
-            Propagate::As(propagated_commands(request, source.bytes, target.bytes, &moved, expiry));
+        ctx.propagate_rebuilt(
+            target,
+            propagated_commands(request, source.bytes, target.bytes, &moved, expiry),
+        );
     }
     Ok(true)
 }

@@ -25,7 +25,8 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[(
         summary: "Increments the number at a key within optional bounds and sets its time to live.",
         usage: "key [BYINT increment | BYFLOAT increment] [LBOUND lowerbound] [UBOUND upperbound] [SATURATE] \
                 [EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT unix-time-milliseconds | \
-                PERSIST] [ENX]",
+                PERSIST] [ENX] [NX | XX]",
+        history: &[("valkey 9.2.0", "Added the `NX` and `XX` options.")],
         ..STRING
     },
     increx,
@@ -57,6 +58,8 @@ struct IncrexOptions<'a> {
     persist: bool,
     /// The ENX option: set the TTL only if the key has none.
     only_if_no_ttl: bool,
+    /// `Some(true)` for XX, and `Some(false)` for NX.
+    must_exist: Option<bool>,
 }
 
 impl<'a> IncrexOptions<'a> {
@@ -69,6 +72,7 @@ impl<'a> IncrexOptions<'a> {
             time: None,
             persist: false,
             only_if_no_ttl: false,
+            must_exist: None,
         };
         let mut cursor = ArgCursor::new(ctx.args, 2);
         while !cursor.is_done() {
@@ -88,6 +92,10 @@ impl<'a> IncrexOptions<'a> {
                 options.only_if_no_ttl = true;
             } else if !options.persist && cursor.take_keyword("persist") {
                 options.persist = true;
+            } else if options.must_exist.is_none() && cursor.take_keyword("nx") {
+                options.must_exist = Some(false);
+            } else if options.must_exist.is_none() && cursor.take_keyword("xx") {
+                options.must_exist = Some(true);
             } else if options.time.is_none() {
                 options.time = Some(ExpireArg::take(&mut cursor, None)?);
             } else {
@@ -100,11 +108,16 @@ impl<'a> IncrexOptions<'a> {
             _ => Ok(options),
         }
     }
+
+    /// Returns true if NX or XX prevents the increment.
+    fn declines(&self, entry: Option<&Entry>) -> bool {
+        self.must_exist == Some(entry.is_none())
+    }
 }
 
 /// The result of an increment.
 struct IncrResult {
-    /// The new value, or `None` if it would be out of bounds.
+    /// The new value, or `None` if it would be out of bounds, or if NX or XX prevents it.
     stored: Option<Number>,
     /// The reply: the resulting value and the increment that was applied.
     reply: [Number; 2],
@@ -127,7 +140,7 @@ fn increx(ctx: &mut Ctx<'_>) -> CmdResult {
         };
         let entry = check_type(ctx.ks.write(db, key), ValueType::String)?;
         let had_expiry = entry.as_ref().is_some_and(|entry| entry.expiry().is_some());
-        (increment.sum(entry.as_deref(), options.saturate)?, had_expiry)
+        (increment.sum(entry.as_deref(), &options)?, had_expiry)
     };
     ctx.reply.array(2);
     for number in &sum.reply {
@@ -175,10 +188,10 @@ enum Increment {
 }
 
 impl Increment {
-    fn sum(&mut self, entry: Option<&Entry>, saturate: bool) -> Result<IncrResult, CmdError> {
+    fn sum(&mut self, entry: Option<&Entry>, options: &IncrexOptions<'_>) -> Result<IncrResult, CmdError> {
         match self {
-            Increment::Int(ints) => ints.sum(entry, saturate),
-            Increment::Float(floats) => floats.sum(entry, saturate),
+            Increment::Int(ints) => ints.sum(entry, options),
+            Increment::Float(floats) => floats.sum(entry, options),
         }
     }
 }
@@ -200,13 +213,13 @@ impl IntIncrement {
         if low > high { Err(INVERTED_BOUNDS) } else { Ok(IntIncrement { by, low, high }) }
     }
 
-    fn sum(&self, entry: Option<&Entry>, saturate: bool) -> Result<IncrResult, CmdError> {
+    fn sum(&self, entry: Option<&Entry>, options: &IncrexOptions<'_>) -> Result<IncrResult, CmdError> {
         let old = entry.map_or(Some(0), string::as_int).ok_or(error::NOT_INTEGER)?;
-        let new = match i128::from(old) + i128::from(self.by) {
-            sum if (i128::from(self.low)..=i128::from(self.high)).contains(&sum) => sum as i64,
-            sum if saturate => sum.clamp(self.low.into(), self.high.into()) as i64,
-            _ => return Ok(IncrResult { stored: None, reply: [Number::Int(old), Number::Int(0)] }),
-        };
+        let sum = i128::from(old) + i128::from(self.by);
+        let new = sum.clamp(self.low.into(), self.high.into()) as i64;
+        if options.declines(entry) || (!options.saturate && i128::from(new) != sum) {
+            return Ok(IncrResult { stored: None, reply: [Number::Int(old), Number::Int(0)] });
+        }
         let added = new.checked_sub(old).ok_or(APPLIED_OVERFLOW)?;
         Ok(IncrResult { stored: Some(Number::Int(new)), reply: [Number::Int(new), Number::Int(added)] })
     }
@@ -238,7 +251,7 @@ impl FloatIncrement {
         }
     }
 
-    fn sum(&self, entry: Option<&Entry>, saturate: bool) -> Result<IncrResult, CmdError> {
+    fn sum(&self, entry: Option<&Entry>, options: &IncrexOptions<'_>) -> Result<IncrResult, CmdError> {
         let mut digits = Digits::default();
         let old = float("value", entry.map_or(b"0", |entry| string::bytes(entry, &mut digits)))?;
         if old.is_nan_or_inf() {
@@ -251,7 +264,7 @@ impl FloatIncrement {
             _ => None,
         };
         let text = |number: LongDouble| Number::Text(number.to_string_human());
-        if !saturate && (bound.is_some() || sum.is_nan_or_inf()) {
+        if options.declines(entry) || (!options.saturate && (bound.is_some() || sum.is_nan_or_inf())) {
             return Ok(IncrResult { stored: None, reply: [text(old), Number::Text(b"0".to_vec())] });
         }
         let new = bound.unwrap_or(sum);

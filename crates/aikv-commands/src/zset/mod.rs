@@ -13,7 +13,7 @@ use aikv_db::command::error::{self, CmdError, CmdResult, wrong_arity};
 use aikv_db::command::spec::{
     Acl, Flags, KeySpec, READS_FAST, READS_KEY, SPEC, Spec, WRITE_DENYOOM, access, key,
 };
-use aikv_db::command::{Ctx, DataFn, Outcome, Propagate, check_type};
+use aikv_db::command::{Ctx, DataFn, Outcome, check_type};
 use aikv_db::keyspace::change_log::{EventClass, KeyspaceEvent, event};
 use aikv_db::keyspace::{DeleteReason, HashedKey, TtlUpdate};
 use aikv_db::resp::reply::Proto;
@@ -309,7 +309,7 @@ pub(super) fn propagate_stored(ctx: &mut Ctx<'_>, key: HashedKey<'_>) {
         }
         commands.push(argv);
     }
-    ctx.propagate = Propagate::As(commands);
+    ctx.propagate_rebuilt(key, commands);
 }
 
 // ---- adding ----

@@ -177,6 +177,14 @@ impl<'a> Ctx<'a> {
         }
     }
 
+    /// Propagates `commands`, which may delete `key` and create it again, and then its blessing.
+    pub fn propagate_rebuilt(&mut self, key: HashedKey<'_>, mut commands: Vec<OwnedArgs>) {
+        if self.ks.is_blessed(self.db, key) {
+            commands.push(OwnedArgs::from_slices(&crate::keyspace::blessed::bless_command(key.bytes)));
+        }
+        self.propagate = Propagate::As(commands);
+    }
+
     /// Parses argument `i` as an integer.
     ///
     /// # Errors

@@ -71,18 +71,12 @@ const UNSUPPORTED: &[(&str, &str)] = &[
         "CLUSTER SYNCSLOTS (Redis 8.4, Valkey 9.0)",
         "Internal to their slot migration. AiKv migrates slots through the Raft logs of the shards.",
     ),
-    ("CLUSTERSCAN (Valkey 9.1)", "Run SCAN on each primary instead."),
     (
         "SEXPIRE, STTL, SPERSIST, SADDEX and related commands (Redis 8.12)",
         "Set members cannot have a TTL. Hash fields can.",
     ),
-    (
-        "BLESS (Redis 8.12)",
-        "Eviction cannot be disabled per key. The `volatile-*` policies keep keys without a TTL.",
-    ),
     ("ACL SETROLE, GETROLE, DELROLE, ROLES (Valkey 9.2)", "ACL rules are assigned to users directly."),
     ("HOTKEYS GET as in Valkey 9.2", "AiKv uses the reply format of Redis, which came first."),
-    ("INCREX NX and XX (Valkey 9.2)", "AiKv implements the Redis syntax, with bounds and ENX."),
     ("COMMANDLOG ... MAGNITUDE (Valkey 9.2)", "Would add overhead to every command."),
     ("CLUSTER SLOT-STATS memory-bytes (Redis 8.4)", "Memory usage is not tracked per slot."),
     ("The eighth element of SLOWLOG GET (Redis 8.12)", "CPU time is not measured separately."),

@@ -5,6 +5,7 @@
 //! Before a method modifies or removes an entry, it must pass the entry to the write barriers of `snapshot`
 //! and `listing`, and to the open views.
 
+use super::blessed::BlessedKeys;
 use super::expire_window::{ExpireWindow, REFILL_STEP_ENTRIES};
 use super::field_expire::{earliest_expiry, has_any_ttl};
 use super::listing::Listing;
@@ -38,6 +39,9 @@ pub struct Db {
     pub(super) views: OpenViews,
     /// Indexes time series by their labels. A series is in this index if and only if it is in `tables`.
     pub(super) labels: LabelIndex,
+    pub(super) blessed: BlessedKeys,
+    /// The position of [`Db::sweep`].
+    sweep_cursor: u64,
 }
 
 /// Updates the database and slot counts after an entry was removed from its table.
@@ -74,6 +78,8 @@ impl Default for Db {
             listing: None,
             views: OpenViews::default(),
             labels: LabelIndex::default(),
+            blessed: BlessedKeys::default(),
+            sweep_cursor: 0,
         }
     }
 }
@@ -113,11 +119,17 @@ impl Db {
         self.totals.volatile_fields
     }
 
-    /// Returns the bytes allocated for the tables, the wheel and the label index, excluding the entries.
+    /// Returns the index of the keys that eviction spares.
+    pub fn blessed(&self) -> &BlessedKeys {
+        &self.blessed
+    }
+
+    /// Returns the bytes allocated for the tables, the wheel and the indexes, excluding the entries.
     pub fn overhead_bytes(&self) -> usize {
         self.tables.memory_bytes()
             + self.wheel.as_ref().map_or(0, |w| w.memory_bytes())
             + self.labels.memory_bytes()
+            + self.blessed.memory_bytes()
     }
 
     /// Computes hash table statistics by traversing all tables.
@@ -155,6 +167,16 @@ impl Db {
     /// but not what a client would read.
     pub(super) fn get_unchanged(&mut self, key: HashedKey<'_>) -> Option<DictMut<'_, Entry>> {
         self.tables.table_mut(key.hash).0.get_mut(key.hash, key.bytes)
+    }
+
+    /// See [`super::Keyspace::set_blessed`].
+    pub(super) fn set_blessed(&mut self, key: HashedKey<'_>, is_blessed: bool) {
+        self.before_change(key, Barrier::Update);
+        let mut entry =
+            self.tables.table_mut(key.hash).0.get_mut(key.hash, key.bytes).expect("key must exist");
+        self.blessed.remove(&entry);
+        entry.set_blessed(is_blessed);
+        self.blessed.add(&entry);
     }
 
     /// Lets a running snapshot, listing or query capture the key before it changes.
@@ -232,6 +254,7 @@ impl Db {
                 }
                 uncount(&mut self.totals, slot_counts, &entry);
                 unindex_entry(&mut self.labels, &entry);
+                self.blessed.remove(&entry);
                 EntryLookup::Expired(entry)
             }
         }
@@ -246,6 +269,7 @@ impl Db {
             self.schedule_if_in_window(hash, at, now_ms);
         }
         index_entry(&mut self.labels, &entry);
+        self.blessed.add(&entry);
         if let Some(listing) = &mut self.listing {
             listing.on_inserted(hash, entry.key());
         }
@@ -259,6 +283,7 @@ impl Db {
         let entry = self.tables.table_mut(key.hash).0.remove(key.hash, key.bytes)?;
         self.update_counts(key.hash, KeyCounts::of(&entry), KeyCounts::default());
         unindex_entry(&mut self.labels, &entry);
+        self.blessed.remove(&entry);
         Some(entry)
     }
 
@@ -276,6 +301,7 @@ impl Db {
         }
         self.update_counts(hash, KeyCounts::of(&entry), KeyCounts::default());
         unindex_entry(&mut self.labels, &entry);
+        self.blessed.remove(&entry);
         Some(entry)
     }
 
@@ -327,6 +353,21 @@ impl Db {
         self.tables.sample(rng, count, visit);
     }
 
+    /// Returns the hash of an unblessed, matching entry among about `count`. A call that finds none moves on,
+    /// so repeated calls find even a single match.
+    pub(super) fn sweep(&mut self, count: usize, is_match: impl Fn(u64, &Entry) -> bool) -> Option<u64> {
+        let mut found = None;
+        let next = self.tables.scan(self.sweep_cursor, count, &mut |entry| {
+            if found.is_none() && !entry.is_blessed() {
+                found = Some(hash_key(entry.key())).filter(|hash| is_match(*hash, entry));
+            }
+        });
+        if found.is_none() {
+            self.sweep_cursor = next;
+        }
+        found
+    }
+
     /// Advances the snapshot's scan by about `count` entries.
     pub(super) fn scan_for_snapshot(&mut self, count: usize) {
         let cursor = self.tables.step_with(self.snapshot.cursor(), |table, at| {
@@ -365,6 +406,10 @@ impl Db {
     #[inline]
     pub(super) fn update_key_expiry(&mut self, hash: u64, old: Option<i64>, new: Option<i64>, now_ms: i64) {
         if old != new {
+            if self.blessed.count() > 0 && self.get_by_hash(hash, Entry::is_blessed).is_some() {
+                self.blessed.volatile += usize::from(new.is_some());
+                self.blessed.volatile -= usize::from(old.is_some());
+            }
             let volatile =
                 |at: Option<i64>| KeyCounts { volatile: usize::from(at.is_some()), ..KeyCounts::default() };
             self.reschedule(hash, (old, volatile(old)), (new, volatile(new)), now_ms);
@@ -508,9 +553,10 @@ impl Db {
             }
         }
         self.totals.update(table.counts, KeyCounts::default());
-        if !self.labels.is_empty() {
+        if !self.labels.is_empty() || self.blessed.count() > 0 {
             for entry in &table.entries {
                 unindex_entry(&mut self.labels, &entry);
+                self.blessed.remove(&entry);
             }
         }
         table
@@ -532,6 +578,7 @@ impl Db {
         self.totals.update(KeyCounts::default(), table.counts);
         for entry in &table.entries {
             index_entry(&mut self.labels, &entry);
+            self.blessed.add(&entry);
         }
         let old = self.tables.replace_slot(slot, table);
         assert!(old.is_empty(), "slot must be empty before a table is installed");
@@ -542,11 +589,12 @@ impl Db {
         if self.len() > 1000 {
             return;
         }
-        let (mut totals, mut labels) = (KeyCounts::default(), 0);
+        let (mut totals, mut labels, mut blessed) = (KeyCounts::default(), 0, BlessedKeys::default());
         self.tables.check(|table| {
             let mut counts = KeyCounts::default();
             for entry in table {
                 counts.update(KeyCounts::default(), KeyCounts::of(&entry));
+                blessed.add(&entry);
                 labels += timeseries::view(&entry).map_or(0, |series| series.labels().iter().count());
             }
             totals.update(KeyCounts::default(), counts);
@@ -554,5 +602,6 @@ impl Db {
         });
         assert_eq!(totals, self.totals, "database counts do not match the entries");
         assert_eq!(labels, self.labels.label_count(), "stale label index");
+        assert_eq!((blessed.count(), blessed.volatile), (self.blessed.count(), self.blessed.volatile));
     }
 }

@@ -31,6 +31,12 @@ const MAX_RANKED_BYTES: usize = 64 << 10;
 const MAX_MEASURED_EFFORT: usize = 512;
 /// Keys per database from which its size is estimated.
 const SIZE_SAMPLES: usize = 64;
+/// Limits by how much blessed keys multiply the entries that a sample visits.
+const MAX_SAMPLE_FACTOR: usize = 16;
+/// The entries per database that one eviction searches if most keys are blessed and sampling has failed.
+const SWEEP_ENTRIES: usize = 64;
+/// Blessed keys may take memory up to this fraction above `maxmemory`, as in Redis.
+const BLESSED_EXCESS_DIVISOR: usize = 4;
 
 /// The keys that a `maxmemory-policy` may evict.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,6 +45,16 @@ pub enum EvictionScope {
     AllKeys,
     /// Only keys with a TTL.
     Volatile,
+}
+
+impl EvictionScope {
+    /// Returns the number of keys of `db` in this scope, and how many of those are blessed.
+    fn count_in(self, db: &Db) -> (usize, usize) {
+        match self {
+            EvictionScope::AllKeys => (db.len(), db.blessed.count()),
+            EvictionScope::Volatile => (db.volatile(), db.blessed.volatile),
+        }
+    }
 }
 
 /// The order in which a `maxmemory-policy` evicts keys.
@@ -103,31 +119,37 @@ impl Keyspace {
         self.dbs.used_from(first).filter(|db| !self.is_exempt(*db))
     }
 
-    /// Returns true if a database has keys in the scope of the policy, even if they are exempt or pinned.
-    fn has_keys_in_scope(&self, db: usize) -> bool {
-        match self.pool.scope {
-            Some(EvictionScope::AllKeys) => !self.dbs[db].is_empty(),
-            Some(EvictionScope::Volatile) => self.dbs[db].volatile() > 0,
-            None => false,
-        }
+    /// Returns [`EvictionScope::count_in`] for the policy, even if the keys are exempt or pinned.
+    fn count_in_scope(&self, db: usize) -> (usize, usize) {
+        self.pool.scope.map_or((0, 0), |scope| scope.count_in(&self.dbs[db]))
+    }
+
+    /// Returns by how much memory may exceed `maxmemory` if eviction finds only blessed keys.
+    pub fn blessed_allowance_bytes(&self) -> usize {
+        let has_blessed = || self.evictable_dbs(0).any(|db| self.count_in_scope(db).1 > 0);
+        let max_bytes = self.maxmemory_bytes().filter(|_| self.pool.scope.is_some() && has_blessed());
+        max_bytes.map_or(0, |bytes| bytes / BLESSED_EXCESS_DIVISOR)
     }
 
     /// Returns true if the policy could evict some keys, once no slot is pinned by a migration.
     pub fn has_evictable_keys(&self) -> bool {
-        self.evictable_dbs(0).any(|db| self.has_keys_in_scope(db))
+        self.evictable_dbs(0).map(|db| self.count_in_scope(db)).any(|(keys, blessed)| keys > blessed)
     }
 
-    /// Returns true if the policy could evict some keys, but all of them are in exempt databases.
+    /// Returns true if the policy could evict some keys, but each is blessed or in an exempt database.
     pub fn has_only_exempt_keys(&self) -> bool {
-        !self.pool.exempt_dbs.is_empty()
+        self.pool.scope.is_some()
             && !self.has_evictable_keys()
-            && self.dbs.used_from(0).any(|db| self.has_keys_in_scope(db))
+            && self.dbs.used_from(0).any(|db| self.count_in_scope(db).0 > 0)
     }
 
-    /// Estimates the counted memory that would remain if only the exempt databases had keys, or returns 0 if
-    /// they have none. Samples the other databases, because a sample would miss a single large queue.
+    /// Estimates the counted memory that would remain with only the exempt databases and the blessed keys, or
+    /// returns 0 if there are no such keys. Samples the others, because a sample would miss a single large
+    /// queue.
     pub fn estimate_exempt_bytes(&mut self) -> usize {
-        if self.pool.exempt_dbs.iter().filter_map(|db| self.dbs.get(*db)).all(Db::is_empty) {
+        if self.pool.exempt_dbs.iter().filter_map(|db| self.dbs.get(*db)).all(Db::is_empty)
+            && self.total_blessed() == 0
+        {
             return 0;
         }
         self.counted_bytes().saturating_sub(self.sample_bytes(EvictionScope::AllKeys))
@@ -144,11 +166,12 @@ impl Keyspace {
             let (db, mut count, mut bytes) = (&mut self.dbs[number], 0, 0);
             let mut add = |entry: &Entry| {
                 count += 1;
-                bytes += value::memory_bytes(entry);
+                bytes += if entry.is_blessed() { 0 } else { value::memory_bytes(entry) };
             };
             let keys = if scope == EvictionScope::AllKeys {
                 db.sample(&mut self.rng, SIZE_SAMPLES.min(db.len()), &mut |entry| add(entry));
-                total_bytes += db.overhead_bytes();
+                let overhead_bytes = db.overhead_bytes();
+                total_bytes += overhead_bytes - overhead_bytes / db.len() * db.blessed.count();
                 db.len()
             } else {
                 db.refill_if_volatile_rare(self.now_ms);
@@ -251,6 +274,13 @@ impl Keyspace {
     fn sample_into_pool(&mut self, db: usize, scope: EvictionScope, order: EvictionOrder, samples: usize) {
         let (access, rng, pool) = (self.access, &mut self.rng, &mut self.pool.victims);
         let (database, pinned_slots) = (&self.dbs[db], &self.pinned_slots);
+        let samples = match scope.count_in(database) {
+            (_, 0) => samples,
+            (keys, blessed) if keys == blessed => return,
+            (keys, blessed) => {
+                samples * (keys / (keys - blessed)).min(MAX_SAMPLE_FACTOR * keys / database.len()).max(1)
+            }
+        };
         let mut consider = |hash: u64, entry: &Entry| {
             if is_evictable(pinned_slots, scope, hash, entry) {
                 insert_victim(pool, Victim { score: score(&access, order, entry), db, hash });
@@ -273,7 +303,10 @@ impl Keyspace {
             }
             first_tried.get_or_insert(db);
             self.pool.next_db = db;
+            let (keys, blessed) = scope.count_in(&self.dbs[db]);
             let hash = match scope {
+                _ if keys == blessed => None,
+                _ if keys < 2 * blessed => self.victim_among_blessed(db, scope),
                 EvictionScope::AllKeys => self.random_victim_of_all(db),
                 EvictionScope::Volatile => self.random_volatile_victim(db),
             };
@@ -283,10 +316,23 @@ impl Keyspace {
         }
     }
 
+    /// Searches with a fixed effort, because a complete search could pass millions of keys for each victim.
+    fn victim_among_blessed(&mut self, db: usize, scope: EvictionScope) -> Option<u64> {
+        let is_eligible = |hash, entry: &Entry| is_evictable(&self.pinned_slots, scope, hash, entry);
+        let (database, mut found) = (&mut self.dbs[db], None);
+        if scope == EvictionScope::Volatile {
+            sample_volatile(database, &mut self.rng, POOL_SIZE, &mut |hash, entry| {
+                found = found.or_else(|| is_eligible(hash, entry).then_some(hash));
+            });
+        }
+        found.or_else(|| database.sweep(SWEEP_ENTRIES, is_eligible))
+    }
+
     fn random_victim_of_all(&mut self, db: usize) -> Option<u64> {
         for _ in 0..MAX_RANDOM_TRIES {
-            let hash = hash_key(self.dbs[db].random(&mut self.rng)?.key());
-            if !is_hash_in_slots(&self.pinned_slots, hash) {
+            let entry = self.dbs[db].random(&mut self.rng)?;
+            let hash = hash_key(entry.key());
+            if is_evictable(&self.pinned_slots, EvictionScope::AllKeys, hash, &entry) {
                 return Some(hash);
             }
         }
@@ -294,14 +340,13 @@ impl Keyspace {
         let is_pinned =
             |slot: u16| self.pinned_slots.as_ref().is_some_and(|pinned| pinned[usize::from(slot)]);
         let slot = (0..SLOTS).find(|slot| !is_pinned(*slot) && database.slot_len(*slot) > 0)?;
-        database.slot_keys(slot, 1).first().map(|key| hash_key(key))
+        let key = database.slot_keys(slot, 1).pop().map(|key| hash_key(&key));
+        let hash = key.filter(|hash| database.get_by_hash(*hash, Entry::is_blessed).is_none());
+        hash.or_else(|| self.victim_among_blessed(db, EvictionScope::AllKeys))
     }
 
     fn random_volatile_victim(&mut self, db: usize) -> Option<u64> {
         let (database, rng, pinned_slots) = (&mut self.dbs[db], &mut self.rng, &self.pinned_slots);
-        if database.volatile() == 0 {
-            return None;
-        }
         let is_eligible = |hash, e: &Entry| is_evictable(pinned_slots, EvictionScope::Volatile, hash, e);
         let mut found = None;
         sample_volatile(database, rng, POOL_SIZE, &mut |hash, e| {
@@ -331,7 +376,9 @@ impl Keyspace {
 /// because the slot's owner is still sending updates for those keys. In a paused slot, each eviction would
 /// delay the cutover.
 fn is_evictable(pinned_slots: &Option<Box<[bool]>>, scope: EvictionScope, hash: u64, entry: &Entry) -> bool {
-    (scope == EvictionScope::AllKeys || entry.expiry().is_some()) && !is_hash_in_slots(pinned_slots, hash)
+    (scope == EvictionScope::AllKeys || entry.expiry().is_some())
+        && !entry.is_blessed()
+        && !is_hash_in_slots(pinned_slots, hash)
 }
 
 /// Visits about `samples` random volatile entries with their hashes. Normally samples the table. If volatile
@@ -416,6 +463,25 @@ mod tests {
         assert!(evict(&mut ks).is_some() && !ks.pool.victims.is_empty());
         ks.configure_eviction(Some(EvictionScope::AllKeys), &[0]);
         assert!(evict(&mut ks).is_none() && ks.has_only_exempt_keys());
+    }
+
+    #[test]
+    fn each_unblessed_key_is_found_among_many_blessed_ones() {
+        use EvictionOrder::{Hits, Idleness, Random, Ttl};
+        for scope in [EvictionScope::AllKeys, EvictionScope::Volatile] {
+            for order in [Idleness, Hits, Ttl, Random] {
+                let mut ks = keyspace(1);
+                ks.configure_eviction(Some(scope), &[]);
+                for i in 0..5003 {
+                    let name = format!("k{i}");
+                    set(&mut ks, 0, &name, TtlUpdate::At(FAR_MS));
+                    ks.set_blessed(0, HashedKey::new(name.as_bytes()), i >= 3);
+                }
+                let evictions = (0..200).filter_map(|_| ks.evict_one(scope, order, 5)).count();
+                assert_eq!((evictions, ks.total_keys(), ks.total_blessed()), (3, 5000, 5000));
+                assert!(ks.has_only_exempt_keys());
+            }
+        }
     }
 
     #[test]

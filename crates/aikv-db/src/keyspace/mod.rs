@@ -1,6 +1,7 @@
 //! The databases: typed access to entries, expiry, eviction and the change log. The keyspace never reads the
 //! clock; each execution unit passes its time to [`Keyspace::begin`].
 
+pub mod blessed;
 pub mod change_log;
 pub mod cold;
 mod databases;
@@ -620,7 +621,7 @@ impl Keyspace {
         self.changes.record(db, key, event, ChangeKind::Modified);
     }
 
-    /// Like [`Keyspace::record_write`], for a write that has changed only the expire time of the key.
+    /// Like [`Keyspace::record_write`], for a write that has changed only the expire time or the blessing.
     pub fn record_expiry_write(&mut self, db: usize, key: &[u8], event: KeyspaceEvent) {
         self.changes.add_dirty(1);
         self.changes.record(db, key, event, ChangeKind::ExpireTime);

@@ -76,7 +76,8 @@ impl Keyspace {
 
     /// Returns true if `bytes` fit within `maxmemory`, now or after other values have been frozen or evicted.
     pub fn has_room(&self, bytes: usize, eviction: Eviction) -> bool {
-        let can_evict = || self.cold.has_eviction_policy() && !self.has_only_exempt_keys();
+        let is_allowed = || self.excess_bytes(bytes) <= self.blessed_allowance_bytes();
+        let can_evict = || self.cold.has_eviction_policy() && (!self.has_only_exempt_keys() || is_allowed());
         let can_free = || (eviction == Eviction::Allowed && can_evict()) || self.can_free_by_freezing();
         self.excess_bytes(bytes) == 0 || (Some(bytes) <= self.cold.max_bytes() && can_free())
     }

@@ -524,7 +524,7 @@ pub fn free_effort_exceeds(entry: &Entry, threshold: usize) -> bool {
     effort > threshold
 }
 
-/// Copies a value and its expire time to a new key. Blobs are shared and copied on write.
+/// Copies a value, its expire time and its blessing to a new key. Blobs are shared and copied on write.
 pub fn duplicate(entry: &Entry, key: &[u8]) -> Entry {
     let payload = match entry.payload() {
         Payload::Inline(bytes) => NewPayload::Inline(bytes),
@@ -534,6 +534,7 @@ pub fn duplicate(entry: &Entry, key: &[u8]) -> Entry {
     };
     let mut copy = Entry::new(key, entry.kind(), payload, entry.expiry());
     copy.set_flag(string::MODIFIED_IN_PLACE, entry.flag(string::MODIFIED_IN_PLACE));
+    copy.set_blessed(entry.is_blessed());
     copy
 }
 

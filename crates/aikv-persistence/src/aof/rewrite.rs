@@ -4,6 +4,7 @@
 use super::reader::ReplAnnotation;
 use super::writer::Annotator;
 use crate::rdb::{Compression, SaveObserver, dump};
+use aikv_db::keyspace::blessed::bless_command;
 use aikv_db::keyspace::dataset::Dataset;
 use aikv_db::resp::{push_arg, push_header, push_request};
 use aikv_db::search::saved::SavedCatalog;
@@ -147,7 +148,7 @@ pub fn write_pieces(sink: &mut dyn Write, db: u64, entry: &Entry) -> io::Result<
             ]);
             out.write_if_full()?;
         }
-        out.expiry(entry);
+        out.attributes(entry);
     } else {
         out.entry(entry, None)?;
     }
@@ -320,11 +321,14 @@ impl<'a> CommandWriter<'a> {
             }
             _ => self.other_value(entry)?,
         }
-        self.expiry(entry);
+        self.attributes(entry);
         Ok(())
     }
 
-    fn expiry(&mut self, entry: &Entry) {
+    fn attributes(&mut self, entry: &Entry) {
+        if entry.is_blessed() {
+            self.command(&bless_command(entry.key()));
+        }
         if let Some(at) = entry.expiry() {
             self.header(3);
             self.args(&[b"PEXPIREAT", entry.key()]);

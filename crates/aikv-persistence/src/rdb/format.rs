@@ -18,8 +18,10 @@ pub(crate) const VERSION_IDMP: u16 = 13;
 pub(crate) const VERSION_XNACK: u16 = 14;
 /// Adds arrays (Redis 8.8).
 pub(crate) const VERSION_ARRAYS: u16 = 14;
+/// Adds blessed keys (Redis 8.12).
+pub(crate) const VERSION_BLESSED: u16 = 17;
 /// The newest version that AiKv writes.
-pub(crate) const VERSION_MAX: u16 = 14;
+pub(crate) const VERSION_MAX: u16 = 17;
 /// Adds hash templates (Redis 8.10).
 pub(super) const VERSION_TEMPLATES: u16 = 15;
 /// The newest recognized version (Redis 8.12). Unsupported types and opcodes are reported when encountered.
@@ -136,6 +138,8 @@ impl RdbType {
 
 /// Opcodes (`RDB_OPCODE_*`). An opcode appears in place of the type byte of the next key.
 pub mod opcode {
+    /// The next key is blessed (Redis).
+    pub(crate) const KEY_NO_EVICT: u8 = 241;
     /// The ID and the field names of a hash template (Redis).
     pub(crate) const HASH_TEMPLATE: u8 = 242;
     /// Slots that were being imported into the node (Valkey).

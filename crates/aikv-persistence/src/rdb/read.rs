@@ -5,7 +5,8 @@ use super::RdbErrorKind;
 use super::compressed::{Input, Source};
 use super::decode::PartialValue;
 use super::format::{
-    HEADER_BYTES, RdbFlavor, RdbFormat, RdbType, VERSION_CHECKSUM, kind as types, module, opcode,
+    HEADER_BYTES, RdbFlavor, RdbFormat, RdbType, VERSION_ARRAYS, VERSION_CHECKSUM, kind as types, module,
+    opcode,
 };
 use super::input::{RdbInput, RdbResult};
 use super::module_value::{self, module_name};
@@ -150,6 +151,7 @@ pub struct RdbLoader<R: Read> {
     format: Option<RdbFormat>,
     expiry: Option<i64>,
     access: AccessInfo,
+    is_blessed: bool,
     partial: Option<PartialValue>,
     key: Vec<u8>,
     has_checksum: bool,
@@ -171,6 +173,7 @@ impl<R: Read> RdbLoader<R> {
             format: None,
             expiry,
             access,
+            is_blessed: false,
             partial: None,
             key: Vec::new(),
             has_checksum: false,
@@ -258,6 +261,7 @@ impl<R: Read> RdbLoader<R> {
             opcode::EXPIRE_MS => self.expiry = Some(input.fixed64()? as i64),
             opcode::FREQUENCY => self.access.frequency = Some(input.byte()?),
             opcode::IDLE => self.access.idle_seconds = Some(input.length()?),
+            opcode::KEY_NO_EVICT if can_have_blessings(self.format) => self.is_blessed = true,
             opcode::SELECT => {
                 let db = input.length()?;
                 visitor.on_select_db(db).map_err(|reason| input.error(reason.into()))?;
@@ -331,8 +335,9 @@ impl<R: Read> RdbLoader<R> {
         if !read_value_of(&self.key, || partial.step(&mut self.input, &self.limits, until))? {
             return Ok(());
         }
-        let (_, access) = self.take_attributes();
-        let entry = self.partial.take().expect("a partial value has just been completed").into_entry();
+        let mut entry = self.partial.take().expect("a partial value has just been completed").into_entry();
+        entry.set_blessed(self.is_blessed);
+        let access = self.take_attributes();
         if is_empty(&entry) {
             visitor.on_empty_key(entry.key());
             return Ok(());
@@ -340,9 +345,10 @@ impl<R: Read> RdbLoader<R> {
         visitor.on_entry(entry, access).map_err(|reason| self.input.error(reason.into()))
     }
 
-    /// Takes the expire time and access info, which apply to one key only.
-    fn take_attributes(&mut self) -> (Option<i64>, AccessInfo) {
-        (self.expiry.take(), std::mem::take(&mut self.access))
+    /// Resets the attributes that apply to one key only, and returns the access info.
+    fn take_attributes(&mut self) -> AccessInfo {
+        (self.expiry, self.is_blessed) = (None, false);
+        std::mem::take(&mut self.access)
     }
 
     fn read_aux_field<V: RdbVisitor>(&mut self, visitor: &mut V) -> RdbResult<()> {
@@ -422,6 +428,10 @@ impl<R: Read> RdbLoader<R> {
         let text = format!("RDB CRC error: computed {computed:016x}, but the file has {stored:016x}");
         Err(self.input.error(RdbErrorKind::Corrupt(text.into())))
     }
+}
+
+fn can_have_blessings(format: Option<RdbFormat>) -> bool {
+    format.is_some_and(|format| format.flavor == RdbFlavor::Redis && format.version > VERSION_ARRAYS)
 }
 
 fn is_template(format: Option<RdbFormat>, number: u8) -> bool {

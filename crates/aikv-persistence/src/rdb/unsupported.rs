@@ -2,7 +2,7 @@
 //! not called corrupt. The numbers come from published sources, not from files of those servers.
 
 use super::decode::layout_of;
-use super::format::{RdbFlavor, RdbFormat, RdbType, VERSION_IDMP, VERSION_MAX, VERSION_VALKEY, kind};
+use super::format::{RdbFlavor, RdbFormat, RdbType, VERSION_ARRAYS, VERSION_IDMP, VERSION_VALKEY, kind};
 
 /// The aux field with which KeyDB stores the name of a member that has a TTL.
 pub(super) const KEYDB_MEMBER_FIELD: &[u8] = b"keydb-subexpire-key";
@@ -28,7 +28,7 @@ pub(super) fn describe(format: RdbFormat, number: u8) -> Option<String> {
     {
         return None;
     }
-    let is_newer = version > if flavor == RdbFlavor::Redis { VERSION_MAX } else { VERSION_VALKEY };
+    let is_newer = version > if flavor == RdbFlavor::Redis { VERSION_ARRAYS } else { VERSION_VALKEY };
     let (feature, advice) = match (flavor, number) {
         (RdbFlavor::Redis, 243) if version >= VERSION_IDMP => {
             ("key metadata of a module (Redis 8.6)", COPY_BY_COMMANDS)
@@ -38,10 +38,6 @@ pub(super) fn describe(format: RdbFormat, number: u8) -> Option<String> {
         (RdbFlavor::Redis, 34 | 35) => {
             ("set members with a TTL (Redis 8.12)", "On Redis, remove the TTLs with SPERSIST, and save again")
         }
-        (RdbFlavor::Redis, 241) => (
-            "a key that may not be evicted (Redis 8.12)",
-            "On Redis, run BLESS CLEAR on such keys, and save again",
-        ),
         (RdbFlavor::Valkey, 23) => ("a path hash (Valkey 9.2)", USE_OTHER_TYPE),
         _ => return Some(message(&format!("type {number} of RDB version {format}"), USE_OTHER_TYPE)),
     };

@@ -2,7 +2,7 @@
 //! opcode with the checksum.
 
 use super::encode::{rdb_type_for, write_value};
-use super::format::{HEADER_BYTES, MAGIC, VERSION_DEFAULT, VERSION_MAX, kind, opcode};
+use super::format::{HEADER_BYTES, MAGIC, VERSION_BLESSED, VERSION_DEFAULT, VERSION_MAX, kind, opcode};
 use super::output::{Compression, RdbOutput};
 use super::search_data;
 use aikv_db::keyspace::dataset::{Dataset, DatasetKey, DbSize};
@@ -266,6 +266,10 @@ impl<W: Write> Writer<'_, W> {
                 let frequency = access.frequency(entry.clock()) as u8;
                 self.out.bytes(&[opcode::FREQUENCY, frequency]);
             }
+        }
+        if entry.is_blessed() {
+            self.require_version(VERSION_BLESSED)?;
+            self.out.byte(opcode::KEY_NO_EVICT);
         }
         self.out.byte(rdb_type);
         self.out.string(entry.key());

@@ -167,7 +167,7 @@ fn key_cells(row: &KeyRow) -> [String; 6] {
         size(row.bytes),
         row.length.map_or("-".to_owned(), |length| length.to_string()),
         row.expire_time_ms.map_or("never".to_owned(), |ms| show_time(UnixMs::from_ms(ms))),
-        format!("\"{}\"", row.key),
+        format!("\"{}\"{}", row.key, if row.is_blessed { " (blessed)" } else { "" }),
     ]
 }
 

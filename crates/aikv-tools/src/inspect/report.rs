@@ -36,6 +36,8 @@ pub(super) struct KeyRow {
     pub length: Option<usize>,
     /// Unix time. `None` without a TTL.
     pub expire_time_ms: Option<i64>,
+    #[serde(rename = "blessed", skip_serializing_if = "std::ops::Not::not")]
+    pub is_blessed: bool,
 }
 
 impl KeyRow {
@@ -47,6 +49,7 @@ impl KeyRow {
             kind: value::entry_type(entry).name(),
             length: value::reported_len(entry),
             expire_time_ms: entry.expiry(),
+            is_blessed: entry.is_blessed(),
         }
     }
 }

@@ -8,6 +8,7 @@ use super::pieces;
 use super::target::{KeyReply, Target, WINDOW_BYTES};
 use crate::connection::{Value, is_refusal};
 use crate::warn;
+use aikv_db::keyspace::blessed::bless_command;
 use aikv_db::value::{self, DigitBuffer, Entry, hash};
 use aikv_persistence::rdb::{Compression, dump};
 use aikv_sys::util::hash_slot::key_slot;
@@ -23,6 +24,9 @@ pub(crate) struct Key {
     /// The Unix time in milliseconds, or 0 for none.
     expiry: String,
     is_replacing: bool,
+    is_blessed: bool,
+    /// True once the target has the value. A blessed key is then sent a second time, as BLESS.
+    is_stored: bool,
     /// Empty before [`Key::encode`].
     payload: Vec<u8>,
     /// The field TTLs that are not in the payload.
@@ -56,6 +60,8 @@ impl Key {
             name: entry.key().to_vec(),
             expiry: entry.expiry().map_or(0, |at| at.max(1)).to_string(),
             is_replacing: mode == ImportMode::Replace,
+            is_blessed: entry.is_blessed(),
+            is_stored: false,
             payload: Vec::new(),
             field_ttls: Vec::new(),
             collection: Collection::of(entry),
@@ -86,7 +92,8 @@ impl Key {
 
     pub(crate) fn restore_command(&self) -> impl ExactSizeIterator<Item = &[u8]> {
         let args: [&[u8]; 6] = [b"RESTORE", &self.name, self.expiry(), &self.payload, b"ABSTTL", b"REPLACE"];
-        args.into_iter().take(args.len() - usize::from(!self.is_replacing))
+        let restore = &args[..args.len() - usize::from(!self.is_replacing)];
+        if self.is_stored { bless_command(&self.name).to_vec() } else { restore.to_vec() }.into_iter()
     }
 
     /// Writes a large value, and returns a reply like that of RESTORE.
@@ -158,8 +165,11 @@ impl KeyWriter {
     /// further commands.
     pub(crate) fn sync(&mut self, target: &mut Target) -> ToolResult<()> {
         target.sync()?;
-        self.judge_replies(target)?;
-        target.sync()
+        while !target.replies().keys.is_empty() {
+            self.judge_replies(target)?;
+            target.sync()?;
+        }
+        Ok(())
     }
 
     fn judge_replies(&mut self, target: &mut Target) -> ToolResult<()> {
@@ -170,7 +180,16 @@ impl KeyWriter {
     }
 
     fn judge(&mut self, KeyReply { key, reply }: KeyReply, target: &mut Target) -> ToolResult<()> {
-        let Some(error) = reply.error() else { return self.on_restored(&key, target) };
+        // A key can expire before its blessing arrives.
+        let Some(error) = reply.error().filter(|error| !(key.is_stored && *error == "ERR no such key"))
+        else {
+            return if key.is_stored { Ok(()) } else { self.on_restored(key, target) };
+        };
+        let error = &if key.is_stored {
+            format!("{error} (it is copied, but not blessed)")
+        } else {
+            error.to_owned()
+        };
         match error.split(' ').next() {
             Some("BUSYKEY") if self.mode == ImportMode::SkipExisting => {
                 self.consecutive_failures = 0;
@@ -188,11 +207,18 @@ impl KeyWriter {
         }
     }
 
-    fn on_restored(&mut self, key: &Key, target: &mut Target) -> ToolResult<()> {
+    fn on_restored(&mut self, key: Key, target: &mut Target) -> ToolResult<()> {
         self.consecutive_failures = 0;
         self.outcomes.restored += 1;
         self.pipelined_bytes_max = self.pipelined_bytes_max.max(key.payload.len().min(WINDOW_BYTES));
-        key.field_ttls.iter().try_for_each(|ttl| target.push(key_slot(&key.name), &ttl.command(&key.name)))
+        key.field_ttls
+            .iter()
+            .try_for_each(|ttl| target.push(key_slot(&key.name), &ttl.command(&key.name)))?;
+        if key.is_blessed {
+            target.push_key(Key { is_stored: true, payload: Vec::new(), ..key })
+        } else {
+            Ok(())
+        }
     }
 
     /// Prints `message`, which names a key that is not copied.

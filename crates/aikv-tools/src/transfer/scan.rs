@@ -162,6 +162,8 @@ fn fetch_libraries(link: &mut Connection) -> ToolResult<Result<Vec<Vec<u8>>, Str
 struct Dumped {
     payload: Value,
     ttl_ms: Value,
+    /// The reply to BLESS GET, or `Nil` if the source has no blessed keys.
+    blessing: Value,
     /// The Unix time at which the replies arrived.
     received_ms: i64,
 }
@@ -179,7 +181,13 @@ impl Dumped {
         if !dump::verify(payload, PayloadChecksum::Verify) {
             return Err("the reply to DUMP has a wrong checksum".to_owned());
         }
-        dump::restore(payload, key, expiry, limits).map_err(|error| error.to_string())
+        let mut entry = dump::restore(payload, key, expiry, limits).map_err(|error| error.to_string())?;
+        match (&mut entry, &self.blessing) {
+            (_, Value::Error(error)) if error != "ERR no such key" => return Err(error.clone()),
+            (Some(entry), Value::Array(flags)) => entry.set_blessed(!flags.is_empty()),
+            _ => {}
+        }
+        Ok(entry)
     }
 }
 
@@ -270,14 +278,19 @@ impl Scanner {
     /// Reads all replies before any key is written, so that a slow target does not extend the TTLs.
     fn fetch(&mut self, keys: &[Vec<u8>]) -> ToolResult<Vec<Dumped>> {
         let (mut requests, mut replies, start) = (Vec::new(), Vec::new(), self.link.position());
+        let has_blessed = self.watch.info.number("blessed_keys") > 0;
         for key in keys {
             push_request(&mut requests, [b"DUMP", &key[..]].into_iter());
             push_request(&mut requests, [b"PTTL", &key[..]].into_iter());
+            if has_blessed {
+                push_request(&mut requests, [&b"BLESS"[..], b"GET", key].into_iter());
+            }
         }
         self.link.send_bytes(&requests)?;
         for _ in keys {
             let (payload, ttl_ms) = (self.link.read_value()?, self.link.read_value()?);
-            replies.push(Dumped { payload, ttl_ms, received_ms: self.clock.wall_ms() });
+            let blessing = if has_blessed { self.link.read_value()? } else { Value::Nil };
+            replies.push(Dumped { payload, ttl_ms, blessing, received_ms: self.clock.wall_ms() });
         }
         let fitting_keys = PIPELINE_BYTES * keys.len() / (self.link.position() - start) as usize;
         self.pipeline_keys = fitting_keys.min(2 * self.pipeline_keys).clamp(1, MAX_PIPELINE_KEYS);

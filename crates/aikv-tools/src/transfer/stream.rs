@@ -15,6 +15,7 @@ use aikv_db::command::args::is_keyword;
 use aikv_db::command::key_specs::{KeyRef, find_keys};
 use aikv_db::command::spec::{Acl, FindKeys, Flags, Spec, access};
 use aikv_db::command::table::{CommandTable, public_name};
+use aikv_db::keyspace::blessed::bless_command;
 use aikv_db::resp::OwnedArgs;
 use aikv_sys::util::hash_slot::key_slot;
 use aikv_sys::util::num;
@@ -391,7 +392,7 @@ impl<'a> StreamApplier<'a> {
         keys.iter().try_for_each(|key| self.target.push(scratch_slot, &[b"UNLINK", &scratch_name(key)]))
     }
 
-    /// Copies the value and expire time of `from` to `to`, or deletes `to` if `from` does not exist.
+    /// Copies the value, expire time and blessing of `from` to `to`, or deletes `to` if `from` is missing.
     fn copy_key(&mut self, from: &[u8], to: &[u8]) -> ToolResult<()> {
         let Value::Bytes(payload) = self.target.call(from, &[b"DUMP", from])? else {
             return self.target.push(key_slot(to), &[b"UNLINK", to]);
@@ -400,6 +401,13 @@ impl<'a> StreamApplier<'a> {
             Value::Int(at_ms @ 1..) => at_ms.to_string(),
             _ => "0".to_owned(),
         };
-        self.target.push(key_slot(to), &[b"RESTORE", to, expiry.as_bytes(), &payload, b"ABSTTL", b"REPLACE"])
+        // An error reply comes from a target that has no blessed keys.
+        let flags = self.target.call_for_each(&[b"BLESS", b"GET"], [from].into_iter())?;
+        self.target
+            .push(key_slot(to), &[b"RESTORE", to, expiry.as_bytes(), &payload, b"ABSTTL", b"REPLACE"])?;
+        if matches!(&flags[..], [Value::Array(flags)] if !flags.is_empty()) {
+            self.target.push_transaction(key_slot(to), [bless_command(to).to_vec()].into_iter())?;
+        }
+        Ok(())
     }
 }

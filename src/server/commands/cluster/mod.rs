@@ -13,6 +13,7 @@ mod admin;
 mod info;
 mod migration;
 pub(crate) mod raft;
+mod scan;
 mod slot_stats;
 
 pub(crate) use info::{add_info_fields, parse_slot};
@@ -24,7 +25,7 @@ use crate::server::{ServerCtx, ServerHandler};
 use aikv_clients::client::AdmissionFlags;
 use aikv_db::command::Outcome;
 use aikv_db::command::error::{CmdError, CmdResult};
-use aikv_db::command::spec::{Acl, DbAccess, Deprecated, Flags, SPEC, Scope, Spec};
+use aikv_db::command::spec::{Acl, DbAccess, Deprecated, Flags, SPEC, Scope, Spec, access, key};
 
 const TOPOLOGY_WRITE: Flags =
     Flags::ADMIN.with(Flags::STALE).with(Flags::NO_ASYNC_LOADING).with(Flags::WITHOUT_USERS);
@@ -575,6 +576,23 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
             ..CLUSTER
         },
         ServerHandler::Server(migration::trim_slots),
+    ),
+    (
+        Spec {
+            name: "clusterscan",
+            arity: -2,
+            flags: Flags::READONLY.with(Flags::LISTS_KEYS).with(Flags::TOUCHES_ARBITRARY_KEYS),
+            scope: None,
+            acl: Acl::KEYSPACE,
+            keys: &[key(1, access::NOT_KEY)],
+            since: "valkey 9.1.0",
+            summary: "Iterates incrementally over the keys of all shards.",
+            complexity: "O(1) per call; O(N) for a full iteration over N keys.",
+            usage: "cursor [MATCH pattern] [COUNT count] [TYPE type] [SLOT slot]",
+            tips: &["nondeterministic_output", "request_policy:special", "response_policy:special"],
+            ..CLUSTER
+        },
+        ServerHandler::Server(scan::clusterscan),
     ),
 ];
 

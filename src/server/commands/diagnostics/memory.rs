@@ -111,8 +111,8 @@ fn usage(ctx: &mut ServerCtx<'_>) -> CmdResult {
 enum StatValue {
     Int(u64),
     Ratio(f64),
-    /// The size of a database's hash table. There is no separate table of expire times.
-    Table(u64),
+    /// The sizes of a database's tables, and of its index of blessed keys. Expire times have no table.
+    Table(u64, u64),
 }
 
 fn collect_stats(server: &Server) -> Vec<(String, StatValue)> {
@@ -139,7 +139,8 @@ fn collect_stats(server: &Server) -> Vec<(String, StatValue)> {
     ];
     for db in (0..server.keyspace.databases()).filter(|db| server.keyspace.db(*db).overhead_bytes() > 0) {
         let bytes = server.keyspace.db(db).overhead_bytes() as u64;
-        out.push((format!("db.{db}"), StatValue::Table(bytes)));
+        let blessed_bytes = server.keyspace.db(db).blessed().memory_bytes() as u64;
+        out.push((format!("db.{db}"), StatValue::Table(bytes - blessed_bytes, blessed_bytes)));
     }
     let (active, allocated) = (m.allocator.active as u64, m.allocator.allocated as u64);
     let fragmented = m.allocator.fragmented as u64;
@@ -186,12 +187,14 @@ fn stats(ctx: &mut ServerCtx<'_>) -> CmdResult {
         match value {
             StatValue::Int(n) => reply.int(n as i64),
             StatValue::Ratio(r) => reply.double(r),
-            StatValue::Table(bytes) => {
-                reply.map(2);
+            StatValue::Table(bytes, blessed_bytes) => {
+                reply.map(3);
                 reply.bulk_str("overhead.hashtable.main");
                 reply.int(bytes as i64);
                 reply.bulk_str("overhead.hashtable.expires");
                 reply.int(0);
+                reply.bulk_str("overhead.hashtable.blessed");
+                reply.int(blessed_bytes as i64);
             }
         }
     }

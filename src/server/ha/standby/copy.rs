@@ -52,8 +52,9 @@ impl Server {
 
     /// A copy may take what a leader would accept from clients, which leaves two margins free.
     fn copy_limits(&self) -> CopyLimits {
+        let version = self.cluster.version();
         if self.keyspace.uses_cold_values() {
-            return CopyLimits { maxmemory: u64::MAX, memory: u64::MAX };
+            return CopyLimits { maxmemory: u64::MAX, memory: u64::MAX, version };
         }
         let limit_bytes = self.resources.memory_limit_bytes();
         let reserved_bytes =
@@ -61,6 +62,7 @@ impl Server {
         CopyLimits {
             maxmemory: Some(self.config.maxmemory.bytes()).filter(|bytes| *bytes > 0).unwrap_or(u64::MAX),
             memory: limit_bytes.saturating_sub(reserved_bytes),
+            version,
         }
     }
 

@@ -329,6 +329,17 @@ fn copy_keeps_an_expired_key_for_the_source_to_extend() {
 }
 
 #[test]
+fn blessings_arrive_with_the_copy_and_with_the_stream() {
+    let (source, standby) = (start_source(AIKV, &[]), ServiceCluster::start(ARGS));
+    let mut writer = source.connect();
+    run(&mut writer, &["MSET string v later v", "RPUSH list a", "SETRANGE large 2000000 v"]);
+    run(&mut writer, &["BLESS SET string NO-EVICT", "BLESS SET list NO-EVICT", "BLESS SET large NO-EVICT"]);
+    let mut client = follow(&standby, source.port);
+    run(&mut writer, &["BLESS SET later NO-EVICT"]);
+    wait_until("the blessings", || client.info("blessed_keys") == "4");
+}
+
+#[test]
 fn large_keys_arrive_in_pieces_with_their_expire_times() {
     let (source, standby) = (start_source(AIKV, &[]), ServiceCluster::start(ARGS));
     let mut writer = source.connect();

@@ -26,6 +26,7 @@ struct Record {
     clock: u32,
     key_len: u16,
     kind: u8,
+    is_blessed: bool,
 }
 
 enum RecordValue {
@@ -34,7 +35,7 @@ enum RecordValue {
 }
 
 struct LargeString {
-    /// The key, the expire time and the access time, with an empty value.
+    /// The key and its metadata, without the value.
     shell: Entry,
     view: Arc<StringView>,
 }
@@ -110,7 +111,8 @@ impl Batch {
             Payload::Blob(_) | Payload::Object(_) => unreachable!("the caller checks `can_copy`"),
         };
         let (expiry, clock, kind) = (entry.expiry(), entry.clock(), entry.kind());
-        self.records.push(Record { expiry, value, clock, key_len: key.len() as u16, kind });
+        let (key_len, is_blessed) = (key.len() as u16, entry.is_blessed());
+        self.records.push(Record { expiry, value, clock, key_len, kind, is_blessed });
     }
 
     /// Adds an entry that [`Batch::copy`] does not accept.
@@ -121,9 +123,7 @@ impl Batch {
                 return batch.cold.push(copy);
             }
             if let Some(view) = views.capture(&entry) {
-                let mut shell =
-                    Entry::new(entry.key(), entry.kind(), NewPayload::Inline(b""), entry.expiry());
-                shell.set_clock(entry.clock());
+                let shell = entry.without_value(entry.key());
                 batch.bytes += value::memory_bytes(&entry);
                 return batch.strings.push(LargeString { shell, view });
             }
@@ -170,6 +170,7 @@ impl Batch {
             };
             let mut entry = Entry::new(key, record.kind, payload, record.expiry);
             entry.set_clock(record.clock);
+            entry.set_blessed(record.is_blessed);
             visit(&entry, None)?;
         }
         self.entries.iter().try_for_each(|entry| visit(entry, None))?;

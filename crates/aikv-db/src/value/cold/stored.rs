@@ -34,6 +34,11 @@ impl<E: Deref<Target = Entry>> StoredEntry<E> {
         self.stored.expiry()
     }
 
+    /// Returns true if eviction must spare the key.
+    pub fn is_blessed(&self) -> bool {
+        self.stored.is_blessed()
+    }
+
     /// Returns the LRU or LFU field.
     pub fn clock(&self) -> u32 {
         self.stored.clock()

@@ -63,7 +63,7 @@ pub(super) fn has_same_data(rdb: File, aof: &LoadedAof<'_>, limits: EncodingLimi
 /// A digest does not depend on the encoding, but omits expire times, consumer groups and an array's cursor.
 fn is_same_entry(a: &Entry, b: &Entry) -> bool {
     let serialize = |entry| dump(entry, Compression::from_enabled(false));
-    a.expiry() == b.expiry()
+    (a.expiry(), a.is_blessed()) == (b.expiry(), b.is_blessed())
         && value_digest(a) == value_digest(b)
         && match entry_type(a) {
             ValueType::Stream => dump_without_consumer_times(a) == dump_without_consumer_times(b),

@@ -28,6 +28,7 @@ pub(super) fn stats(s: &Server, f: &mut Fields) {
     for (db, count) in &k.evicted_by_db {
         f.add(format!("evicted_keys_db{db}"), *count);
     }
+    f.add("blessed_keys", s.keyspace.total_blessed());
     f.add("evicted_clients", s.clients.limit_stats.evicted);
     f.add("memory_guard_disconnections", s.memory.guard_stats.disconnections);
     f.add("memory_guard_refusals", s.memory.guard_stats.refusals);
