@@ -20,6 +20,7 @@ mod tracking;
 
 use aikv::testing::server::command_table;
 use aikv_db::command::spec::{Flags, Spec};
+use aikv_db::keyspace::blessed::bless_command;
 use aikv_sys::util::rng::{test_seed, test_size};
 use aikv_testkit::{Client, Reply, ServerProcess, encode_request, wait_until};
 use generator::{Generator, Request, Timeouts};
@@ -32,6 +33,7 @@ const ROUNDS: u64 = 4;
 const ROUNDS_LONG: u64 = 500;
 /// The replica is compared after each batch.
 const BATCHES_PER_ROUND: usize = 10;
+const BLESSED_PER_BATCH: usize = 16;
 const COMMANDS_PER_BATCH: usize = 100;
 /// Maximum number of extra batches, which run only the write commands that have not succeeded yet.
 const MAX_EXTRA_BATCHES: usize = 50;
@@ -124,6 +126,10 @@ impl Run {
         run_ok(&mut self.client, &format!("DEBUG SET-ACTIVE-EXPIRE {}", self.generator.below(2)));
         for request in self.generator.setup() {
             self.send(request);
+        }
+        for _ in 0..BLESSED_PER_BATCH {
+            let key = self.generator.any_key();
+            self.send(bless_command(&key).map(Vec::from).into());
         }
         let key = self.generator.any_key();
         let payloads =

@@ -56,8 +56,8 @@ impl RdbVisitor for Contents {
             details.extend(fields.filter_map(|item| Some(format!("{} {}", name(item.field), item.expiry?))));
         }
         let (key, digest) = (entry.key().escape_ascii(), hex(&value_digest(&entry)));
-        let is_new =
-            self.lines.insert(format!("{} {key} {digest} {:?} {details:?}", self.db, entry.expiry()));
+        let attributes = (entry.expiry(), entry.is_blessed());
+        let is_new = self.lines.insert(format!("{} {key} {digest} {attributes:?} {details:?}", self.db));
         if is_new { Ok(()) } else { Err(RejectReason::Other(format!("duplicate key {key}"))) }
     }
 
