@@ -47,6 +47,7 @@ const BASE: &[(&[u8], CFunction)] = &[
     (b"setfenv", setfenv),
     (b"setmetatable", setmetatable),
     (b"tonumber", tonumber),
+    (b"tostring", tostring),
     (b"unpack", unpack),
     (b"xpcall", lib_redis::protected_call_with_handler),
 ];
@@ -68,6 +69,17 @@ const TABLE: &[(&[u8], CFunction)] = &[
     (b"sort", sort),
 ];
 const MATH: &[(&[u8], CFunction)] = &[(b"random", random), (b"randomseed", randomseed)];
+
+/// Unlike the original, reveals no address of the process.
+unsafe extern "C-unwind" fn tostring(l: LuaState) -> c_int {
+    ffi::luaL_checkany(l, 1);
+    if ffi::luaL_callmeta(l, 1, c(c"__tostring")) == 0 {
+        lib_redis::push_as_string(l, 1);
+        // Turns a number into a string in place.
+        ffi::lua_tolstring(l, -1, std::ptr::null_mut());
+    }
+    1
+}
 
 /// Saves the standard functions that the replacements delegate to.
 pub(super) unsafe fn save_originals(l: LuaState) {

@@ -328,16 +328,13 @@ pub(super) unsafe extern "C-unwind" fn on_error(l: LuaState) -> c_int {
 }
 
 /// Pushes the value at `index` as a string, like `tostring` without metamethods.
-unsafe fn push_as_string(l: LuaState, index: c_int) {
+pub(super) unsafe fn push_as_string(l: LuaState, index: c_int) {
     match ffi::lua_type(l, index) {
         ffi::LUA_TSTRING | ffi::LUA_TNUMBER => ffi::lua_pushvalue(l, index),
         ffi::LUA_TNIL => push(l, b"nil"),
         ffi::LUA_TBOOLEAN if ffi::lua_toboolean(l, index) != 0 => push(l, b"true"),
         ffi::LUA_TBOOLEAN => push(l, b"false"),
-        kind => {
-            let (name, address) = (ffi::lua_typename(l, kind), ffi::lua_topointer(l, index));
-            ffi::lua_pushfstring(l, c(c"%s: %p"), name, address);
-        }
+        kind => _ = ffi::lua_pushfstring(l, c(c"%s: <opaque>"), ffi::lua_typename(l, kind)),
     }
 }
 

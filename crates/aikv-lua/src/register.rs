@@ -46,12 +46,16 @@ unsafe fn register(l: LuaState) -> Option<ErrorMessage> {
     // Comparing the new name with all earlier names counts as work toward the next interrupt.
     charge(l, registrations(l)?.len());
     registrations(l)?.push(Registration::default());
-    let error = read(l).or_else(|| check(registrations(l)?));
-    if error.is_some() {
-        let callback = registrations(l)?.pop().and_then(|r| r.callback);
-        if let Some(function) = callback {
-            ffi::luaL_unref(l, ffi::LUA_REGISTRYINDEX, function.0);
-        }
+    let error = read(l).or_else(|| check_name(&last(l).name));
+    let all = registrations(l)?;
+    let (new, earlier) = all.split_last()?;
+    // A function replaces an earlier one of its name. Names ignore case.
+    let dropped = match error {
+        Some(_) => Some(earlier.len()),
+        None => earlier.iter().position(|other| other.name.eq_ignore_ascii_case(&new.name)),
+    };
+    if let Some(function) = dropped.and_then(|index| all.remove(index).callback) {
+        ffi::luaL_unref(l, ffi::LUA_REGISTRYINDEX, function.0);
     }
     error
 }
@@ -65,15 +69,9 @@ unsafe fn last<'a>(l: LuaState) -> &'a mut Registration {
     registrations(l).and_then(|all| all.last_mut()).expect("a registration was just pushed")
 }
 
-/// Validates the name of the last registration and checks that it is unique.
-fn check(all: &[Registration]) -> Option<ErrorMessage> {
-    let (last, others) = all.split_last()?;
+fn check_name(name: &[u8]) -> Option<ErrorMessage> {
     let is_valid = |b: &u8| b.is_ascii_alphanumeric() || *b == b'_';
-    if last.name.is_empty() || !last.name.iter().all(is_valid) {
-        return Some(BAD_NAME);
-    }
-    let same = |other: &Registration| other.name.eq_ignore_ascii_case(&last.name);
-    others.iter().any(same).then_some("Function already exists in the library")
+    (name.is_empty() || !name.iter().all(is_valid)).then_some(BAD_NAME)
 }
 
 /// Returns the string or number at `index` as bytes.

@@ -44,7 +44,6 @@ const ALLOWED_BASE: &[&[u8]] = &[
     b"ipairs",
     b"rawequal",
     b"select",
-    b"tostring",
     b"type",
     b"xpcall",
 ];

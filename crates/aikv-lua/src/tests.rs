@@ -444,6 +444,11 @@ fn cjson_encodes_and_decodes() {
             "return table.concat(cjson.decode('[0.0, -5e3, -1, 0.3e-3, 1023.2, 0e10]'), ' ')",
             "'0 -5000 -1 0.0003 1023.2 0'",
         ),
+        (
+            "return {tostring({}), tostring(cjson.null), tostring(1.5), \
+             tostring(setmetatable({}, {__tostring = function() return 'own' end}))}",
+            "*4 'table: <opaque>' 'userdata: <opaque>' '1.5' 'own'",
+        ),
         ("return {cjson.encode_max_depth(5), cjson.encode_sparse_array(true)}", "*4 5 1 2 10"),
         ("return {cjson.encode_max_depth(), cjson.encode_invalid_numbers('null')}", "*2 1000 'null'"),
         ("cjson.encode_sparse_array(true) return cjson.encode({[1000]=1})", "'{\\\"1000\\\":1}'"),
@@ -647,6 +652,7 @@ fn libraries_register_functions() {
     let two = "redis.register_function('f', function() end) \
                redis.register_function{function_name='g', callback=function() end, flags={'no-writes'}}";
     assert_eq!(load(two), "f g");
+    assert_eq!(load(&format!("{two} redis.register_function('F', function() end)")), "g F");
     let parts = [
         ("redis.register_function()", "wrong number of arguments"),
         ("redis.register_function('f')", "only applicable to Lua table"),
@@ -657,7 +663,6 @@ fn libraries_register_functions() {
         ("redis.register_function{function_name='f'}", "must get a callback"),
         ("redis.register_function{function_name='f', flags={'x'}}", "unknown flag given"),
         ("redis.register_function{x=1}", "unknown argument"),
-        ("local f = function() end for i = 1, 2 do redis.register_function('f', f) end", "already exists in"),
         ("return math.random()", "nonexistent global variable 'math'"),
         ("return redis.call('ping')", "nonexistent global variable 'call'"),
         ("mt = getmetatable(_G)", "nonexistent global variable 'getmetatable'"),

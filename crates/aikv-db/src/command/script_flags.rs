@@ -101,6 +101,9 @@ pub fn parse_script_shebang(body: &[u8]) -> Result<(ScriptFlags, usize), CmdErro
         return Err(CmdError::new("ERR Invalid script shebang"));
     };
     let tokens = split_args(&body[..len]).unwrap_or_default();
+    if has_line_break(&tokens) {
+        return Err(CmdError::new("ERR Invalid symbols in script shebang"));
+    }
     let Some((engine, options)) = tokens.split_first() else {
         return Err(CmdError::new("ERR Invalid engine in script shebang"));
     };
@@ -120,6 +123,10 @@ pub fn parse_script_shebang(body: &[u8]) -> Result<(ScriptFlags, usize), CmdErro
         }
     }
     Ok((flags, len))
+}
+
+fn has_line_break(tokens: &[Vec<u8>]) -> bool {
+    tokens.iter().flatten().any(|byte| b"\r\n".contains(byte))
 }
 
 /// The metadata in the shebang of a function library.
@@ -144,6 +151,9 @@ pub fn parse_library_shebang(code: &[u8]) -> Result<LibraryMetadata, CmdError> {
     }
     let len = code.iter().position(|b| *b == b'\n').ok_or(INVALID)?;
     let tokens = split_args(&code[..len]).ok_or(INVALID)?;
+    if has_line_break(&tokens) {
+        return Err(CmdError::new("ERR Invalid symbols in library metadata"));
+    }
     let (engine, options) = tokens.split_first().ok_or(INVALID)?;
     let mut name = None;
     for option in options {
@@ -201,6 +211,8 @@ mod tests {
         assert_eq!(text(parse_library_shebang(b"#!lua")), "ERR Invalid library metadata");
         assert_eq!(text(parse_library_shebang(b"#!lua\n")), "ERR Library name was not given");
         assert_eq!(text(parse_library_shebang(b"#!lua a=b\n")), "ERR Invalid metadata value given: a=b");
+        let error = text(parse_library_shebang(b"#!lua name=\"a\\r\"\n"));
+        assert_eq!(error, "ERR Invalid symbols in library metadata");
     }
 
     #[test]
