@@ -107,21 +107,21 @@ const BAD_NUMKEYS: CmdError = CmdError::new("ERR numkeys should be greater than 
 pub(crate) const BAD_COUNT: CmdError = CmdError::new("ERR count should be greater than 0");
 
 /// The end of a sorted set to pop from: MIN or MAX.
-struct End {
+pub(super) struct End {
     /// The direction of iteration from this end.
-    direction: Direction,
+    pub direction: Direction,
     /// The keyspace event.
-    event: KeyspaceEvent,
+    pub event: KeyspaceEvent,
     /// Every pop from this end is propagated as this command.
     command: &'static [u8],
 }
 
-const MIN: End = End {
+pub(super) const MIN: End = End {
     direction: Direction::Forward,
     event: KeyspaceEvent::new(EventClass::ZSET, "zpopmin"),
     command: b"ZPOPMIN",
 };
-const MAX: End = End {
+pub(super) const MAX: End = End {
     direction: Direction::Backward,
     event: KeyspaceEvent::new(EventClass::ZSET, "zpopmax"),
     command: b"ZPOPMAX",

@@ -1,13 +1,14 @@
 //! ZMOVE, BZMOVE and ZMOVEMEMBER, which move members and their scores between sorted sets. All three are
 //! propagated as ZREM and ZADD.
 
-use super::pop::{BAD_COUNT, block_on_zsets};
+use super::pop::{BAD_COUNT, MAX, MIN, block_on_zsets};
 use super::range::{RangeSpec, RangeType};
 use super::{ZADD_EVENT, ZREM_EVENT, ZSET, limits, report_removed};
 use aikv_db::command::args::{ArgCursor, int_in, timeout_ms};
 use aikv_db::command::error::{self, CmdError, CmdResult};
 use aikv_db::command::spec::{Flags, KeySpec, OnTimeout, Spec, WRITE_DENYOOM, access, key};
 use aikv_db::command::{Ctx, DataFn, Outcome, Propagate, check_type};
+use aikv_db::keyspace::change_log::KeyspaceEvent;
 use aikv_db::resp::OwnedArgs;
 use aikv_db::value::{DigitBuffer, Direction, ValueType, zset};
 use aikv_sys::util::num;
@@ -51,7 +52,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
             name: "zmovemember",
             arity: -6,
             summary: "Moves the specified members from one sorted set to another.",
-            usage: "source destination [NX | XX] MEMBERS nummembers member [member ...]",
+            usage: "source destination MEMBERS nummembers member [member ...] [NX | XX]",
             ..MOVE
         },
         zmovemember,
@@ -68,16 +69,18 @@ struct Selection<'a> {
     scores: Option<RangeSpec<'a>>,
     /// Maximum number of members.
     count: usize,
+    /// The event for the source.
+    event: KeyspaceEvent,
 }
 
 impl<'a> Selection<'a> {
     fn parse_end(cursor: &mut ArgCursor<'a>) -> Result<Selection<'a>, CmdError> {
-        let direction = match () {
-            () if cursor.take_keyword("min") => Direction::Forward,
-            () if cursor.take_keyword("max") => Direction::Backward,
+        let end = match () {
+            () if cursor.take_keyword("min") => MIN,
+            () if cursor.take_keyword("max") => MAX,
             () => return Err(error::SYNTAX),
         };
-        Ok(Selection { direction, scores: None, count: 1 })
+        Ok(Selection { direction: end.direction, scores: None, count: 1, event: end.event })
     }
 
     fn parse_count(&mut self, cursor: &mut ArgCursor<'a>) -> Result<(), CmdError> {
@@ -92,7 +95,7 @@ fn zmove(ctx: &mut Ctx<'_>) -> CmdResult {
     let mut cursor = ArgCursor::new(ctx.args, 3);
     let mut selection = if cursor.take_keyword("byscore") {
         let scores = Some(RangeSpec::parse(RangeType::Score, cursor.take()?, cursor.take()?)?);
-        Selection { direction: Direction::Forward, scores, count: usize::MAX }
+        Selection { direction: Direction::Forward, scores, count: usize::MAX, event: ZREM_EVENT }
     } else {
         Selection::parse_end(&mut cursor)?
     };
@@ -150,32 +153,39 @@ fn move_selected(ctx: &mut Ctx<'_>, selection: &Selection<'_>) -> Result<bool, C
     zset::remove_range(&mut entry, ranks, &mut |_, _| {});
     let remaining = zset::view(&entry).len();
     drop(entry);
-    Ok(finish_move(ctx, moved, remaining))
+    Ok(finish_move(ctx, moved, remaining, selection.event))
 }
 
 fn zmovemember(ctx: &mut Ctx<'_>) -> CmdResult {
     let mut cursor = ArgCursor::new(ctx.args, 3);
     // XX requires that a member already exists in the destination, and NX that it does not.
-    let must_exist = match () {
-        () if cursor.take_keyword("nx") => Some(false),
-        () if cursor.take_keyword("xx") => Some(true),
-        () => None,
-    };
-    let first = cursor.index() + 2;
-    let count = if cursor.take_keyword("members") { cursor.int()? } else { return Err(error::SYNTAX) };
-    if count < 1 || count != cursor.remaining() as i64 {
-        return Err(NUMMEMBERS_MISMATCH);
+    let (mut has_nx, mut has_xx, mut named) = (false, false, Vec::new());
+    while !cursor.is_done() {
+        if !has_nx && cursor.take_keyword("nx") {
+            has_nx = true;
+        } else if !has_xx && cursor.take_keyword("xx") {
+            has_xx = true;
+        } else if named.is_empty() && cursor.take_keyword("members") {
+            for _ in 0..int_in(cursor.take()?, 1, i64::MAX, BAD_MEMBERS).map_err(|_| BAD_MEMBERS)? {
+                named.push(cursor.take().map_err(|_| NUMMEMBERS_MISMATCH)?);
+            }
+        } else {
+            return Err(error::SYNTAX);
+        }
+    }
+    // The arity leaves no way to omit MEMBERS without a syntax error.
+    if has_nx && has_xx {
+        return Err(CmdError::new("ERR XX and NX options at the same time are not compatible"));
     }
     if !can_move(ctx)? {
         ctx.reply.null_array();
         return Ok(Outcome::Done);
     }
-    let (args, source, target) = (ctx.args, ctx.key(1), ctx.key(2));
-    let mut named: Vec<&[u8]> = (first..args.len()).map(|i| args.get(i)).collect();
-    if let Some(must_exist) = must_exist {
+    let (source, target) = (ctx.key(1), ctx.key(2));
+    if has_nx || has_xx {
         let destination = ctx.ks.peek(ctx.db, target);
         let has = |member: &[u8]| destination.as_ref().is_some_and(|e| zset::view(e).score(member).is_some());
-        named.retain(|member| has(member) == must_exist);
+        named.retain(|member| has(member) == has_xx);
     }
     let mut entry = ctx.ks.write(ctx.db, source).expect("the source key exists");
     let (mut moved, mut remaining) = (Moved::new(), zset::view(&entry).len());
@@ -188,19 +198,20 @@ fn zmovemember(ctx: &mut Ctx<'_>) -> CmdResult {
         }
     }
     drop(entry);
-    if !finish_move(ctx, moved, remaining) {
+    if !finish_move(ctx, moved, remaining, ZREM_EVENT) {
         ctx.reply.null_array();
     }
     Ok(Outcome::Done)
 }
 
+const BAD_MEMBERS: CmdError = CmdError::new("ERR Number of members must be a positive integer");
 const NUMMEMBERS_MISMATCH: CmdError =
-    CmdError::new("ERR The `nummembers` parameter must match the number of arguments");
+    CmdError::new("ERR The `num-members` parameter must match the number of arguments");
 
 /// Adds the members in `moved` to the destination. The caller has already removed them from the source.
 /// Records the changes to both keys and replies with the members. `remaining` is the new size of the source.
 /// Returns false if `moved` is empty.
-fn finish_move(ctx: &mut Ctx<'_>, moved: Moved, remaining: usize) -> bool {
+fn finish_move(ctx: &mut Ctx<'_>, moved: Moved, remaining: usize, event: KeyspaceEvent) -> bool {
     let Some((first, _)) = moved.first() else { return false };
     let (db, source, target, limits) = (ctx.db, ctx.key(1), ctx.key(2), limits(ctx.config));
     if ctx.ks.write(db, target).is_none() {
@@ -208,12 +219,15 @@ fn finish_move(ctx: &mut Ctx<'_>, moved: Moved, remaining: usize) -> bool {
     }
     let mut entry = ctx.ks.write(db, target).expect("the destination key exists");
     zset::prepare(&mut entry, &limits, moved.len(), first.len());
+    let mut changed = 0;
     for (member, score) in &moved {
-        zset::set(&mut entry, &limits, member, *score);
+        changed += usize::from(zset::set(&mut entry, &limits, member, *score) != Some(*score));
     }
     drop(entry);
-    ctx.ks.record_related_write(db, target.bytes, ZADD_EVENT);
-    report_removed(ctx, source, moved.len(), remaining, ZREM_EVENT);
+    report_removed(ctx, source, moved.len(), remaining, event);
+    if changed > 0 {
+        ctx.ks.record_writes(db, target.bytes, ZADD_EVENT, changed);
+    }
     ctx.reply.array(moved.len());
     for (member, score) in &moved {
         ctx.reply.array(2);
