@@ -126,8 +126,13 @@ pub(super) fn arlastitems(ctx: &mut Ctx<'_>) -> CmdResult {
         _ => return Err(error::wrong_arity(ctx.name)),
     };
     with_array(ctx, |array, reply| {
-        let count = array.map_or(0, |array| array.count().min(count as usize)) as u64;
         let (cursor, length) = array.map_or((0, 0), |array| (array.cursor(), array.length()));
+        let count = length.min(count as u64);
+        // Unused positions are part of the reply, which could otherwise be far larger than the array.
+        if count > RANGE_WIDTH_MAX.max(array.map_or(0, ArrayView::count) as u64) {
+            return Err(CmdError::text(format!("ERR count exceeds maximum of {RANGE_WIDTH_MAX} items")));
+        }
+        let cursor = cursor.min(length);
         // The most recently written indexes are just before the cursor. If the array is a ring that has
         // wrapped around, the older elements are at the end of the array.
         let recent = count.min(cursor);
