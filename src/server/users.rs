@@ -34,6 +34,11 @@ pub(super) struct UserAdmin<'a> {
 impl Server {
     /// Changes users. The clients that have lost their rights are closed before this function returns.
     pub(super) fn with_users<R>(&mut self, work: impl FnOnce(&mut UserAdmin<'_>) -> R) -> R {
+        // A BCAST client has cached keys under its old rights, so those decide about the earlier writes.
+        if self.tracking.prefix_count() > 0 && !self.scripting.scripts.is_busy() {
+            self.notify_pending_changes();
+            self.notifier().broadcast_invalidations();
+        }
         let mut effects = Effects::default();
         let result = work(&mut UserAdmin {
             acl: &mut self.acl,

@@ -275,6 +275,17 @@ fn commands_for_users_and_roles_keep_them_apart() {
 }
 
 #[test]
+fn broadcast_tracking_reports_a_write_that_precedes_the_loss_of_access() {
+    for (start, end) in [("", ""), ("MULTI\r\n", "\r\nEXEC")] {
+        let mut fixture = Fixture::with_users();
+        let client = fixture.login("wide");
+        fixture.send(client, "CLIENT TRACKING ON BCAST");
+        fixture.admin(&format!("{start}SET cached 1\r\nACL SETUSER wide resetkeys\r\nSET SECRET 1{end}"));
+        assert_eq!(fixture.server.output(client), ">2\r\n$10\r\ninvalidate\r\n*1\r\n$6\r\ncached\r\n");
+    }
+}
+
+#[test]
 fn broadcast_tracking_sends_only_readable_keys() {
     for restriction in RESTRICTIONS {
         for options in ["", "NOLOOP", "PREFIX S PREFIX m"] {
