@@ -130,7 +130,7 @@ fn back_up_and_restore(appendonly: &str) {
     let mut client = server.connect();
     let ok = Reply::Text("OK".into());
     let is_error = |reply: Reply| matches!(reply, Reply::Error(_));
-    for command in ["SEAL", "ABORT", "CLEANUP"] {
+    for command in ["SEAL", "ABORT"] {
         assert!(is_error(client.line(&format!("BACKUP {command}"))), "{command} without a backup");
     }
     client.line("SET before 1");
@@ -180,6 +180,9 @@ fn back_up_and_restore(appendonly: &str) {
     assert_eq!(client.line("BACKUP START"), ok);
     assert_eq!(client.line("BACKUP ABORT"), ok);
     assert_eq!(state(&mut client), Reply::Text("failed".into()));
+    assert_eq!(client.line("BACKUP LIST"), Reply::Array(Vec::new()));
+    assert_eq!(client.line("BACKUP START"), ok, "a failed backup needs no CLEANUP");
+    assert_eq!(client.line("BACKUP ABORT"), ok);
     assert_eq!(client.line("BACKUP CLEANUP"), ok);
     assert_eq!(client.line("DBSIZE"), Reply::Int(3));
 }

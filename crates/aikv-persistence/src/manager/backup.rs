@@ -8,8 +8,8 @@
 //! 4. `CLEANUP` deletes the backup's files (state `idle`).
 //!
 //! Automatic rewrites are suspended until the backup is sealed. If the AOF is nevertheless rewritten or
-//! disabled, the backup fails. A failed backup needs `CLEANUP`, just as a sealed one does. If `appendonly` is
-//! `no`, the server keeps a temporary AOF for the duration of the backup.
+//! disabled, the backup fails. A failed backup deletes its files. If `appendonly` is `no`,
+//! the server keeps a temporary AOF for the duration of the backup.
 
 use super::aof::foreign::keep_aof;
 use super::error::{BackupError, OptionError};
@@ -99,6 +99,7 @@ impl Backup {
         log::error!("BACKUP failed: {error}");
         self.phase = BackupState::Failed(error);
         self.ended_s = now_s;
+        self.files.retain(|path| file::remove(path).is_err());
     }
 
     /// Hard-links or copies an AOF file into the backup directory.
@@ -160,8 +161,11 @@ impl Persistence {
     /// # Errors
     /// Fails if an earlier backup exists, the directory is unusable, or no AOF rewrite can start.
     pub fn start_backup(&mut self, ctx: &mut PersistCtx<'_>) -> Result<(), BackupError> {
-        if !matches!(self.backup.phase, BackupState::Idle) {
-            return Err(BackupError::NotAllowed("A backup is in progress, or has not been cleaned up"));
+        if self.backup.is_in_progress() {
+            return Err(BackupError::NotAllowed("A backup is already in progress, ABORT it first"));
+        }
+        if matches!(self.backup.phase, BackupState::Sealed) {
+            return Err(BackupError::NotAllowed("A sealed backup exists, CLEANUP it first"));
         }
         // The previous backup's temporary AOF may still exist.
         self.stop_temp_aof_if_unused(ctx);
@@ -269,7 +273,9 @@ impl Persistence {
     /// Fails in the wrong state or in a transaction. Any other error also marks the backup as failed.
     pub fn seal_backup(&mut self, ctx: &mut PersistCtx<'_>) -> Result<(), BackupError> {
         let BackupState::Incrementing(base) = &self.backup.phase else {
-            return Err(BackupError::NotAllowed("BACKUP SEAL requires a backup in the incrementing state"));
+            return Err(BackupError::NotAllowed(
+                "No backup ready to seal (must be in the incrementing state)",
+            ));
         };
         if ctx.in_execution_unit {
             return Err(BackupError::NotAllowed("BACKUP SEAL is not allowed in a transaction"));
@@ -315,9 +321,9 @@ impl Persistence {
     /// Fails if no backup is in progress.
     pub fn abort_backup(&mut self, ctx: &PersistCtx<'_>) -> Result<(), BackupError> {
         if self.backup.is_in_progress() {
-            self.fail_backup(ctx, "aborted".to_owned())
+            self.fail_backup(ctx, "aborted by user".to_owned())
         } else {
-            return Err(BackupError::NotAllowed("No backup is in progress"));
+            return Err(BackupError::NotAllowed("No backup in progress"));
         }
         Ok(())
     }
@@ -327,8 +333,8 @@ impl Persistence {
     /// # Errors
     /// Fails if the backup has not ended, or if a file cannot be deleted.
     pub fn clean_backup(&mut self) -> Result<(), BackupError> {
-        if !matches!(self.backup.phase, BackupState::Sealed | BackupState::Failed(_)) {
-            return Err(BackupError::NotAllowed("BACKUP CLEANUP requires a sealed or failed backup"));
+        if self.backup.is_in_progress() {
+            return Err(BackupError::NotAllowed("Backup is in progress"));
         }
         while let Some(path) = self.backup.files.last() {
             match file::remove(path) {

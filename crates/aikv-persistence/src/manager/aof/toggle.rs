@@ -106,7 +106,7 @@ impl Persistence {
 
     /// Flushes, fsyncs and closes the AOF (`stopAppendOnly` in Redis). The files remain on disk.
     pub(crate) fn stop_aof(&mut self, ctx: &mut PersistCtx<'_>) {
-        self.fail_backup(ctx, "the AOF was disabled".to_owned());
+        self.fail_backup(ctx, "appendonly is stopped".to_owned());
         self.kill_rewrite(ctx);
         self.drop_temporary_incr(ctx);
         self.flush_aof_blocking(ctx);
