@@ -113,7 +113,7 @@ test: toolchain
 test-compat: toolchain
 	@$(RUN_TESTS) --compat
 
-REDIS_RELEASE := 8.8.0
+REDIS_RELEASE := 8.12.2
 REDIS_REPOSITORY ?= https://github.com/redis/redis
 FETCHED_REDIS := $(TARGET)/redis-$(REDIS_RELEASE)
 $(FETCHED_REDIS):

@@ -175,6 +175,7 @@ impl Server {
         self.cron.scheduler.begin_iteration(self.time.now.mono_ns);
         self.clients.limits.now = self.time.now.mono();
         self.advance_wait_meters();
+        self.sample_cpu_time();
     }
 
     /// Returns the Unix time in µs as seen by commands. It is constant within an execution unit, except while

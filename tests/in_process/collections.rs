@@ -56,7 +56,7 @@ impl ScanEnd {
 
 /// The keys of [`Fixture::add_to_each`], with the encodings that a long element gives them in Redis.
 const KEYS: [(&str, &str); 4] =
-    [("set", "hashtable"), ("zset", "skiplist"), ("hash", "hashtable"), ("expiring", "hashtable")];
+    [("set", "hashtable"), ("zset", "btree"), ("hash", "hashtable"), ("expiring", "hashtable")];
 
 fn long_name() -> String {
     "x".repeat(1000)

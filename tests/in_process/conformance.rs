@@ -1,9 +1,9 @@
 //! Checks the command specs against reference data from Redis, and against rules that every spec must follow.
 //!
 //! `tests/fixtures/commands.tsv` lists the name, version, group, arity, flags, ACL categories and key specs
-//! of the core commands of Redis 8.10, plus the Redis 8.12 commands that AiKv supports. AiKv follows Redis
-//! 8.8, so [`LEVEL_8_8`] overrides the values that differ in 8.8. `tests/fixtures/command-tips.tsv` has the
-//! tips that Redis 8.8 reports.
+//! of the core commands of Redis 8.10, plus the Redis 8.12 commands that AiKv supports. [`LEVEL_8_8`] has the
+//! key specs that AiKv keeps from Redis 8.8. `tests/fixtures/command-tips.tsv` has the tips that Redis 8.8
+//! reports.
 //!
 //! `tests/fixtures/not-yet.txt` lists the Redis 7.4 commands that AiKv does not implement. The list may only
 //! shrink. `AIKV_UPDATE_DOCS=1` removes the commands that have been implemented.
@@ -255,9 +255,8 @@ fn specs_match_redis_reference_data() {
             ("key_specs", key_specs_of(spec)),
         ];
         for (column, value) in columns {
-            // In Redis 8.10, EVAL and related commands have the `script_runner` flag. In 8.8 they do not.
-            let expected = fixture[column].replace(",script_runner", "");
-            if sorted(&value) != sorted(&expected) {
+            let expected = &fixture[column];
+            if sorted(&value) != sorted(expected) {
                 mismatches.push(format!("{name}: {column} is\n    {value}, but Redis has\n    {expected}"));
             }
         }

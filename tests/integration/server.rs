@@ -149,7 +149,7 @@ fn launchers_of_tests_accept_the_server_under_the_name_of_redis() {
     let link = dir.path().join("redis-server");
     std::os::unix::fs::symlink(AIKV, &link).unwrap();
     assert!(
-        Command::new(&link).arg("--version").output().unwrap().stdout.starts_with(b"Redis server v=8.8.0 ")
+        Command::new(&link).arg("--version").output().unwrap().stdout.starts_with(b"Redis server v=8.12.2 ")
     );
     std::fs::write(dir.path().join("config.toml"), "title = 'blog'\n").unwrap();
     let args = ["--bind", "127.0.0.1", "--port", &port.to_string()];
@@ -169,7 +169,7 @@ fn version_and_check_config_flags() {
         let output = run(&[flag]);
         let text = String::from_utf8_lossy(&output.stdout);
         assert!(
-            output.status.success() && text.ends_with("compatible with Redis server v=8.8.0\n"),
+            output.status.success() && text.ends_with("compatible with Redis server v=8.12.2\n"),
             "{text}"
         );
         assert!(text.starts_with(concat!("AiKv ", env!("CARGO_PKG_VERSION"), " ")), "{text}");

@@ -52,6 +52,10 @@ pub(super) struct Words;
 
 impl Setting<Vec<String>> for Words {
     fn parse(&self, args: &[&[u8]], _old: &Vec<String>, _: Occurrence) -> Result<Vec<String>, ValueError> {
+        // A quote or a space would not survive CONFIG REWRITE.
+        if !args.iter().all(|arg| arg.iter().all(|byte| byte.is_ascii_alphanumeric() || *byte == b'-')) {
+            return Err(ValueError::new("a word must consist of letters, digits and hyphens"));
+        }
         args.iter().map(|arg| utf8(arg).map(str::to_owned)).collect()
     }
 
@@ -129,9 +133,6 @@ macro_rules! options_with_ignored { ($($table:tt)*) => { super::spec::options! {
         /// Kinds of connections that I/O threads serve.
         "io-threads-client-types" io_threads_client_types: Vec<String> = vec!["all".to_owned()], Words,
             IMMUTABLE | MULTI_ARG, note: NO_IO_TUNING;
-        /// Report the time for which the main thread has waited for a CPU.
-        "off-cpu-tracking" off_cpu_tracking: bool = true, YesNo, MODIFIABLE,
-            note: Some("CPU time is not measured for each command");
         /// Keep the settings of the command line and of included files out of CONFIG REWRITE.
         "config-rewrite-source-aware" config_rewrite_source_aware: bool = false, YesNo, IMMUTABLE | HIDDEN,
             note: Some("CONFIG REWRITE has one set of rules");

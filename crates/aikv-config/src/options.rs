@@ -99,7 +99,7 @@ options_with_links! {
         /// CPUs to pin the BGSAVE thread or process to.
         "bgsave-cpulist" bgsave_cpulist: String = String::new(), CpuList, IMMUTABLE,
             aliases: &["bgsave_cpulist"];
-        /// Redis version reported to clients in INFO and HELLO. Empty reports 8.8.0.
+        /// Redis version reported to clients in INFO and HELLO. Empty reports 8.12.2.
         /// Clients enable features by this version. It also selects the default scorer of search, the
         /// error for a missing index and the layout of a few replies. Below 8, JSON.DEL keeps a document
         /// that it has emptied.
@@ -356,6 +356,9 @@ options_with_links! {
         /// Maximum number of bytes of each argument that an entry of the slow log or COMMANDLOG keeps.
         "slowlog-entry-max-string-len" slowlog_entry_max_string_len: usize = 128, int(1, LONG_MAX),
             MODIFIABLE;
+        /// Report in SLOWLOG GET the CPU time of each command that took at least 10 ms.
+        /// A time far below the duration means that the server has waited, for example for a CPU.
+        "off-cpu-tracking" off_cpu_tracking: bool = true, YesNo, MODIFIABLE;
         /// Request size in bytes at which a command is recorded in COMMANDLOG. -1 disables this.
         "commandlog-request-larger-than" commandlog_request_larger_than: i64 = -1, SizeOrOff,
             MODIFIABLE, apply: ApplyHook::Slowlog;

@@ -81,6 +81,11 @@ pub fn cpu_usage() -> CpuUsage {
     CpuUsage { user_us, sys_us, children_user_us, children_sys_us, thread_user_us, thread_sys_us }
 }
 
+/// Returns the CPU time of the calling thread, or 0 if the system does not report it.
+pub fn thread_cpu_us() -> u64 {
+    platform::THREAD_USAGE.map(usage_of).map_or(0, |(user_us, sys_us)| user_us + sys_us)
+}
+
 /// Returns the CPU time of a process in nanoseconds, including that of threads which have exited. Returns
 /// `None` if there is no such process.
 #[cfg(feature = "test-util")]

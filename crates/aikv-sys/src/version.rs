@@ -5,7 +5,7 @@ use std::fmt;
 use std::sync::OnceLock;
 
 /// The Redis version that AiKv reports. Clients use it to decide which features are available.
-pub const REDIS_VERSION: &str = "8.8.0";
+pub const REDIS_VERSION: &str = "8.12.2";
 /// The version of AiKv itself.
 pub const AIKV_VERSION: &str = env!("CARGO_PKG_VERSION");
 

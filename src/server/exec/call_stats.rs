@@ -16,13 +16,16 @@ use aikv_db::resp::{Args, ReplyMark, request_len};
 use aikv_db::stats::Stats;
 use aikv_db::stats::hotkeys::CommandUsage;
 use aikv_db::stats::slots::SlotUsage;
-use aikv_db::stats::slowlog::{SlowLogEntry, truncate_args, truncate_name};
+use aikv_db::stats::slowlog::{CpuSample, SlowLogEntry, truncate_args, truncate_name};
 use aikv_sys::clock::Now;
 use aikv_sys::log;
+use aikv_sys::process::thread_cpu_us;
 use aikv_sys::util::hash_slot::key_slot;
 
-/// Slow log entries of at least this duration are also written to the server log.
+/// Slow log entries of at least this duration are also written to the server log, and get a CPU time.
 const SLOW_LOG_LINE_US: u64 = 10_000;
+/// Limits the system calls for the CPU time, whose estimate can be too high by this much.
+const CPU_SAMPLE_INTERVAL_NS: u64 = 2_000_000;
 const LOGGED_KEY_BYTES: usize = 128;
 /// The big-key check examines at most this many keys of a slow command.
 const CHECKED_KEYS_MAX: usize = 32;
@@ -39,6 +42,14 @@ pub(in crate::server) struct CallStats<'a> {
 }
 
 impl Server {
+    /// Samples the CPU time before the commands of an iteration, unless the last sample is recent.
+    pub(in crate::server) fn sample_cpu_time(&mut self) {
+        let (sample, mono_ns) = (&mut self.stats.slowlog.cpu_sample, self.time.now.mono_ns);
+        if self.config.off_cpu_tracking && mono_ns.saturating_sub(sample.mono_ns) >= CPU_SAMPLE_INTERVAL_NS {
+            *sample = CpuSample { mono_ns, cpu_us: thread_cpu_us() };
+        }
+    }
+
     #[cold]
     #[inline(never)]
     pub(in crate::server) fn call_stats(&mut self) -> CallStats<'_> {
@@ -90,8 +101,9 @@ impl CallStats<'_> {
             return;
         }
         self.check_slow_command_keys(client.db, command, args);
-        let entry = command_log_entry(self.config, self.now, client, command, args, us);
+        let mut entry = command_log_entry(self.config, self.now, client, command, args, us);
         if us >= SLOW_LOG_LINE_US {
+            entry.cpu_us = self.measure_cpu_us(client, us);
             let mut text = command.spec.name.replace('|', " ").to_ascii_uppercase();
             // The pattern of `KEYS *` names no key.
             let can_show = |arg: &&[u8]| !self.config.hide_user_data_from_log || *arg == b"*";
@@ -103,6 +115,20 @@ impl CallStats<'_> {
         self.stats.counters.slow_calls.record(us);
         self.stats.commands.record_slow_call(command.id, us);
         self.stats.slowlog.add(entry, self.config.slowlog_max_len);
+    }
+
+    /// Estimates the CPU time of the command that has just ended. Returns 0 if it was not measured.
+    fn measure_cpu_us(&mut self, client: &Client, duration_us: u64) -> u64 {
+        if !self.config.off_cpu_tracking {
+            return 0;
+        }
+        let start = self.stats.slowlog.cpu_sample;
+        let end = CpuSample { mono_ns: self.now.mono_ns, cpu_us: thread_cpu_us() };
+        // A script is still to be measured from the same sample as the commands that it calls.
+        if client.role != ClientRole::Script {
+            self.stats.slowlog.cpu_sample = end;
+        }
+        start.cpu_us_until(end, duration_us)
     }
 
     /// Adds the command to the large-request or large-reply log (COMMANDLOG) if it exceeds that log's
@@ -207,6 +233,7 @@ fn command_log_entry(
         id: 0,
         unix_seconds: now.wall_ms / 1000,
         value,
+        cpu_us: 0,
         args: truncate_args(redact(command, args).into_iter(), config),
         flags: command.spec.flags,
         argc: args.len(),
@@ -263,6 +290,16 @@ mod tests {
         for part in ["avg_pipeline_length:3.00", "-len-sum=3 avg-pipeline-len-cnt=1", ",slowlog_count=3,"] {
             assert!(text.contains(part), "{part}: {text}");
         }
+    }
+
+    #[test]
+    fn cpu_time_of_a_command_is_bounded_by_its_duration_and_needs_an_earlier_sample() {
+        let start = super::CpuSample { mono_ns: 1_000_000, cpu_us: 500 };
+        let end = |cpu_us| super::CpuSample { mono_ns: 31_000_000, cpu_us };
+        assert_eq!(start.cpu_us_until(end(4_500), 20_000), 4_000);
+        assert_eq!(start.cpu_us_until(end(30_500), 20_000), 20_000);
+        assert_eq!(start.cpu_us_until(end(500), 20_000), 1);
+        assert_eq!(start.cpu_us_until(end(30_500), 40_000), 0);
     }
 
     #[test]

@@ -359,7 +359,10 @@ impl Session {
 
     fn start_with(program: &str, args: &[&str]) -> Session {
         let base = ["--save", "", "--enable-debug-command", "yes"];
-        let process = ServerProcess::start_in_temp_dir(program, &[&base, args].concat(), Readiness::Logged);
+        // The references are older than the version that AiKv follows.
+        let version: &[&str] = if program == AIKV { &["--announce-redis-version", "8.8.0"] } else { &[] };
+        let args = [&base, version, args].concat();
+        let process = ServerProcess::start_in_temp_dir(program, &args, Readiness::Logged);
         Session { client: process.connect(), process }
     }
 

@@ -6,7 +6,7 @@ use aikv_db::command::spec::{Acl, Flags, SPEC, Spec, access, key};
 use aikv_db::command::{Ctx, DataFn, Outcome};
 use aikv_db::keyspace::lru_lfu::AccessPolicy;
 use aikv_db::value::cold::StoredRef;
-use aikv_db::value::encoding;
+use aikv_db::value::{encoding, zset};
 
 const INSPECT: Spec = Spec {
     arity: 3,
@@ -93,7 +93,7 @@ fn inspect<T>(ctx: &mut Ctx<'_>, inspect: impl FnOnce(&StoredRef<'_>) -> T) -> O
 
 fn object_encoding(ctx: &mut Ctx<'_>) -> CmdResult {
     if let Some(name) = inspect(ctx, |entry| encoding(entry)) {
-        ctx.reply.bulk_str(name);
+        ctx.reply.bulk_str(zset::announced_encoding(name, ctx.config));
     }
     Ok(Outcome::Done)
 }

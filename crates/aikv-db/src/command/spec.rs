@@ -281,7 +281,7 @@ bits! { Flags, FLAG_NAMES, "The flags and their names in COMMAND INFO. Internal 
     /// A command such as CONFIG, which only groups subcommands. The command itself is never executed.
     CONTAINER = 24, "";
     /// Runs a script. Any writes come from the commands that the script calls.
-    SCRIPT_RUNNER = 25, "";
+    SCRIPT_RUNNER = 25, "script_runner";
     /// Not delayed by CLIENT PAUSE ALL.
     PAUSE_OK = 26, "";
     /// The arguments contain secrets, which are redacted in MONITOR, the slow log and crash reports.

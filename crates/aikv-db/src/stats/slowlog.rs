@@ -16,6 +16,8 @@ pub struct SlowLogEntry {
     pub unix_seconds: i64,
     /// Duration in µs for the slow log, or size in bytes for the other logs.
     pub value: u64,
+    /// The main thread's CPU time for a slow command, or 0 if it was not measured.
+    pub cpu_us: u64,
     /// The arguments, truncated and with secrets redacted.
     pub args: Vec<Vec<u8>>,
     /// The flags of the command, which determine who may see the arguments.
@@ -28,11 +30,34 @@ pub struct SlowLogEntry {
     pub client_name: Vec<u8>,
 }
 
+/// A reading of the main thread's CPU time, from which that of a slow command is estimated.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct CpuSample {
+    /// When the sample was taken, on the monotonic clock.
+    pub mono_ns: u64,
+    /// The CPU time since the thread started.
+    pub cpu_us: u64,
+}
+
+impl CpuSample {
+    /// Returns the most CPU time that a command of `duration_us`, which has ended at `end`, can have used.
+    /// Returns 0 if this sample was taken after the command began.
+    pub fn cpu_us_until(self, end: CpuSample, duration_us: u64) -> u64 {
+        if end.mono_ns.saturating_sub(self.mono_ns) / 1000 < duration_us {
+            return 0;
+        }
+        // A sleeping command can get no tick of the system's clock, but 0 means "not measured".
+        end.cpu_us.saturating_sub(self.cpu_us).max(end.cpu_us.min(1)).min(duration_us)
+    }
+}
+
 /// A bounded log of commands, newest first.
 #[derive(Default)]
 pub struct SlowLog {
     entries: VecDeque<SlowLogEntry>,
     next_id: u64,
+    /// The latest sample. Only the slow log has one.
+    pub cpu_sample: CpuSample,
 }
 
 impl SlowLog {

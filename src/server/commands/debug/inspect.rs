@@ -42,7 +42,7 @@ pub(crate) fn object(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let text = format!(
         "Value at:{:p} refcount:1 encoding:{} serializedlength:{} lru:{} lru_seconds_idle:{idle}{}",
         entry.key().as_ptr(),
-        encoding(&entry),
+        zset::announced_encoding(encoding(&entry), &ctx.server.config),
         serialized_len(&entry),
         entry.clock(),
         quicklist_fields(&entry, &ctx.server.config),

@@ -42,14 +42,20 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
             complexity: "O(N) where N is the number of entries returned",
             usage: "[count]",
             tips: &["request_policy:all_nodes", "nondeterministic_output"],
-            history: &[("4.0.0", "Added client IP address, port and name to the reply.")],
+            history: &[
+                ("4.0.0", "Added client IP address, port and name to the reply."),
+                ("8.10.0", "Added the number of arguments to the reply."),
+                ("8.12.0", "Added the CPU time to the reply."),
+            ],
             ..SPEC
         },
         ServerHandler::Server(|ctx| {
             if ctx.args.len() > 3 {
                 return Err(error::wrong_arity("slowlog|get"));
             }
-            get(ctx, |stats| &mut stats.slowlog)
+            let announces = |minor| ctx.server.config.is_announced_at_least(8, minor);
+            let extra_fields = usize::from(announces(10)) + usize::from(announces(12));
+            get(ctx, |stats| &mut stats.slowlog, extra_fields)
         }),
     ),
     (
@@ -118,7 +124,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
         ServerHandler::Server(|ctx| {
             let log = log_named(ctx.args.get(3))?;
             check_recency_option(&ctx.args, 4)?;
-            get(ctx, log)
+            get(ctx, log, 0)
         }),
     ),
     (
@@ -192,13 +198,8 @@ fn check_recency_option(args: &Args<'_>, at: usize) -> Result<(), CmdError> {
 
 const COUNT_RANGE: CmdError = CmdError::new("ERR count should be greater than or equal to -1");
 
-/// The first Redis version whose log entries include the argument count.
-const ARGC_SINCE_VERSION: (u32, u32) = (8, 10);
-
-fn get(ctx: &mut ServerCtx<'_>, log: LogSelector) -> CmdResult {
-    let version = ctx.server.config.announced_version();
-    let mut numbers = version.split('.').map(|number| number.parse().unwrap_or(0));
-    let includes_argc = (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0)) >= ARGC_SINCE_VERSION;
+/// An entry has six fields, and then `extra_fields` of these: the argument count and the CPU time.
+fn get(ctx: &mut ServerCtx<'_>, log: LogSelector, extra_fields: usize) -> CmdResult {
     let count = match ctx.args.try_get(2).map(num::parse_i64) {
         None => DEFAULT_COUNT,
         Some(Some(-1)) => usize::MAX,
@@ -209,7 +210,7 @@ fn get(ctx: &mut ServerCtx<'_>, log: LogSelector) -> CmdResult {
     for entry in slowlog.iter().take(count) {
         let args = if ctx.client.may_see_args(entry.flags) { &entry.args[..] } else { &entry.args[..1] };
         let reply = &mut ctx.client.reply;
-        reply.array(6 + usize::from(includes_argc));
+        reply.array(6 + extra_fields);
         reply.int(entry.id as i64);
         reply.int(entry.unix_seconds);
         reply.int(entry.value as i64);
@@ -219,8 +220,8 @@ fn get(ctx: &mut ServerCtx<'_>, log: LogSelector) -> CmdResult {
         }
         reply.bulk_str(&entry.client_addr);
         reply.bulk(&entry.client_name);
-        if includes_argc {
-            reply.len_int(entry.argc);
+        for field in &[entry.argc as i64, entry.cpu_us as i64][..extra_fields] {
+            reply.int(*field);
         }
     }
     Ok(Outcome::Done)
@@ -245,7 +246,8 @@ fn help(ctx: &mut ServerCtx<'_>) -> CmdResult {
         &[
             "GET [<count>]",
             "    Return the newest entries (default: 10; -1 means all). Each entry has an ID,",
-            "    timestamp, duration in microseconds, arguments, client address and client name.",
+            "    timestamp, duration in microseconds, arguments, client address, client name,",
+            "    number of arguments and CPU time in microseconds.",
             "LEN",
             "    Return the number of entries.",
             "RESET",

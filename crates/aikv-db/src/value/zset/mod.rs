@@ -1,5 +1,5 @@
 //! The sorted set type. A sorted set is a listpack while it has few and short members. Beyond that it is a B+
-//! tree with a hash table, which `OBJECT ENCODING` reports as `skiplist`. Removing members never converts it
+//! tree with a hash table, which `OBJECT ENCODING` reports as `btree`. Removing members never converts it
 //! back. A listpack can stand in for a small tree; see [`packed`].
 //!
 //! All range operations work on ranks: [`ZsetView::ranks`] converts a pair of score or lexicographic bounds
@@ -56,11 +56,16 @@ pub fn is_skiplist(entry: &Entry) -> bool {
     packed::is_large(entry)
 }
 
+/// Returns an [encoding](super::encoding) by the name that it has in the announced version of Redis.
+pub fn announced_encoding(encoding: &'static str, config: &aikv_config::Config) -> &'static str {
+    if encoding == "skiplist" && config.is_announced_at_least(8, 12) { "btree" } else { encoding }
+}
+
 /// An iterator over members and scores in rank order.
 pub enum ZsetIter<'a> {
     /// A position in a listpack, and the direction in which it moves.
     Listpack(listpack::ListpackIter<'a>, Direction),
-    /// A position in the tree, which OBJECT ENCODING calls `skiplist`.
+    /// A position in the tree, which OBJECT ENCODING calls `btree`.
     Skiplist(sorted_set::SortedSetIter<'a>),
 }
 
