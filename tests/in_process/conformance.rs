@@ -419,7 +419,7 @@ fn specs_are_internally_consistent() {
         assert!(!flags.has(Flags::DENYOOM) || takes_memory, "{name}: denyoom without write");
         assert!(!flags.has(Flags::CONTAINER) || !command.subcommands.is_empty(), "{name}: no subcommands");
         let has_keys = spec.keys.iter().any(|key_spec| key_spec.access & access::NOT_KEY == 0);
-        let on_data = flags.any(Flags::WRITE | Flags::READONLY | Flags::SCRIPT_RUNNER);
+        let on_data = flags.any(Flags::WRITE | Flags::READONLY | Flags::SCRIPT_RUNNER | Flags::REVEALS_DATA);
         assert!(
             !has_keys || on_data || command.spec.group == "transactions",
             "{name}: has keys, but neither reads nor writes"
