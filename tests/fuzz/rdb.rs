@@ -101,7 +101,10 @@ fn random_entry(rng: &mut Rng, key: &[u8], limits: &EncodingLimits) -> Entry {
             ValueType::Set if count > 3 => {
                 set::add(&mut entry, &limits.set, &set::Probe::new(i.to_string().as_bytes()));
             }
-            ValueType::Set => drop(set::add(&mut entry, &limits.set, &set::Probe::new(&text))),
+            ValueType::Set => {
+                let expiry = (rng.below(4) == 0).then(|| 1 + rng.below(1 << 44) as i64);
+                set::put(&mut entry, &limits.set, &set::Probe::new(&text), expiry);
+            }
             ValueType::Zset => drop(zset::set(&mut entry, &limits.zset, &text, rng.below(9) as f64 / 2.0)),
             _ => {
                 let ttl = match rng.below(4) {

@@ -16,6 +16,8 @@ const FROZEN_VERSION: ClusterVersion = ClusterVersion::V6;
 /// the list, with the version that the code checks before the addition reaches a log or a snapshot.
 const GATED_IN_CODE: &[(&str, ClusterVersion)] = &[
     ("rdb-opcode KEY_NO_EVICT: 241", ClusterVersion::V7),
+    ("rdb-type SET_LISTPACK_EX: 34", ClusterVersion::V7),
+    ("rdb-type SET_METADATA: 35", ClusterVersion::V7),
     // Propagated as SET, so NX and XX never reach a log.
     (
         "command increx: key [BYINT increment | BYFLOAT increment] [LBOUND lowerbound] [UBOUND upperbound] \

@@ -1,9 +1,9 @@
-//! Elements of hash-table-encoded sets and hashes: a set member, or a hash field with its value and optional
-//! expire time. Each element is one allocation of exact size behind an 8-byte handle.
+//! Elements of hash-table-encoded sets and hashes: a set member, or a hash field with its value. Both can
+//! have an expire time. Each element is one allocation of exact size behind an 8-byte handle.
 //!
 //! The overhead is one length byte per string (9 bytes for a string of 255 bytes or more), plus a flag byte
-//! per field and 8 bytes for an expire time. Short members whose length is a multiple of 8 need no length
-//! byte.
+//! per field and 8 bytes for a field's expire time, or 7 for a member's. Short members without one, whose
+//! length is a multiple of 8, need no length byte.
 
 use crate::allocation_bytes;
 use crate::dict::{DictElement, DictRef, Sharing};
@@ -80,6 +80,24 @@ const fn length_tag(len: usize) -> usize {
     if len.is_multiple_of(ALIGN) && len <= MAX_TAGGED_LEN { len / ALIGN } else { 0 }
 }
 
+/// The first byte of a member that has an expire time. No length prefix has this value, because the handle
+/// holds that length. The time and the length-prefixed string follow.
+const EXPIRING_MEMBER: u8 = ALIGN as u8;
+/// A member's expire time has 48 bits, as in an RDB file.
+const MEMBER_EXPIRY_BYTES: usize = 6;
+
+/// An index of expire times stores only these bits of an element's hash.
+const EXPIRING_HASH_MASK: u64 = u64::MAX << 32;
+
+/// An element that can have an expire time, as Unix time in ms.
+pub trait ExpiringElement: DictElement + Clone + Send + Sync {
+    /// Returns `None` if the element has no TTL.
+    fn expire_time(&self) -> Option<i64>;
+
+    /// Sets or removes the expire time.
+    fn set_expire_time(&mut self, expiry: Option<i64>);
+}
+
 /// A member of a hash-table-encoded set: an owned byte string behind a single pointer.
 #[repr(transparent)]
 pub struct SetMember {
@@ -96,7 +114,8 @@ unsafe impl Sync for SetMember {}
 // the bytes never change.
 unsafe impl DictElement for SetMember {
     const SHARING: Option<Sharing<Self>> =
-        Some(Sharing { copy: |member| Self::new(member.bytes()), allocated_bytes: Self::allocated_bytes });
+        Some(Sharing { copy: Self::clone, allocated_bytes: Self::allocated_bytes });
+    const HASH_MASK: u64 = EXPIRING_HASH_MASK;
 
     #[inline(always)]
     fn into_ptr(self) -> NonNull<u8> {
@@ -133,6 +152,29 @@ impl SetMember {
         }
     }
 
+    /// Like [`SetMember::new`]. `expiry` is Unix time in ms, and must be in `0..2^48`.
+    #[inline]
+    pub fn with_expiry(bytes: &[u8], expiry: Option<i64>) -> Self {
+        if expiry.is_none() {
+            return Self::new(bytes);
+        }
+        let handle = allocate(1 + MEMBER_EXPIRY_BYTES + prefixed_size(bytes.len()));
+        // SAFETY: the block was sized for the marker, the time and this length-prefixed string.
+        unsafe {
+            handle.write(EXPIRING_MEMBER);
+            write_prefixed(handle.add(1 + MEMBER_EXPIRY_BYTES), bytes);
+        }
+        let mut member = SetMember { handle };
+        member.set_expire_time(expiry);
+        member
+    }
+
+    #[inline(always)]
+    fn has_expiry(&self) -> bool {
+        // SAFETY: without a tag, the handle points to the first byte of the block.
+        self.handle.addr().get().is_multiple_of(ALIGN) && unsafe { self.handle.read() } == EXPIRING_MEMBER
+    }
+
     /// Returns the member as a string.
     #[inline(always)]
     pub fn bytes(&self) -> &[u8] {
@@ -150,6 +192,7 @@ impl SetMember {
         // SAFETY: `new` chose the layout that the tag indicates and added the tag to the block's address.
         unsafe {
             match tag {
+                0 if self.has_expiry() => read_prefixed(self.handle.add(1 + MEMBER_EXPIRY_BYTES)),
                 0 => read_prefixed(self.handle),
                 tag => std::slice::from_raw_parts(self.handle.sub(tag).as_ptr(), tag * ALIGN),
             }
@@ -176,7 +219,38 @@ impl SetMember {
 
     fn size(&self) -> usize {
         let len = self.bytes().len();
-        if length_tag(len) == 0 { prefixed_size(len) } else { len }
+        match length_tag(len) {
+            _ if self.has_expiry() => 1 + MEMBER_EXPIRY_BYTES + prefixed_size(len),
+            0 => prefixed_size(len),
+            _ => len,
+        }
+    }
+}
+
+impl ExpiringElement for SetMember {
+    #[inline(always)]
+    fn expire_time(&self) -> Option<i64> {
+        self.has_expiry().then(|| {
+            // SAFETY: the block starts with the marker, the time and a length byte, which make eight bytes.
+            let head = u64::from_le_bytes(unsafe { self.handle.cast().read() });
+            (head << 8 >> 16) as i64
+        })
+    }
+
+    fn set_expire_time(&mut self, expiry: Option<i64>) {
+        match expiry.map(i64::to_le_bytes) {
+            // SAFETY: the block has room for the time after the marker, and is mutably borrowed.
+            Some(at) if self.has_expiry() => unsafe {
+                self.handle.add(1).as_ptr().copy_from_nonoverlapping(at.as_ptr(), MEMBER_EXPIRY_BYTES);
+            },
+            _ => *self = Self::with_expiry(self.bytes(), expiry),
+        }
+    }
+}
+
+impl Clone for SetMember {
+    fn clone(&self) -> Self {
+        Self::with_expiry(self.bytes(), self.expire_time())
     }
 }
 
@@ -225,10 +299,9 @@ unsafe impl Sync for HashField {}
 // SAFETY: the type is a transparent wrapper around the pointer, blocks are aligned to 8, and the field name
 // never changes.
 unsafe impl DictElement for HashField {
-    const SHARING: Option<Sharing<Self>> = Some(Sharing {
-        copy: |field| Self::new(field.name(), field.value(), field.expiry()),
-        allocated_bytes: Self::allocated_bytes,
-    });
+    const SHARING: Option<Sharing<Self>> =
+        Some(Sharing { copy: Self::clone, allocated_bytes: Self::allocated_bytes });
+    const HASH_MASK: u64 = EXPIRING_HASH_MASK;
 
     #[inline(always)]
     fn into_ptr(self) -> NonNull<u8> {
@@ -345,6 +418,23 @@ impl HashField {
     }
 }
 
+impl ExpiringElement for HashField {
+    #[inline(always)]
+    fn expire_time(&self) -> Option<i64> {
+        self.expiry()
+    }
+
+    fn set_expire_time(&mut self, expiry: Option<i64>) {
+        self.set_expiry(expiry);
+    }
+}
+
+impl Clone for HashField {
+    fn clone(&self) -> Self {
+        Self::new(self.name(), self.value(), self.expiry())
+    }
+}
+
 impl<'a> DictRef<'a, HashField> {
     /// Returns the name and value with the lifetime of the table borrow.
     #[inline(always)]
@@ -404,8 +494,13 @@ mod tests {
             let bytes: Vec<u8> = (0..len).collect();
             let mut member = SetMember::new(&bytes);
             assert_eq!(member.bytes(), bytes);
-            member.defrag(&mut defragger);
-            assert_eq!(member.bytes(), bytes);
+            for expiry in [None, Some(1), Some((1 << 48) - 1), Some(0x0102_0304_0506), None] {
+                member.set_expire_time(expiry);
+                member.defrag(&mut defragger);
+                for member in [&member, &member.clone()] {
+                    assert_eq!((member.bytes(), member.expire_time()), (&bytes[..], expiry));
+                }
+            }
         }
     }
 

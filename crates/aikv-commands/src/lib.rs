@@ -6,6 +6,7 @@
 
 mod array;
 mod bitmap;
+mod field_ttl;
 mod generic;
 mod geo;
 mod hash;
@@ -58,6 +59,7 @@ pub const COMMAND_GROUPS: &[&[(Spec, DataFn)]] = &[
     hash::expire::COMMANDS,
     set::COMMANDS,
     set::ops::COMMANDS,
+    set::expire::COMMANDS,
     zset::COMMANDS,
     zset::range::COMMANDS,
     zset::ops::COMMANDS,

@@ -308,7 +308,7 @@ pub(super) const INFO_METRICS: &[InfoMetric] = &[
         "Time spent on active expiry, in milliseconds."),
     counter("expired_keys", "expired_keys_total", "Number of keys deleted because they expired."),
     counter("expired_subkeys", "expired_subkeys_total",
-        "Number of hash fields deleted because they expired."),
+        "Number of hash fields and set members deleted because they expired."),
     counter("expired_time_cap_reached_count", "expired_time_cap_reached_total",
         "Number of active expire cycles that stopped at their work limit."),
     counter("io_threaded_reads_processed", "io_threaded_reads_processed",

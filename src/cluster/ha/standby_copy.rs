@@ -267,6 +267,10 @@ impl Contents {
         if entry.is_blessed() && version < ClusterVersion::V7 {
             return Err("the source has blessed keys; upgrade all nodes".to_owned());
         }
+        let is_set = value::entry_type(entry) == ValueType::Set;
+        if is_set && value::next_field_expiry(entry).is_some() && version < ClusterVersion::V7 {
+            return Err("the source has set members with TTLs; upgrade all nodes".to_owned());
+        }
         if self.bytes > maxmemory {
             return Err(format!("the keys exceed the maxmemory of {}", human_bytes(maxmemory)));
         }

@@ -3,7 +3,7 @@
 use crate::server::{Server, ServerCtx, ServerHandler};
 use aikv_clients::acl::{DenialContext, DenialReason};
 use aikv_clients::client::{Client, ClientRole};
-use aikv_config::SanitizeDumpPayload;
+use aikv_config::{ClusterVersion, SanitizeDumpPayload};
 use aikv_db::budget::{Budget, Exceeded};
 use aikv_db::command::args::{self, ArgCursor};
 use aikv_db::command::error::{self, CmdError, CmdResult};
@@ -223,6 +223,10 @@ fn read_payload(
     }
     if let Some(reason) = dump::unsupported_type(payload) {
         return Err(CmdError::text(format!("ERR {reason}")));
+    }
+    // Whatever a primary runs enters its log, also the stream of a standby's source.
+    if dump::has_member_ttls(payload) && server.cluster.primary_term().is_some() {
+        error::check_cluster_version(server.cluster.version(), ClusterVersion::V7, "a set with member TTLs")?;
     }
     // Every payload is validated. `sanitize-dump-payload` and the user's `sanitize-payload` flag only decide
     // whether the validation is counted in INFO.

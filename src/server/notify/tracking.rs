@@ -68,7 +68,8 @@ impl Notifier<'_> {
                 if !matches!(kind, ChangeKind::EventOnly | ChangeKind::MetadataOnly) =>
             {
                 // An expiry is not attributed to any client, so NOLOOP does not suppress its invalidation.
-                let expired = *kind == ChangeKind::Expired || *event == event::FIELDS_EXPIRED;
+                let expired = *kind == ChangeKind::Expired
+                    || [event::FIELDS_EXPIRED, event::MEMBERS_EXPIRED].contains(event);
                 let writer = (!expired).then_some(self.unit.client_id);
                 self.tracking.record_change(*db, key, writer);
                 if let Some(tracked) = self.tracking.take(key) {

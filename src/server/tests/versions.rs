@@ -7,6 +7,10 @@ use aikv_cluster::version::{MIN_PROTOCOL_VERSION, PROTOCOL_VERSION};
 use aikv_config::ClusterVersion;
 use aikv_db::command::spec::{SPEC, Spec};
 use aikv_db::command::{CmdResult, Ctx, DataFn, Outcome};
+use aikv_db::keyspace::HashedKey;
+use aikv_persistence::rdb::Compression;
+use aikv_persistence::rdb::dump::dump;
+use aikv_sys::util::quote::push_quoted;
 use std::sync::Arc;
 
 /// The unit tests' command table also has these.
@@ -40,6 +44,30 @@ fn replies_at(version: ClusterVersion) -> [String; 3] {
     let client = server.connect();
     ["NEW-COMMAND", "NEW-ARGUMENT", "EVAL_RO 'return redis.call(\"NEW-COMMAND\")' 0"]
         .map(|request| server.request(client, request))
+}
+
+#[test]
+fn set_members_get_ttls_only_from_cluster_version_7() {
+    let mut source = node_at(ClusterVersion::V7);
+    let client = source.connect();
+    source.run(client, &format!("SADDEX small EX 9 MEMBERS 1 a\r\nSADDEX large EX 9 MEMBERS 1 {:099}", 0));
+    let restores = ["small", "large"].map(|name| {
+        let entry = source.keyspace.peek(0, HashedKey::new(name.as_bytes())).unwrap();
+        let mut request = format!("RESTORE {name} 0 ").into_bytes();
+        push_quoted(&mut request, &dump(&entry, Compression::Off));
+        String::from_utf8(request).unwrap()
+    });
+    let commands = ["SADDEX s EX 9 MEMBERS 1 a", "SEXPIRE s 9 MEMBERS 1 a", "SPERSIST s MEMBERS 1 a"];
+    for version in [ClusterVersion::V6, ClusterVersion::V7] {
+        let mut server = node_at(version);
+        let client = server.connect();
+        for request in restores.iter().map(String::as_str).chain(commands) {
+            let reply = server.request(client, request);
+            let is_refused = version == ClusterVersion::V6;
+            assert_eq!(reply.contains("needs cluster version 7"), is_refused, "{request}: {reply}");
+            assert_eq!(reply.starts_with('-'), is_refused, "{request}: {reply}");
+        }
+    }
 }
 
 #[test]

@@ -16,7 +16,7 @@ const DATA_TYPES: &[(&str, &[&str])] = &[
     ("bitmap", &["SETBIT % 9 1"]),
     ("hyperloglog", &["PFADD % a b c"]),
     ("list", &["RPUSH % a b c 1 2 a"]),
-    ("set", &["SADD % 1 2 3", "SADD % a b"]),
+    ("set", &["SADD % 1 2 3", "SADD % a b", "SEXPIRE % 9999999 MEMBERS 2 2 b"]),
     ("sorted-set", &["ZADD % 1 a 2 b 2 c 3 1"]),
     ("geo", &["GEOADD % 1 1 a 2 2 b 1 2 c"]),
     ("hash", &["HSET % a 1 b 2.5 c x", "HEXPIRE % 9999999 FIELDS 1 b"]),

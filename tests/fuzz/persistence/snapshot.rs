@@ -200,9 +200,9 @@ impl Inspector {
             b"none" => return None,
             b"string" => read("GET", ""),
             b"list" => read("LRANGE", "0 -1"),
-            b"set" => read("SMEMBERS", "").sorted(),
+            b"set" => self.read_fields(client, key, ["SMEMBERS", "SPEXPIRETIME", "MEMBERS"], 1)?,
             b"zset" => read("ZRANGE", "0 -1 WITHSCORES"),
-            b"hash" => self.read_hash(client, key)?,
+            b"hash" => self.read_fields(client, key, ["HGETALL", "HPEXPIRETIME", "FIELDS"], 2)?,
             b"array" => Value::Array(vec![read("ARSCAN", "0 18446744073709551614"), read("ARNEXT", "")]),
             b"ReJSON-RL" => read("JSON.GET", ""),
             b"vectorset" => read_vector_set(client, key),
@@ -236,17 +236,18 @@ impl Inspector {
         Some(Value::Array(vec![kind, expire_time, content]))
     }
 
-    fn read_hash(&self, client: &mut Client, key: &[u8]) -> Option<Value> {
-        let all = call(client, &[b"HGETALL", key]);
-        let pairs = Some(all.items().chunks(2)).filter(|pairs| pairs.len() > 0)?;
+    /// Reads a set or a hash, whose elements take `width` items in the reply of the command `list`.
+    fn read_fields(&self, client: &mut Client, key: &[u8], words: [&str; 3], width: usize) -> Option<Value> {
+        let [list, get_times, keyword] = words.map(str::as_bytes);
+        let all = call(client, &[list, key]);
+        let pairs = Some(all.items().chunks(width)).filter(|pairs| pairs.len() > 0)?;
         let count = pairs.len().to_string();
-        let mut request = vec![&b"HPEXPIRETIME"[..], key, b"FIELDS", count.as_bytes()];
+        let mut request = vec![get_times, key, keyword, count.as_bytes()];
         request.extend(pairs.clone().map(|pair| pair[0].bytes()));
         let times = call(client, &request);
         let lasting = pairs.zip(times.items()).filter(|(_, at)| self.is_lasting(at));
-        let fields: Vec<Value> = lasting
-            .map(|(pair, at)| Value::Array(vec![pair[0].clone(), pair[1].clone(), at.clone()]))
-            .collect();
+        let fields: Vec<Value> =
+            lasting.map(|(pair, at)| Value::Array([pair, std::slice::from_ref(at)].concat())).collect();
         (!fields.is_empty()).then(|| Value::Array(fields).sorted())
     }
 }

@@ -260,9 +260,8 @@ fn aof_of_redis_or_valkey_is_loaded_unless_its_rdb_has_newer_data() {
 /// The files are made by hand. Each has the signature of its server, and the first bytes of the feature.
 #[test]
 fn features_of_other_servers_are_named_and_not_called_corrupt() {
-    let files: [(&[u8], &str); 8] = [
+    let files: [(&[u8], &str); 7] = [
         (b"VALKEY081\xf2*1", "run SAVE"),
-        (b"REDIS0017\x23\x01k", "SPERSIST"),
         (b"REDIS0018\x63\x01k", "type 99 of RDB version 18"),
         (b"REDIS0017\x21\x01k\x80\x40\0\0\0\x08\0\0\0\0\0\0\0\0", "a compressed bitmap"),
         (b"VALKEY081\x17\x01p", "a path hash"),

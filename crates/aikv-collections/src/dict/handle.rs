@@ -21,6 +21,9 @@ pub unsafe trait DictElement: Sized {
     /// Allows [`Dict::share`], which costs each write a branch.
     const SHARING: Option<Sharing<Self>> = None;
 
+    /// The bits of a hash that identify an element in a table. Must include the upper 32.
+    const HASH_MASK: u64 = u64::MAX;
+
     /// Releases ownership of the element and returns its address.
     fn into_ptr(self) -> NonNull<u8>;
 

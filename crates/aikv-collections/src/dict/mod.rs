@@ -208,9 +208,15 @@ impl<E: DictElement> Dict<E> {
         self.find(hash, |element| keys_equal(element.key(), key)).is_some()
     }
 
-    /// Returns the first element that has exactly this 64-bit hash and satisfies `pred`.
+    /// Compares the bits of [`DictElement::HASH_MASK`].
+    #[inline]
+    pub fn has_hash(element: &E, hash: u64) -> bool {
+        (element.hash() ^ hash) & E::HASH_MASK == 0
+    }
+
+    /// Returns the first element that has this hash and satisfies `pred`.
     pub fn get_by_hash(&self, hash: u64, mut pred: impl FnMut(&E) -> bool) -> Option<DictRef<'_, E>> {
-        let found = self.find(hash, |element| element.hash() == hash && pred(element))?;
+        let found = self.find(hash, |element| Self::has_hash(element, hash) && pred(element))?;
         // SAFETY: the lane is occupied, and the guard borrows the table.
         Some(unsafe { DictRef::new(found.word()) })
     }
@@ -262,9 +268,9 @@ impl<E: DictElement> Dict<E> {
         Some(self.take(hash, found))
     }
 
-    /// Removes and returns the first element that has exactly this 64-bit hash and satisfies `pred`.
+    /// Removes and returns the first element that has this hash and satisfies `pred`.
     pub fn remove_by_hash(&mut self, hash: u64, mut pred: impl FnMut(&E) -> bool) -> Option<E> {
-        let found = self.find(hash, |element| element.hash() == hash && pred(element))?;
+        let found = self.find(hash, |element| Self::has_hash(element, hash) && pred(element))?;
         Some(self.take(hash, found))
     }
 
@@ -366,7 +372,7 @@ impl<E: DictElement> Dict<E> {
     /// Remixes a hash with this table's seed. Parameters named `seeded` take the result.
     #[inline(always)]
     fn seeded(&self, hash: u64) -> u64 {
-        hash.wrapping_mul(self.seed)
+        (hash & E::HASH_MASK).wrapping_mul(self.seed)
     }
 
     /// Returns the seeded hash of the element in a slot word.

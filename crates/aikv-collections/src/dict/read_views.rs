@@ -207,7 +207,7 @@ impl<E: DictElement> Link<E> {
     /// Returns true if a read view reaches an element of the owner.
     pub(super) fn is_element_shared(&self, hash: u64, address: NonNull<u8>) -> bool {
         let Some(records) = self.family.lock() else { return true };
-        records.views.last().is_some_and(|view| view.has_element(hash, address))
+        records.views.last().is_some_and(|view| view.has_element(hash & E::HASH_MASK, address))
     }
 
     /// Frees a block, now or when the last read view that reaches it ends.
@@ -232,7 +232,7 @@ impl<E: DictElement> Link<E> {
         let Some(mut records) = self.family.lock() else { return };
         // SAFETY: the caller passes ownership, and the element is not dropped while a read view reaches it.
         let element = || unsafe { E::from_ptr(address) };
-        if let Some(batch) = records.batch_for(|view| view.has_element(hash, address)) {
+        if let Some(batch) = records.batch_for(|view| view.has_element(hash & E::HASH_MASK, address)) {
             batch.elements.push(element());
             batch.add_bytes(bytes);
         } else {

@@ -73,8 +73,9 @@ fn search<K: Borrow<Q>, V, Q: Ord + ?Sized>(entries: &[(K, V)], key: &Q) -> Resu
     if entries.get(at).is_some_and(|entry| entry.0.borrow() == key) { Ok(at) } else { Err(at) }
 }
 
-/// Inserts an item. If the page is full, splits it and returns the upper part. Appending to the last page of
-/// its level leaves that page full. Elsewhere, that would give each of a run of falling keys its own page.
+/// Inserts an item. If the page is full, splits it and returns the upper part. The last page of its level
+/// splits at the item, so that keys that mostly rise leave full pages behind. Elsewhere, that would give each
+/// of a run of falling keys its own page.
 fn insert_or_split<K, T: Share>(
     items: &mut Vec<(K, T)>,
     at: usize,
@@ -88,7 +89,7 @@ fn insert_or_split<K, T: Share>(
         items.insert(at, item);
         return None;
     }
-    let kept = if is_last_page && at == len { len } else { len / 2 };
+    let kept = if is_last_page { at.max(len / 2) } else { len / 2 };
     let mut upper = Vec::with_capacity(len - kept + 1);
     upper.extend(items.drain(kept..));
     match at.checked_sub(kept) {

@@ -162,6 +162,8 @@ struct Plan<'a> {
     direction: Direction,
     alpha: bool,
     store: Option<&'a [u8]>,
+    /// Set members that expire up to this Unix time in ms are left out.
+    cutoff_ms: i64,
 }
 
 impl Plan<'_> {
@@ -199,6 +201,7 @@ fn parse<'a>(ctx: &Ctx<'a>, store: Store) -> Result<Plan<'a>, CmdError> {
         direction: Direction::Forward,
         alpha: false,
         store: None,
+        cutoff_ms: ctx.expiry_cutoff_ms(),
     };
     let mut cursor = ArgCursor::new(ctx.args, 2);
     while !cursor.is_done() {
@@ -300,7 +303,7 @@ impl Elements {
     }
 
     /// Copies the elements in `range` from a list, set or sorted set.
-    fn load(&mut self, entry: &Entry, range: Range<usize>, direction: Direction) {
+    fn load(&mut self, entry: &Entry, range: Range<usize>, direction: Direction, cutoff_ms: i64) {
         match entry_type(entry) {
             ValueType::List => {
                 let view = list::view(entry);
@@ -311,7 +314,7 @@ impl Elements {
                 view.range(first, range.len(), direction, &mut |value| self.push(value));
             }
             ValueType::Set => {
-                for v in set::view(entry).iter().skip(range.start).take(range.len()) {
+                for v in set::view_at(entry, cutoff_ms).iter().skip(range.start).take(range.len()) {
                     self.push(v);
                 }
             }
@@ -542,8 +545,8 @@ fn check_reply(ctx: &Ctx<'_>) -> Result<(), CmdError> {
 /// Returns the function that sorts and replies for a plan that names no other key, and so can run on any
 /// thread.
 fn plain_sort(plan: &Plan<'_>, locale: String) -> impl Fn(ReadCtx<'_>) -> Result<(), CmdError> + use<> {
-    let &Plan { offset, count, direction, alpha, .. } = plan;
-    let plan = Plan { by: None, get: Vec::new(), store: None, offset, count, direction, alpha };
+    let &Plan { offset, count, direction, alpha, cutoff_ms, .. } = plan;
+    let plan = Plan { by: None, get: Vec::new(), store: None, offset, count, direction, alpha, cutoff_ms };
     move |read| {
         let (entry, ReadCtx { reply, budget, .. }) = (read.value(), read);
         let (mut elements, mut lookups) =
@@ -574,17 +577,21 @@ fn load_elements(
     budget: &Budget,
     elements: &mut Elements,
 ) -> Result<Option<Range<usize>>, CmdError> {
-    let (needs_sort, len) = (plan.needs_sort(), aikv_db::value::len(entry));
+    let len = match entry_type(entry) {
+        ValueType::Set => set::view_at(entry, plan.cutoff_ms).live_len(),
+        _ => aikv_db::value::len(entry),
+    };
+    let needs_sort = plan.needs_sort();
     let range = limit(plan, len);
     let count = if needs_sort { len } else { range.len() };
     // Check the budget first, because an `Item` takes much more memory than a short list element.
     budget.reserve(count * size_of::<Item>())?;
     elements.items.reserve_exact(count);
     if needs_sort {
-        elements.load(entry, 0..len, Direction::Forward);
+        elements.load(entry, 0..len, Direction::Forward, plan.cutoff_ms);
         return Ok(Some(range));
     }
-    elements.load(entry, range, plan.direction);
+    elements.load(entry, range, plan.direction, plan.cutoff_ms);
     Ok(None)
 }
 

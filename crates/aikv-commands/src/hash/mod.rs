@@ -16,7 +16,7 @@ use aikv_db::command::spec::{
 };
 use aikv_db::command::{Ctx, DataFn, Outcome, check_type};
 use aikv_db::keyspace::change_log::{EventClass, KeyspaceEvent, Subscribers, event};
-use aikv_db::keyspace::{HashedKey, IfMissing, ModifiedHash, NotAHash};
+use aikv_db::keyspace::{HashedKey, IfMissing, Modified, WrongType};
 use aikv_db::resp::Reply;
 use aikv_db::value::hash::{self, FieldTtl};
 use aikv_db::value::{self, EncodingLimits, Entry, ListpackValue, ValueType};
@@ -224,16 +224,17 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
 
 // ---- writing ----
 
-/// Calls the closure with the hash at `key`, creating the hash if needed; see `Keyspace::modify_hash`.
+/// Calls the closure with the hash at `key`, creating the hash if needed; see `Keyspace::modify_fields`.
 #[inline]
 pub(super) fn modify_or_create<R>(
     ctx: &mut Ctx<'_>,
     key: HashedKey<'_>,
     modify: impl FnOnce(&mut Entry, &hash::HashLimits) -> R,
-) -> Result<ModifiedHash<R>, CmdError> {
+) -> Result<Modified<R>, CmdError> {
     let limits = EncodingLimits::from_config(ctx.config).hash;
-    let modified = ctx.ks.modify_hash(ctx.db, key, IfMissing::Create, |entry| modify(entry, &limits));
-    Ok(modified.map_err(|NotAHash| WRONG_TYPE)?.expect("a missing hash is created"))
+    let modified =
+        ctx.ks.modify_fields(ctx.db, key, ValueType::Hash, IfMissing::Create, |entry| modify(entry, &limits));
+    Ok(modified.map_err(|WrongType| WRONG_TYPE)?.expect("a missing hash is created"))
 }
 
 /// Like [`modify_or_create`], but returns `None` if the key does not exist.
@@ -241,8 +242,10 @@ pub(super) fn modify_existing<R>(
     ctx: &mut Ctx<'_>,
     key: HashedKey<'_>,
     modify: impl FnOnce(&mut Entry) -> R,
-) -> Result<Option<ModifiedHash<R>>, CmdError> {
-    ctx.ks.modify_hash(ctx.db, key, IfMissing::Skip, modify).map_err(|NotAHash| WRONG_TYPE)
+) -> Result<Option<Modified<R>>, CmdError> {
+    ctx.ks
+        .modify_fields(ctx.db, key, ValueType::Hash, IfMissing::Skip, modify)
+        .map_err(|WrongType| WRONG_TYPE)
 }
 
 /// Implements HSET and HMSET. Sets the field-value pairs, which start at argument 2, and returns the number

@@ -1,18 +1,23 @@
 //! Commands on the members of a single set, and SMOVE.
+//!
+//! An expired member is deleted lazily when a command tests for it. SADD, SPOP and SRANDMEMBER first delete
+//! all expired members, and commands that list members skip them. Only SCARD and SREM still count them.
 
+pub(crate) mod expire;
 pub(crate) mod ops;
 
+use self::expire::SETS;
 use crate::generic::scan::scan_value;
 use aikv_db::command::args::{ArgCursor, PICK_STEPS, int, is_keyword, parse_random_count, repeated_count};
-use aikv_db::command::error::{self, CmdError, CmdResult};
+use aikv_db::command::error::{self, CmdError, CmdResult, WRONG_TYPE};
 use aikv_db::command::large_read::{ReadCtx, ReplyKind};
 use aikv_db::command::spec::{
     Acl, Flags, KeySpec, READS_FAST, READS_KEY, SPEC, Spec, WRITES_FAST, access, key,
 };
 use aikv_db::command::{Ctx, DataFn, Outcome, Propagate, check_type};
 use aikv_db::keyspace::change_log::{EventClass, KeyspaceEvent, event};
-use aikv_db::keyspace::{DeleteReason, HashedKey};
-use aikv_db::resp::OwnedArgs;
+use aikv_db::keyspace::{DeleteReason, HashedKey, IfMissing, Modified, WrongType};
+use aikv_db::resp::{Args, OwnedArgs};
 use aikv_db::value::set::{self, Probe};
 use aikv_db::value::{self, DigitBuffer, EncodingLimits, Entry, ListpackValue, ValueType};
 
@@ -90,9 +95,14 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
                 4 if is_keyword(ctx.args.get(3), "xx") => -1,
                 _ => return Err(error::SYNTAX),
             };
-            let (key, member) = (ctx.key(1), Probe::new(ctx.args.get(2)));
+            let (key, member, cutoff_ms) = (ctx.key(1), Probe::new(ctx.args.get(2)), ctx.expiry_cutoff_ms());
             let entry = check_type(ctx.ks.read(ctx.db, key), ValueType::Set)?;
-            ctx.reply.int(entry.map_or(missing, |entry| i64::from(set::view(&entry).contains(&member))));
+            let set = entry.as_ref().map(|entry| set::view_at(entry, cutoff_ms));
+            let result = set.map_or(missing, |set| i64::from(set.contains(&member)));
+            ctx.reply.int(result);
+            if result == 0 && set.is_some_and(set::SetView::has_expired_members) {
+                ctx.ks.expire_fields(ctx.db, key, [member.bytes()]);
+            }
             Ok(Outcome::Done)
         },
     ),
@@ -191,31 +201,41 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
 
 // ---- writing ----
 
-/// Calls the closure with the set at `key`, creating the set if needed. The `bool` argument is true for a new
-/// set.
+/// Calls the closure with the set at `key`, which then has no expired members; see
+/// `Keyspace::modify_live_set`.
 #[inline]
-fn modify_or_create<R>(
+fn modify_live<R>(
     ctx: &mut Ctx<'_>,
     key: HashedKey<'_>,
-    modify: impl FnOnce(&mut Entry, bool) -> R,
-) -> Result<R, CmdError> {
-    if let Some(mut entry) = check_type(ctx.ks.write(ctx.db, key), ValueType::Set)? {
-        return Ok(modify(&mut entry, false));
-    }
-    let mut entry = ctx.ks.insert(ctx.db, key, ValueType::Set, set::empty(), None);
-    Ok(modify(&mut entry, true))
+    if_missing: IfMissing,
+    touched: Option<Args<'_>>,
+    modify: impl FnOnce(&mut Entry) -> R,
+) -> Result<Option<Modified<R>>, CmdError> {
+    ctx.ks.modify_live_set(ctx.db, key, if_missing, touched, modify).map_err(|WrongType| WRONG_TYPE)
+}
+
+/// Like [`modify_live`], but the set keeps its expired members.
+#[inline]
+fn modify<R>(
+    ctx: &mut Ctx<'_>,
+    key: HashedKey<'_>,
+    if_missing: IfMissing,
+    modify: impl FnOnce(&mut Entry) -> R,
+) -> Result<Option<Modified<R>>, CmdError> {
+    ctx.ks.modify_fields(ctx.db, key, ValueType::Set, if_missing, modify).map_err(|WrongType| WRONG_TYPE)
 }
 
 fn sadd(ctx: &mut Ctx<'_>) -> CmdResult {
     let (args, key) = (ctx.args, ctx.key(1));
     let limits = EncodingLimits::from_config(ctx.config).set;
-    let add_all = |entry: &mut Entry, is_new: bool| {
-        if is_new || args.len() > 3 {
+    let add_all = |entry: &mut Entry| {
+        if args.len() > 3 || set::view(entry).is_empty() {
             set::prepare(entry, &limits, args.get(2), args.len() - 2);
         }
         set::add_all(entry, &limits, (2..args.len()).map(|at| args.get(at)))
     };
-    let added = modify_or_create(ctx, key, add_all)?;
+    let added =
+        modify_live(ctx, key, IfMissing::Create, Some(args.skip(2)), add_all)?.map_or(0, |set| set.result);
     if added > 0 {
         ctx.ks.record_writes(ctx.db, key.bytes, SADD, added);
     }
@@ -225,67 +245,68 @@ fn sadd(ctx: &mut Ctx<'_>) -> CmdResult {
 
 fn srem(ctx: &mut Ctx<'_>) -> CmdResult {
     let (args, key) = (ctx.args, ctx.key(1));
-    let Some(mut entry) = check_type(ctx.ks.write(ctx.db, key), ValueType::Set)? else {
-        ctx.reply.int(0);
-        return Ok(Outcome::Done);
-    };
-    let (mut removed, mut empty) = (0, false);
-    for member in args.iter().skip(2) {
-        if set::remove(&mut entry, &Probe::new(member)) {
-            removed += 1;
-            empty = set::view(&entry).is_empty();
-            if empty {
-                break;
-            }
-        }
-    }
-    drop(entry);
+    let found = modify(ctx, key, IfMissing::Skip, |entry| {
+        args.iter().skip(2).filter(|member| set::remove(entry, &Probe::new(member))).count()
+    })?;
+    let (removed, is_deleted) = found.map_or((0, false), |set| (set.result, set.is_deleted));
     if removed > 0 {
         ctx.ks.record_writes(ctx.db, key.bytes, SREM, removed);
-        remove_if_empty(ctx, key, empty);
+        record_deletion(ctx, key, is_deleted);
     }
     ctx.reply.len_int(removed);
     Ok(Outcome::Done)
 }
 
-/// Deletes the key if the set is empty. The caller has already recorded the removal of its members.
-fn remove_if_empty(ctx: &mut Ctx<'_>, key: HashedKey<'_>, empty: bool) {
-    if empty {
-        ctx.ks.remove(ctx.db, key, DeleteReason::Server);
+/// Records that a set has been deleted with its last member. The caller has already recorded that removal.
+fn record_deletion(ctx: &mut Ctx<'_>, key: HashedKey<'_>, is_deleted: bool) {
+    if is_deleted {
         ctx.ks.record_event(ctx.db, key.bytes, event::DEL);
     }
 }
 
+/// The member keeps its expire time, which replaces the one that it has in the destination.
 fn smove(ctx: &mut Ctx<'_>) -> CmdResult {
-    let (from, to) = (ctx.key(1), ctx.key(2));
+    let (from, to, cutoff_ms) = (ctx.key(1), ctx.key(2), ctx.expiry_cutoff_ms());
     let member = Probe::new(ctx.args.get(3));
     let limits = EncodingLimits::from_config(ctx.config).set;
-    let moved = match check_type(ctx.ks.write(ctx.db, from), ValueType::Set)? {
-        None => false,
-        Some(entry) => set::view(&entry).contains(&member),
-    };
-    let found = ctx.ks.exists(ctx.db, from);
-    if found {
-        check_type(ctx.ks.write(ctx.db, to), ValueType::Set)?;
-    }
-    ctx.reply.int(i64::from(moved));
-    if !moved || from.bytes == to.bytes {
+    let Some(source) = check_type(ctx.ks.write(ctx.db, from), ValueType::Set)? else {
+        ctx.reply.int(0);
         return Ok(Outcome::Done);
+    };
+    let set = set::view_at(&source, cutoff_ms);
+    let (found, may_be_expired) = (set.item(&member).map(|item| item.expiry), set.has_expired_members());
+    drop(source);
+    let destination = check_type(ctx.ks.write(ctx.db, to), ValueType::Set)?;
+    let has_expired = destination.is_some_and(|it| set::view_at(&it, cutoff_ms).has_expired_members());
+    ctx.reply.int(i64::from(found.is_some()));
+    let Some(expiry) = found.filter(|_| from.bytes != to.bytes) else {
+        if may_be_expired {
+            ctx.ks.expire_fields(ctx.db, from, [member.bytes()]);
+        }
+        return Ok(Outcome::Done);
+    };
+    if has_expired {
+        ctx.ks.expire_fields(ctx.db, to, [member.bytes()]);
     }
-    let mut entry = ctx.ks.write(ctx.db, from).expect("the source key exists");
-    set::remove(&mut entry, &member);
-    let empty = set::view(&entry).is_empty();
-    drop(entry);
+    let source = modify(ctx, from, IfMissing::Skip, |entry| set::remove(entry, &member))?;
     ctx.ks.record_write(ctx.db, from.bytes, SREM);
-    remove_if_empty(ctx, from, empty);
-    let added = modify_or_create(ctx, to, |entry, is_new| {
-        if is_new {
+    record_deletion(ctx, from, source.is_some_and(|set| set.is_deleted));
+    let destination = modify(ctx, to, IfMissing::Create, |entry| {
+        if set::view(entry).is_empty() {
             set::prepare(entry, &limits, member.bytes(), 1);
         }
-        set::add(entry, &limits, &member)
+        set::put(entry, &limits, &member, expiry)
     })?;
-    if added {
-        ctx.ks.record_write(ctx.db, to.bytes, SADD);
+    match (destination.and_then(|set| set.result), expiry) {
+        (None, _) => {
+            ctx.ks.record_write(ctx.db, to.bytes, SADD);
+            if expiry.is_some() {
+                ctx.ks.record_event(ctx.db, to.bytes, SETS.expire_set);
+            }
+        }
+        (Some(_), Some(_)) => ctx.ks.record_write(ctx.db, to.bytes, SETS.expire_set),
+        (Some(Some(_)), None) => ctx.ks.record_write(ctx.db, to.bytes, SETS.persisted),
+        (Some(None), None) => {}
     }
     Ok(Outcome::Done)
 }
@@ -300,21 +321,16 @@ fn spop(ctx: &mut Ctx<'_>) -> CmdResult {
     if ctx.args.len() > 2 {
         return spop_many(ctx, key);
     }
-    let mut rng = ctx.ks.rng.clone();
-    let Some(mut entry) = check_type(ctx.ks.write(ctx.db, key), ValueType::Set)? else {
+    let (mut rng, mut popped) = (ctx.ks.rng.clone(), Vec::new());
+    let pop = |entry: &mut Entry| set::pop(entry, &mut rng, &mut |member| popped = member.to_vec());
+    let Some(set) = modify_live(ctx, key, IfMissing::Skip, None, pop)? else {
         ctx.reply.null();
         return Ok(Outcome::Done);
     };
-    let mut popped = Vec::new();
-    set::pop(&mut entry, &mut rng, &mut |member| {
-        value::reply(member, ctx.reply);
-        popped = member.to_vec();
-    });
-    let empty = set::view(&entry).is_empty();
-    drop(entry);
+    ctx.reply.bulk(&popped);
     ctx.ks.rng = rng;
     ctx.ks.record_write(ctx.db, key.bytes, SPOP);
-    remove_if_empty(ctx, key, empty);
+    record_deletion(ctx, key, set.is_deleted);
     ctx.propagate_as(&[b"SREM", key.bytes, &popped]);
     Ok(Outcome::Done)
 }
@@ -326,12 +342,12 @@ fn spop_many(ctx: &mut Ctx<'_>, key: HashedKey<'_>) -> CmdResult {
     let count = int(ctx.args.get(2)).ok().and_then(|count| usize::try_from(count).ok());
     let count = count.ok_or(error::OUT_OF_RANGE_POSITIVE)?;
     let (mut rng, bytes_per_batch) = (ctx.ks.rng.clone(), ctx.propagation_bytes(key.bytes.len()));
-    let found = check_type(ctx.ks.write(ctx.db, key), ValueType::Set)?;
-    let Some(mut entry) = found.filter(|_| count > 0) else {
+    let found = modify_live(ctx, key, IfMissing::Skip, None, |entry| set::view(entry).len())?;
+    let (Some(Modified { result: len, .. }), 1..) = (found, count) else {
         ctx.reply.set(0);
         return Ok(Outcome::Done);
     };
-    let len = set::view(&entry).len();
+    let entry = ctx.ks.peek(ctx.db, key).expect("the set exists");
     if count >= len {
         ctx.reply.set(len);
         for member in set::view(&entry).iter() {
@@ -340,7 +356,8 @@ fn spop_many(ctx: &mut Ctx<'_>, key: HashedKey<'_>) -> CmdResult {
         ctx.reply.check_complete()?;
         drop(entry);
         ctx.ks.record_writes(ctx.db, key.bytes, SPOP, len);
-        remove_if_empty(ctx, key, true);
+        ctx.ks.remove(ctx.db, key, DeleteReason::Server);
+        record_deletion(ctx, key, true);
         let command: &[u8] = if ctx.ks.lazy_free.server_del { b"UNLINK" } else { b"DEL" };
         ctx.propagate_as(&[command, key.bytes]);
         return Ok(Outcome::Done);
@@ -355,10 +372,12 @@ fn spop_many(ctx: &mut Ctx<'_>, key: HashedKey<'_>) -> CmdResult {
         }
     });
     ctx.budget.status().and(ctx.reply.check_complete())?;
-    for member in &popped {
-        set::remove(&mut entry, &Probe::new(member));
-    }
     drop(entry);
+    modify(ctx, key, IfMissing::Skip, |entry| {
+        for member in &popped {
+            set::remove(entry, &Probe::new(member));
+        }
+    })?;
     ctx.ks.rng = rng;
     ctx.ks.record_writes(ctx.db, key.bytes, SPOP, count);
     if ctx.is_propagating() {
@@ -377,26 +396,29 @@ fn spop_many(ctx: &mut Ctx<'_>, key: HashedKey<'_>) -> CmdResult {
 // ---- reading ----
 
 fn smismember(ctx: &mut Ctx<'_>) -> CmdResult {
-    let (args, key) = (ctx.args, ctx.key(1));
+    let (args, key, cutoff_ms) = (ctx.args, ctx.key(1), ctx.expiry_cutoff_ms());
     let entry = check_type(ctx.ks.read(ctx.db, key), ValueType::Set)?;
-    let set = entry.as_ref().map(|entry| set::view(entry));
+    let set = entry.as_ref().map(|entry| set::view_at(entry, cutoff_ms));
     ctx.reply.array(args.len() - 2);
     for member in args.iter().skip(2) {
         let is_member = set.is_some_and(|set| set.contains(&Probe::new(member)));
         ctx.reply.int(i64::from(is_member));
     }
+    if set.is_some_and(set::SetView::has_expired_members) {
+        ctx.ks.expire_fields(ctx.db, key, args.iter().skip(2));
+    }
     Ok(Outcome::Done)
 }
 
 fn smembers(ctx: &mut Ctx<'_>) -> CmdResult {
-    let (key, inline) = (ctx.key(1), ctx.inline_limit());
+    let (key, inline, cutoff_ms) = (ctx.key(1), ctx.inline_limit(), ctx.expiry_cutoff_ms());
     let Some(entry) = check_type(ctx.ks.read(ctx.db, key), ValueType::Set)? else {
         ctx.reply.set(0);
         return Ok(Outcome::Done);
     };
-    let write = |read: ReadCtx<'_>| {
-        let set = set::view(read.value());
-        read.reply.set(set.len());
+    let write = move |read: ReadCtx<'_>| {
+        let set = set::view_at(read.value(), cutoff_ms);
+        read.reply.set(set.live_len());
         for member in set.iter() {
             value::reply(member, read.reply);
         }
@@ -417,21 +439,32 @@ fn parse_count(ctx: &Ctx<'_>) -> Result<Option<i64>, CmdError> {
 }
 
 fn srandmember(ctx: &mut Ctx<'_>) -> CmdResult {
-    let (count, key) = (parse_count(ctx)?, ctx.key(1));
+    let (count, key, cutoff_ms) = (parse_count(ctx)?, ctx.key(1), ctx.expiry_cutoff_ms());
     let mut rng = ctx.ks.rng.clone();
-    let Some(entry) = check_type(ctx.ks.read(ctx.db, key), ValueType::Set)? else {
+    let swept;
+    let found = check_type(ctx.ks.read(ctx.db, key), ValueType::Set)?;
+    let mut set = found.as_ref().map(|entry| set::view_at(entry, cutoff_ms));
+    if set.is_some_and(set::SetView::has_expired_members) {
+        ctx.ks.expire_any_fields(ctx.db, key, usize::MAX);
+        swept = ctx.ks.peek(ctx.db, key);
+        // A replica only hides the expired members.
+        set = swept
+            .as_ref()
+            .map(|entry| set::view_at(entry, cutoff_ms))
+            .filter(|set| set.iter().next().is_some());
+    }
+    let Some(set) = set else {
         match count {
             None => ctx.reply.null(),
             Some(_) => ctx.reply.array(0),
         }
         return Ok(Outcome::Done);
     };
-    let set = set::view(&entry);
-    let one = |rng: &mut _| set.random(rng).expect("a stored set is never empty");
+    let one = |rng: &mut _| set.random(rng).expect("the set has a live member");
     match count {
         None => value::reply(one(&mut rng), ctx.reply),
         Some(count @ 0..) => {
-            let count = usize::try_from(count).unwrap_or(usize::MAX).min(set.len());
+            let count = usize::try_from(count).unwrap_or(usize::MAX).min(set.live_len());
             ctx.reply.array(count);
             set.sample(count, &mut rng, &mut |member| value::reply(member, ctx.reply));
         }
@@ -452,11 +485,12 @@ fn srandmember(ctx: &mut Ctx<'_>) -> CmdResult {
 }
 
 fn sscan(ctx: &mut Ctx<'_>) -> CmdResult {
+    let cutoff_ms = ctx.expiry_cutoff_ms();
     scan_value(ctx, ValueType::Set, |entry, cursor, options, reply| {
         let mut found = 0;
         let is_match =
             |member: ListpackValue<'_>| options.is_match(member.bytes(&mut DigitBuffer::default()));
-        let next = set::view(entry).scan(cursor, options.count, &mut |member| {
+        let next = set::view_at(entry, cutoff_ms).scan(cursor, options.count, &mut |member| {
             if is_match(member) {
                 value::reply(member, reply);
                 found += 1;

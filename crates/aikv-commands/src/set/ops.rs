@@ -158,13 +158,15 @@ impl SetOp {
 }
 
 /// Looks up each key once to check its type and to apply the side effects of a read: lazy expiration, access
-/// time and hit statistics.
-fn touch(ctx: &mut Ctx<'_>, keys: std::ops::Range<usize>) -> Result<(), CmdError> {
+/// time and hit statistics. Returns true if any member has a TTL.
+fn touch(ctx: &mut Ctx<'_>, keys: std::ops::Range<usize>) -> Result<bool, CmdError> {
+    let mut has_ttls = false;
     for i in keys {
         let key = ctx.key(i);
-        check_type(ctx.ks.read(ctx.db, key), ValueType::Set)?;
+        let entry = check_type(ctx.ks.read(ctx.db, key), ValueType::Set)?;
+        has_ttls |= entry.is_some_and(|entry| set::next_expiry(&entry).is_some());
     }
-    Ok(())
+    Ok(has_ttls)
 }
 
 /// Looks up the entries of the keys without side effects. This needs only a shared borrow of the keyspace, so
@@ -178,16 +180,16 @@ pub(crate) fn entries<'k>(
     keys.map(|i| ks.peek(db, HashedKey::new(args.get(i)))).collect()
 }
 
-fn views<'e>(entries: &'e [Option<StoredRef<'_>>]) -> Vec<Option<SetView<'e>>> {
-    entries.iter().map(|entry| entry.as_ref().map(|entry| set::view(entry))).collect()
+fn views<'e>(entries: &'e [Option<StoredRef<'_>>], cutoff_ms: i64) -> Vec<Option<SetView<'e>>> {
+    entries.iter().map(|entry| entry.as_ref().map(|entry| set::view_at(entry, cutoff_ms))).collect()
 }
 
 fn reply_result(ctx: &mut Ctx<'_>, op: SetOp) -> CmdResult {
     let keys = 1..ctx.args.len();
     touch(ctx, keys.clone())?;
-    let limits = EncodingLimits::from_config(ctx.config).set;
+    let (limits, cutoff_ms) = (EncodingLimits::from_config(ctx.config).set, ctx.expiry_cutoff_ms());
     let write = move |ReadCtx { values, reply, budget, .. }: ReadCtx<'_>| {
-        let sets = Vec::from_iter(values.iter().map(|entry| entry.map(set::view)));
+        let sets = Vec::from_iter(values.iter().map(|entry| entry.map(|it| set::view_at(it, cutoff_ms))));
         let (mark, mut found) = (reply.mark(), 0);
         compute(op, &sets, &limits, budget, &mut |member| {
             reply.bulk(member.bytes());
@@ -210,14 +212,22 @@ fn reply_result(ctx: &mut Ctx<'_>, op: SetOp) -> CmdResult {
 
 fn store(ctx: &mut Ctx<'_>, op: SetOp) -> CmdResult {
     let keys = 2..ctx.args.len();
-    touch(ctx, keys.clone())?;
+    let has_ttls = touch(ctx, keys.clone())?;
+    if has_ttls {
+        // A replica repeats this command, and would count the expired members.
+        for i in keys.clone() {
+            ctx.ks.expire_any_fields(ctx.db, ctx.key(i), usize::MAX);
+        }
+    }
     let entries = entries(ctx.ks, ctx.db, &ctx.args, keys);
-    let limits = EncodingLimits::from_config(ctx.config).set;
+    let (sets, limits) =
+        (views(&entries, ctx.expiry_cutoff_ms()), EncodingLimits::from_config(ctx.config).set);
     let mut result = match op {
-        SetOp::Union => build_union(&views(&entries), &limits, ctx.budget, usize::MAX),
+        _ if has_ttls => build_with_ttls(op, &sets, &limits, ctx.budget),
+        SetOp::Union => build_union(&sets, &limits, ctx.budget, usize::MAX),
         SetOp::Intersection | SetOp::Difference => {
             let (mut result, mut found, mut rest) = (empty_entry(ValueType::Set), 0, Vec::new());
-            compute(op, &views(&entries), &limits, ctx.budget, &mut |member| {
+            compute(op, &sets, &limits, ctx.budget, &mut |member| {
                 found += 1;
                 if limits.is_batched(found) {
                     rest.push(SetMember::new(member.bytes()));
@@ -277,7 +287,8 @@ fn cardinality(ctx: &mut Ctx<'_>, op: SetOp) -> CmdResult {
     }
     touch(ctx, keys.clone())?;
     let entries = entries(ctx.ks, ctx.db, &ctx.args, keys);
-    let (sets, limits) = (views(&entries), EncodingLimits::from_config(ctx.config).set);
+    let (sets, limits) =
+        (views(&entries, ctx.expiry_cutoff_ms()), EncodingLimits::from_config(ctx.config).set);
     let mut found = 0;
     match op {
         SetOp::Union if approx => found = estimate_union(&sets).min(limit),
@@ -293,7 +304,7 @@ fn cardinality(ctx: &mut Ctx<'_>, op: SetOp) -> CmdResult {
 
 /// Returns the size of the union, capped at `max`.
 fn count_union(sets: &[Option<SetView<'_>>], limits: &set::SetLimits, budget: &Budget, max: usize) -> usize {
-    let lengths = || sets.iter().flatten().map(|set| set.len());
+    let lengths = || sets.iter().flatten().map(|set| set.live_len());
     let longest = lengths().max().unwrap_or(0);
     if longest >= max || longest == lengths().sum::<usize>() {
         return longest.min(max);
@@ -366,6 +377,34 @@ fn build_union(sets: &[Option<SetView<'_>>], limits: &set::SetLimits, budget: &B
                 return result;
             }
         }
+    }
+    result
+}
+
+/// Builds a result whose members have the latest expire time among the sets for a union, and otherwise the
+/// earliest. A set in which the member has no TTL does not count. The result is incomplete if the budget is
+/// exceeded.
+fn build_with_ttls(
+    op: SetOp,
+    sets: &[Option<SetView<'_>>],
+    limits: &set::SetLimits,
+    budget: &Budget,
+) -> Entry {
+    let mut result = empty_entry(ValueType::Set);
+    if op == SetOp::Union {
+        for item in sets.iter().flatten().flat_map(|set| set.items()).take_while(|_| can_grow(budget, 0)) {
+            let mut digits = DigitBuffer::default();
+            let member = Probe::from_value(item.field, &mut digits);
+            let old = set::view(&result).item(&member).and_then(|item| item.expiry);
+            set::put(&mut result, limits, &member, old.max(item.expiry));
+        }
+    } else {
+        let sources = if op == SetOp::Difference { &sets[..1] } else { sets };
+        compute(op, sets, limits, budget, &mut |member| {
+            let expiry = sources.iter().flatten().filter_map(|set| set.item(member)?.expiry).min();
+            set::put(&mut result, limits, member, expiry);
+            can_grow(budget, 0)
+        });
     }
     result
 }

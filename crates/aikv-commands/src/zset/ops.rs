@@ -109,6 +109,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
     ),
 ];
 
+const SET_WITH_TTLS: CmdError = CmdError::new("ERR operation not supported on a set with member expirations");
 const BAD_WEIGHT: CmdError = CmdError::new("ERR weight value is not a float");
 const BAD_LIMIT: CmdError = CmdError::new("ERR LIMIT can't be negative");
 
@@ -191,9 +192,11 @@ impl Plan {
         }
         let keys = at + 1..at + 1 + count;
         for i in keys.clone() {
-            let found = ctx.ks.read(ctx.db, ctx.key(i));
-            if found.is_some_and(|entry| !matches!(entry_type(&entry), ValueType::Zset | ValueType::Set)) {
-                return Err(error::WRONG_TYPE);
+            let Some(entry) = ctx.ks.read(ctx.db, ctx.key(i)) else { continue };
+            match entry_type(&entry) {
+                ValueType::Set if set::next_expiry(&entry).is_some() => return Err(SET_WITH_TTLS),
+                ValueType::Zset | ValueType::Set => {}
+                _ => return Err(error::WRONG_TYPE),
             }
         }
         let weights = vec![1.0; count];

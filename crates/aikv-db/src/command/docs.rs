@@ -71,10 +71,6 @@ const UNSUPPORTED: &[(&str, &str)] = &[
         "CLUSTER SYNCSLOTS (Redis 8.4, Valkey 9.0)",
         "Internal to their slot migration. AiKv migrates slots through the Raft logs of the shards.",
     ),
-    (
-        "SEXPIRE, STTL, SPERSIST, SADDEX and related commands (Redis 8.12)",
-        "Set members cannot have a TTL. Hash fields can.",
-    ),
     ("ACL SETROLE, GETROLE, DELROLE, ROLES (Valkey 9.2)", "ACL rules are assigned to users directly."),
     ("HOTKEYS GET as in Valkey 9.2", "AiKv uses the reply format of Redis, which came first."),
     ("COMMANDLOG ... MAGNITUDE (Valkey 9.2)", "Would add overhead to every command."),

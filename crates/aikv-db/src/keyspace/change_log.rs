@@ -87,6 +87,8 @@ pub mod event {
         KeyspaceEvent::new(EventClass::TYPE_CHANGED, "type_changed");
     /// Hash fields were deleted because their expire times had passed.
     pub const FIELDS_EXPIRED: KeyspaceEvent = KeyspaceEvent::new(EventClass::HASH, "hexpired");
+    /// Set members were deleted because their expire times had passed.
+    pub const MEMBERS_EXPIRED: KeyspaceEvent = KeyspaceEvent::new(EventClass::SET, "sexpired");
     /// No event. Has no class, so it is never published.
     pub const NONE: KeyspaceEvent = KeyspaceEvent::new(EventClass::empty(), "");
     /// A key was deleted.
@@ -275,19 +277,19 @@ impl ChangeLog {
         }
     }
 
-    /// Queues an HDEL for propagation after a hash field expired.
-    pub(crate) fn record_field_removal(&mut self, db: usize, key: &[u8], field: &[u8]) {
+    /// Queues `command` (HDEL or SREM) for propagation after a hash field or set member expired.
+    pub(crate) fn record_field_removal(&mut self, db: usize, command: &[u8], key: &[u8], field: &[u8]) {
         if !self.subscriptions.contains(Subscribers::PROPAGATION) {
             return;
         }
-        let is_same_hash = |args: Args<'_>| args.len() > 2 && args.get(1) == key;
+        let is_same_key = |args: Args<'_>| args.len() > 2 && args.get(1) == key;
         match self.implicit_deletes.last_mut() {
             Some((last_db, last))
-                if key.len() > REPEATED_KEY_BYTES_MAX && *last_db == db && is_same_hash(last.as_args()) =>
+                if key.len() > REPEATED_KEY_BYTES_MAX && *last_db == db && is_same_key(last.as_args()) =>
             {
                 last.push(field);
             }
-            _ => self.implicit_deletes.push((db, OwnedArgs::from_slices(&[b"HDEL", key, field]))),
+            _ => self.implicit_deletes.push((db, OwnedArgs::from_slices(&[command, key, field]))),
         }
     }
 

@@ -114,7 +114,7 @@ impl Db {
         self.totals.volatile
     }
 
-    /// Returns the number of hashes that have fields with a TTL (`subexpiry` in INFO).
+    /// Returns the number of hashes and sets that have fields or members with a TTL (`subexpiry` in INFO).
     pub fn with_volatile_fields(&self) -> usize {
         self.totals.volatile_fields
     }

@@ -1,13 +1,14 @@
-//! Expiry of hash fields. Fields and keys share the timing wheel of their database. A wheel item stands for
-//! the earliest expire time among a key and its fields.
+//! Expiry of hash fields and set members, which are both called fields here. Fields and keys share the timing
+//! wheel of their database. A wheel item stands for the earliest expire time among a key and its fields.
 //!
-//! A command changes a hash in place only through [`Keyspace::modify_hash`], which updates the wheel. So does
-//! inserting, removing or replacing an entry.
+//! A command changes a hash or set in place only through [`Keyspace::modify_fields`] or
+//! [`Keyspace::modify_live_set`], which update the wheel. So does inserting, removing or replacing an entry.
 
 use super::change_log::{ChangeKind, event};
 use super::keys::is_hash_in_slots;
 use super::{DeleteReason, ExpirePolicy, HashedKey, Keyspace, free_entry};
-use crate::value::{Entry, ValueType, has_type, hash, next_field_expiry};
+use crate::resp::{Args, OwnedArgs};
+use crate::value::{Entry, ValueType, entry_type, fields, has_type, hash, next_field_expiry, set};
 use aikv_collections::dict::DictMut;
 
 /// Interval at which an expired key is checked again while its slot is pinned by a migration.
@@ -31,10 +32,28 @@ pub(super) fn has_any_ttl(entry: &Entry) -> bool {
     entry.expiry().is_some() || next_field_expiry(entry).is_some()
 }
 
-/// The effect of [`Keyspace::modify_hash`] on a key that does not exist.
+/// Deletes expired fields from an entry, and passes the name of each to the callback.
+type Removal<'a> = &'a mut dyn FnMut(&mut Entry, &mut dyn FnMut(&[u8]));
+
+fn remove_if_expired<'f>(
+    entry: &mut Entry,
+    cutoff_ms: i64,
+    names: impl Iterator<Item = &'f [u8]>,
+    on_removed: &mut dyn FnMut(&[u8]),
+) {
+    for name in names {
+        if fields::item(entry, i64::MIN, name).and_then(|item| item.expiry).is_some_and(|at| at <= cutoff_ms)
+        {
+            fields::remove(entry, name);
+            on_removed(name);
+        }
+    }
+}
+
+/// The effect of [`Keyspace::modify_fields`] on a key that does not exist.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum IfMissing {
-    /// The change starts from an empty hash.
+    /// The change starts from an empty value.
     Create,
     /// The change does not run.
     Skip,
@@ -42,19 +61,19 @@ pub enum IfMissing {
 
 /// The key holds a value of another type.
 #[derive(Debug)]
-pub struct NotAHash;
+pub struct WrongType;
 
-/// The outcome of a change to a hash.
-pub struct ModifiedHash<R> {
+/// The outcome of a change to a hash or set.
+pub struct Modified<R> {
     /// The return value of the change.
     pub result: R,
     /// True if no field remained, so that the key was deleted.
     pub is_deleted: bool,
 }
 
-/// A change to a hash that its database does not reflect yet.
-#[must_use = "pass the change to `Keyspace::commit_hash_change`"]
-struct HashChange<R> {
+/// A change to a hash or set that its database does not reflect yet.
+#[must_use = "pass the change to `Keyspace::commit_change`"]
+struct FieldsChange<R> {
     result: R,
     /// The earliest expire time of the fields, before and after the change.
     old_expiry: Option<i64>,
@@ -62,127 +81,163 @@ struct HashChange<R> {
     is_empty: bool,
 }
 
-impl<R> HashChange<R> {
+impl<R> FieldsChange<R> {
     #[inline]
     fn apply(mut entry: DictMut<'_, Entry>, change: impl FnOnce(&mut Entry) -> R) -> Self {
         let old_expiry = next_field_expiry(&entry);
         let result = change(&mut entry);
-        let hash = hash::view_with_expired(&entry);
-        HashChange { result, old_expiry, new_expiry: hash.next_expiry(), is_empty: hash.is_empty() }
+        let (new_expiry, is_empty) = if has_type(&entry, ValueType::Hash) {
+            let hash = hash::view_with_expired(&entry);
+            (hash.next_expiry(), hash.is_empty())
+        } else {
+            (set::next_expiry(&entry), set::view(&entry).is_empty())
+        };
+        FieldsChange { result, old_expiry, new_expiry, is_empty }
     }
 }
 
 impl Keyspace {
-    /// Looks up a hash as [`Keyspace::write`] does, and runs `change` on it. Then schedules the expiry of its
-    /// fields, or deletes the key if no field remains. Returns `None` if `change` did not run. The caller
-    /// must record the write.
+    /// Looks up a hash or set as [`Keyspace::write`] does, and runs `change` on it. Then schedules the expiry
+    /// of its fields, or deletes the key if no field remains. Returns `None` if `change` did not run. The
+    /// caller must record the write.
     ///
     /// # Errors
     /// Fails before any change if the key holds another type.
     #[inline]
-    pub fn modify_hash<R>(
+    pub fn modify_fields<R>(
+        &mut self,
+        db: usize,
+        key: HashedKey<'_>,
+        kind: ValueType,
+        if_missing: IfMissing,
+        change: impl FnOnce(&mut Entry) -> R,
+    ) -> Result<Option<Modified<R>>, WrongType> {
+        self.modify(db, key, (kind, if_missing), (i64::MIN, None), change)
+    }
+
+    /// Like [`Keyspace::modify_fields`] for a set, but first deletes its expired members. A replica, for
+    /// which nothing is expired, then applies the write to the same set. Under `ExpirePolicy::Hide`, only
+    /// those in `touched` are deleted, which are the members that `change` uses. `None` stands for all.
+    ///
+    /// # Errors
+    /// Fails before any change if the key holds another type.
+    #[inline]
+    pub fn modify_live_set<R>(
         &mut self,
         db: usize,
         key: HashedKey<'_>,
         if_missing: IfMissing,
+        touched: Option<Args<'_>>,
         change: impl FnOnce(&mut Entry) -> R,
-    ) -> Result<Option<ModifiedHash<R>>, NotAHash> {
-        let change = if let Some(entry) = self.write(db, key) {
-            if !has_type(&entry, ValueType::Hash) {
-                return Err(NotAHash);
-            }
-            HashChange::apply(entry, change)
-        } else if if_missing == IfMissing::Create {
-            HashChange::apply(self.insert(db, key, ValueType::Hash, hash::empty(), None), change)
-        } else {
-            return Ok(None);
-        };
-        Ok(Some(self.commit_hash_change(db, key, change, DeleteReason::Server)))
+    ) -> Result<Option<Modified<R>>, WrongType> {
+        self.modify(db, key, (ValueType::Set, if_missing), (self.expiry_cutoff_ms(), touched), change)
     }
 
-    #[inline]
-    fn commit_hash_change<R>(
+    /// Deletes the fields that are expired at `purge_ms` before the change.
+    #[inline(always)]
+    fn modify<R>(
         &mut self,
         db: usize,
         key: HashedKey<'_>,
-        change: HashChange<R>,
+        (kind, if_missing): (ValueType, IfMissing),
+        (mut purge_ms, touched): (i64, Option<Args<'_>>),
+        change: impl FnOnce(&mut Entry) -> R,
+    ) -> Result<Option<Modified<R>>, WrongType> {
+        let entry = loop {
+            if let Some(entry) = self.write(db, key) {
+                if !has_type(&entry, kind) {
+                    return Err(WrongType);
+                }
+                if purge_ms == i64::MIN || next_field_expiry(&entry).is_none_or(|at| at > purge_ms) {
+                    break entry;
+                }
+            } else if if_missing == IfMissing::Create {
+                let empty = if kind == ValueType::Set { set::empty() } else { hash::empty() };
+                break self.insert(db, key, kind, empty, None);
+            } else {
+                return Ok(None);
+            }
+            let touched = touched.filter(|_| self.expire_policy_for(key) == ExpirePolicy::Hide);
+            self.purge_fields(db, key, &mut |entry, on_removed| match touched {
+                Some(names) => remove_if_expired(entry, purge_ms, names.iter(), on_removed),
+                None => fields::remove_expired(entry, purge_ms, usize::MAX, on_removed),
+            });
+            purge_ms = i64::MIN;
+        };
+        let change = FieldsChange::apply(entry, change);
+        Ok(Some(self.commit_change(db, key, change, DeleteReason::Server)))
+    }
+
+    #[inline]
+    fn commit_change<R>(
+        &mut self,
+        db: usize,
+        key: HashedKey<'_>,
+        change: FieldsChange<R>,
         reason: DeleteReason,
-    ) -> ModifiedHash<R> {
-        // The removal subtracts the counts of the changed hash, so they must be updated first.
+    ) -> Modified<R> {
+        // The removal subtracts the counts of the changed value, so they must be updated first.
         let database = self.dbs.for_key_mut(db, key);
         database.update_field_expiry(key.hash, change.old_expiry, change.new_expiry, self.now_ms);
         if change.is_empty {
             self.remove(db, key, reason);
         }
-        ModifiedHash { result: change.result, is_deleted: change.is_empty }
+        Modified { result: change.result, is_deleted: change.is_empty }
     }
 
-    /// Deletes each field in `fields` that has expired (lazy expiry), and the key if no field remains. Does
+    /// Deletes each field in `names` that has expired (lazy expiry), and the key if no field remains. Does
     /// nothing under `ExpirePolicy::Hide`.
     pub fn expire_fields<'f>(
         &mut self,
         db: usize,
         key: HashedKey<'_>,
-        fields: impl IntoIterator<Item = &'f [u8]>,
+        names: impl IntoIterator<Item = &'f [u8]>,
     ) {
-        let cutoff_ms = self.expiry_cutoff_ms();
-        self.expire_fields_with(db, key, |entry, on_removed| {
-            for field in fields {
-                let expiry = hash::view_with_expired(entry).item(field).and_then(|item| item.expiry);
-                if expiry.is_some_and(|at| at <= cutoff_ms) {
-                    hash::remove(entry, field);
-                    on_removed(field);
-                }
-            }
+        let (cutoff_ms, mut names) = (self.expiry_cutoff_ms(), names.into_iter());
+        self.expire_fields_with(db, key, &mut |entry, on_removed| {
+            remove_if_expired(entry, cutoff_ms, &mut names, on_removed);
         });
     }
 
     /// Like [`Keyspace::expire_fields`], for any `max` of the expired fields. Returns their number.
     pub fn expire_any_fields(&mut self, db: usize, key: HashedKey<'_>, max: usize) -> usize {
         let cutoff_ms = self.expiry_cutoff_ms();
-        self.expire_fields_with(db, key, |entry, on_removed| {
-            hash::remove_expired(entry, cutoff_ms, max, on_removed);
+        self.expire_fields_with(db, key, &mut |entry, on_removed| {
+            fields::remove_expired(entry, cutoff_ms, max, on_removed);
         })
     }
 
-    /// Runs `remove` if the key is a hash with expired fields, and this server may delete them. Counts,
-    /// propagates and publishes each field that `remove` reports. Returns their number.
-    fn expire_fields_with(
-        &mut self,
-        db: usize,
-        key: HashedKey<'_>,
-        remove: impl FnOnce(&mut Entry, &mut dyn FnMut(&[u8])),
-    ) -> usize {
-        if self.expire_policy_for(key) == ExpirePolicy::Hide {
-            return 0;
-        }
+    fn expire_fields_with(&mut self, db: usize, key: HashedKey<'_>, remove: Removal<'_>) -> usize {
+        if self.expire_policy_for(key) == ExpirePolicy::Hide { 0 } else { self.purge_fields(db, key, remove) }
+    }
+
+    /// Runs `remove` if the key has expired fields. Counts, propagates and publishes each field that `remove`
+    /// reports. Returns their number. Leaves the dirty counter alone, so that a read that finds expired
+    /// fields is not propagated itself.
+    fn purge_fields(&mut self, db: usize, key: HashedKey<'_>, remove: Removal<'_>) -> usize {
         let cutoff_ms = self.expiry_cutoff_ms();
         let Some(entry) = self.dbs.for_key_mut(db, key).get_mut(key) else { return 0 };
         if next_field_expiry(&entry).is_none_or(|at| at > cutoff_ms) {
-            // Modifying a hash that is lent to another thread creates a successor, and a read should not pay
+            // Modifying a value that is lent to another thread creates a successor, and a read should not pay
             // for that copy.
             return 0;
         }
-        let mut removed: Vec<Box<[u8]>> = Vec::new();
-        let change = HashChange::apply(entry, |entry| remove(entry, &mut |field| removed.push(field.into())));
-        self.record_expired_fields(db, key.bytes, &removed);
-        if self.commit_hash_change(db, key, change, DeleteReason::Expired).is_deleted {
+        let (kind, mut removed) = (entry_type(&entry), OwnedArgs::default());
+        let change = FieldsChange::apply(entry, |entry| remove(entry, &mut |field| removed.push(field)));
+        if !removed.is_empty() {
+            self.stats.expired_fields += removed.len() as u64;
+            let names = removed.as_args();
+            for field in names.iter() {
+                self.changes.record_field_removal(db, fields::words(kind).remove, key.bytes, field);
+            }
+            let event = if kind == ValueType::Set { event::MEMBERS_EXPIRED } else { event::FIELDS_EXPIRED };
+            self.changes.record(db, key.bytes, event, ChangeKind::Modified);
+            self.record_field_event(db, key.bytes, event, names.iter());
+        }
+        if self.commit_change(db, key, change, DeleteReason::Expired).is_deleted {
             self.record_event(db, key.bytes, event::DEL);
         }
         removed.len()
-    }
-
-    /// Leaves the dirty counter alone, so that a read that finds expired fields is not propagated itself.
-    fn record_expired_fields(&mut self, db: usize, key: &[u8], fields: &[Box<[u8]>]) {
-        if fields.is_empty() {
-            return;
-        }
-        self.stats.expired_fields += fields.len() as u64;
-        for field in fields {
-            self.changes.record_field_removal(db, key, field);
-        }
-        self.changes.record(db, key, event::FIELDS_EXPIRED, ChangeKind::Modified);
-        self.record_field_event(db, key, event::FIELDS_EXPIRED, fields.iter().map(|field| &**field));
     }
 
     /// Handles the wheel item for the key hash `hash`. Deletes the key if it has expired. Otherwise deletes
@@ -221,7 +276,6 @@ mod tests {
     use crate::keyspace::expire::tests::run_expire_cycles;
     use crate::keyspace::lru_lfu::{AccessClock, AccessPolicy};
     use crate::keyspace::{LazyFreeHandle, TtlUpdate};
-    use crate::value::entry_type;
     use crate::value::hash::{FieldTtl, HashLimits};
     use aikv_collections::entry::NewPayload;
     use aikv_sys::util::rng::{Rng, test_seed};
@@ -240,7 +294,7 @@ mod tests {
         // Database 0 creates listpacks and stand-ins, and database 1 tables.
         let limits = HashLimits { max_listpack_entries: [4, 0][db], max_listpack_value: 64 };
         let change = |entry: &mut Entry| hash::set(entry, &limits, field, b"v", ttl);
-        ks.modify_hash(db, HashedKey::new(name), IfMissing::Create, change).unwrap();
+        ks.modify_fields(db, HashedKey::new(name), ValueType::Hash, IfMissing::Create, change).unwrap();
     }
 
     #[test]
@@ -248,7 +302,7 @@ mod tests {
         let mut ks = keyspace();
         set(&mut ks, 0, b"h", b"f", FieldTtl::Clear);
         ks.reads().begin();
-        ks.modify_hash(0, HashedKey::new(b"h"), IfMissing::Skip, |_| ()).unwrap();
+        ks.modify_fields(0, HashedKey::new(b"h"), ValueType::Hash, IfMissing::Skip, |_| ()).unwrap();
         assert!(ks.reads().list().unwrap().iter().all(|read| read.key.is_some()));
     }
 

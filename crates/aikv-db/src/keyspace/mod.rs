@@ -35,7 +35,7 @@ use aikv_sys::util::rng::Rng;
 use change_log::{ChangeKind, ChangeLog, KeyspaceEvent, Subscribers, event};
 use databases::Databases;
 pub use db::Db;
-pub use field_expire::{IfMissing, ModifiedHash, NotAHash};
+pub use field_expire::{IfMissing, Modified, WrongType};
 pub use keys::ScanStep;
 use keys::is_hash_in_slots;
 pub use lazy_free::LazyFreeHandle;
@@ -127,7 +127,7 @@ pub struct KeyspaceStats {
     pub misses: u64,
     /// Keys deleted because they expired (`expired_keys`).
     pub expired: u64,
-    /// Hash fields deleted because they expired (`expired_subkeys`).
+    /// Hash fields and set members deleted because they expired (`expired_subkeys`).
     pub expired_fields: u64,
     /// Keys evicted because of `maxmemory` (`evicted_keys`).
     pub evicted: u64,

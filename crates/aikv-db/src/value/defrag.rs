@@ -4,7 +4,7 @@
 use super::stream::StreamId;
 use super::{Entry, Object};
 use aikv_collections::defrag::defrag_box;
-use aikv_collections::element::SetMember;
+use aikv_collections::element::{HashField, SetMember};
 use aikv_collections::entry::PayloadMut;
 use aikv_sys::defrag::Defragger;
 
@@ -66,7 +66,7 @@ pub(crate) fn defrag_step(
         }
         (Object::Hash(table), at) => {
             let at = if let ValueDefragCursor::Bucket(at) = at { at } else { 0 };
-            bucket(table.defrag_step(at, defragger))
+            bucket(table.defrag_step(at, defragger, &mut HashField::defrag))
         }
         (Object::Zset(set), at) => {
             let at = if let ValueDefragCursor::Sorted(at) = at { at } else { 0 };

@@ -42,6 +42,8 @@ impl DigestBuilder {
 const EXPIRES: &[u8] = b"!!expire!!";
 /// Marks a hash field that has a TTL.
 const FIELD_EXPIRES: &[u8] = b"!!hexpire!!";
+/// Marks a set member that has a TTL.
+const MEMBER_EXPIRES: &[u8] = b"!!sexpire!!";
 
 /// Returns Redis' `OBJ_*` number for a type.
 fn type_number(kind: ValueType) -> u32 {
@@ -74,8 +76,16 @@ fn mix_value(mix: &mut DigestBuilder, entry: &Entry) {
             true
         }),
         ValueType::Set => {
-            for member in set::view(entry).iter() {
-                mix.add_unordered(member.bytes(&mut listpack::DigitBuffer::default()));
+            for item in set::view(entry).items() {
+                let mut digits = listpack::DigitBuffer::default();
+                let member = item.field.bytes(&mut digits);
+                if item.expiry.is_some() {
+                    let mut element = mix_parts(&[member]);
+                    element.add_unordered(MEMBER_EXPIRES);
+                    mix.add_unordered(&element.0);
+                } else {
+                    mix.add_unordered(member);
+                }
             }
         }
         ValueType::Zset => {

@@ -6,10 +6,13 @@ pub mod array;
 pub mod cold;
 pub(crate) mod defrag;
 pub mod digest;
+mod expiring_table;
+pub mod fields;
 pub mod hash;
 pub mod hyperloglog;
 pub mod json;
 pub mod list;
+mod listpack_ex;
 pub(crate) mod loan;
 pub mod module_type;
 mod murmur;
@@ -37,7 +40,7 @@ use module_type::{Module, ModuleType, ModuleValue};
 use crate::resp::Reply;
 use aikv_collections::blob::Blob;
 use aikv_collections::dict::{Dict, DictElement, DictStats};
-use aikv_collections::element::HashField;
+use aikv_collections::element::{HashField, SetMember};
 use aikv_collections::entry::{NewPayload, Payload, PayloadMut};
 use aikv_collections::shared::Share;
 use aikv_collections::{listpack, prefetch, prefetch_bytes, size_class, sorted_set};
@@ -283,15 +286,18 @@ pub fn is_empty(entry: &Entry) -> bool {
     len(entry) == 0
 }
 
-/// Returns the earliest expire time of a hash field (Unix time in ms), or `None` if the value has no field
-/// TTLs.
+/// Returns the earliest expire time of a hash field or set member (Unix time in ms), or `None` if the value
+/// has no such TTLs.
 #[inline]
 pub fn next_field_expiry(entry: &Entry) -> Option<i64> {
-    // A hash with field TTLs never becomes cold.
-    if entry.kind() != ValueType::Hash.tag() || entry.is_cold() {
-        return None;
+    // A value with such TTLs never becomes cold.
+    match entry.kind() {
+        tag if tag == ValueType::Hash.tag() && !entry.is_cold() => {
+            hash::view_with_expired(entry).next_expiry()
+        }
+        tag if tag == ValueType::Set.tag() && !entry.is_cold() => set::next_expiry(entry),
+        _ => None,
     }
-    hash::view_with_expired(entry).next_expiry()
 }
 
 /// The structure in which a collection looks up its members. Used for prefetching.
@@ -304,7 +310,7 @@ pub enum MemberTable<'a> {
     /// A packed encoding in a blob. The blob's length is not in the CPU cache yet.
     Blob(ValueType, &'a Blob),
     /// The members of a set.
-    Set(&'a set::SetTable),
+    Set(&'a Dict<SetMember>),
     /// The fields of a hash.
     Hash(&'a Dict<HashField>),
     /// The members of a sorted set.
@@ -400,7 +406,7 @@ pub fn member_table(kind: ValueType, value: Payload<'_, Object>) -> Option<Membe
         Payload::Inline(bytes) => Some(MemberTable::Short(bytes)),
         Payload::Blob(blob) => Some(MemberTable::Blob(kind, blob)),
         Payload::Object(Object::Set(table)) => Some(MemberTable::Set(table)),
-        Payload::Object(Object::Hash(table)) => Some(MemberTable::Hash(table.fields())),
+        Payload::Object(Object::Hash(table)) => Some(MemberTable::Hash(table)),
         Payload::Object(Object::Zset(set)) => Some(MemberTable::Zset(set.table())),
         Payload::Object(Object::Module(value)) if kind == ValueType::BloomFilter => {
             (&**value as &dyn std::any::Any).downcast_ref().map(MemberTable::Bloom)
@@ -425,11 +431,11 @@ pub fn table_stats(entry: &Entry) -> Option<DictStats> {
     Some(match (entry.object(), entry_type(entry)) {
         (Some(Object::Set(table)), _) => table.stats(),
         (Some(Object::Zset(set)), _) => set.members().stats(),
-        (Some(Object::Hash(table)), _) => table.fields().stats(),
+        (Some(Object::Hash(table)), _) => table.stats(),
         (_, ValueType::Set) if set::is_table(entry) => set::make_table(&mut copy()).stats(),
         (_, ValueType::Zset) if zset::is_skiplist(entry) => zset::make_tree(&mut copy()).members().stats(),
         (_, ValueType::Hash) if hash::view_with_expired(entry).is_table() => {
-            hash::make_table(&mut copy()).fields().stats()
+            hash::make_table(&mut copy()).stats()
         }
         _ => return None,
     })
@@ -496,8 +502,7 @@ fn object_bytes(object: &Object, samples: usize) -> usize {
             set.memory_bytes() + estimate(set.len(), &mut members.iter().map(|m| m.allocated_bytes()))
         }
         Object::Hash(table) => {
-            let fields = table.fields();
-            table.memory_bytes() + estimate(fields.len(), &mut fields.iter().map(|f| f.allocated_bytes()))
+            table.memory_bytes() + estimate(table.len(), &mut table.iter().map(|f| f.allocated_bytes()))
         }
         Object::Stream(stream) => stream.memory_bytes(samples),
         Object::Array(array) => array.memory_bytes(samples),
@@ -513,7 +518,7 @@ pub fn free_effort_exceeds(entry: &Entry, threshold: usize) -> bool {
         Some(Object::List(list)) => list.node_count(),
         Some(Object::Set(table)) => table.len(),
         Some(Object::Zset(set)) => set.len(),
-        Some(Object::Hash(table)) => table.fields().len(),
+        Some(Object::Hash(table)) => table.len(),
         Some(Object::Stream(stream)) => stream.free_effort(),
         Some(Object::Array(array)) => array.free_effort(),
         Some(object) => {
@@ -542,7 +547,7 @@ pub fn duplicate(entry: &Entry, key: &[u8]) -> Entry {
 pub(crate) fn duplicate_object(object: &Object) -> Object {
     match object {
         Object::List(list) => Object::List(list.clone()),
-        Object::Set(table) => Object::Set(set::duplicate(table)),
+        Object::Set(table) => Object::Set(table.duplicate()),
         Object::Zset(set) => Object::Zset(set.duplicate()),
         Object::Hash(table) => Object::Hash(table.duplicate()),
         Object::Stream(stream) => Object::Stream(stream.clone()),
@@ -587,6 +592,8 @@ pub enum PackedKind {
     Hash,
     /// A listpack hash with field TTLs.
     HashWithExpiry,
+    /// A listpack set with member TTLs.
+    SetWithExpiry,
 }
 
 /// The key and expire time of an entry whose value is being loaded.
@@ -619,6 +626,7 @@ pub fn load(
         PackedKind::List => list::load(new_key, &limits.list, bytes),
         PackedKind::Intset => set::load_intset(new_key, &limits.set, bytes),
         PackedKind::Set => set::load_listpack(new_key, &limits.set, bytes),
+        PackedKind::SetWithExpiry => set::load_listpack_ex(new_key, &limits.set, bytes),
         PackedKind::Zset => zset::load(new_key, &limits.zset, bytes),
         PackedKind::Hash => hash::load(new_key, &limits.hash, bytes, 2),
         PackedKind::HashWithExpiry => hash::load(new_key, &limits.hash, bytes, 3),

@@ -39,7 +39,7 @@ bitflags::bitflags! {
         const LISTPACK = 0x80;
         /// The collection is a stand-in. A shaped hash has this bit in its last byte too.
         const STAND_IN = 0x40;
-        /// The listpack holds the triples of `listpackex`.
+        /// The listpack has the encoding `listpackex`.
         const FIELD_TTLS = 0x20;
     }
 }

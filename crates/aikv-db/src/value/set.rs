@@ -1,12 +1,19 @@
 //! The set type. A set is an intset while all members are integers, a listpack while it has few and short
 //! members, and a hash table otherwise. It never converts back. Read sets through [`view`]. The caller must
 //! delete a key whose set has become empty. A listpack can stand in for a small table; see [`packed`].
+//!
+//! The first TTL of a member converts a packed set to `listpackex`. A table needs no conversion. [`view_at`]
+//! hides expired members. The functions that modify a set treat those like any other, so a write command must
+//! remove them first. A stored set changes only inside `Keyspace::modify_fields` or `modify_live_set`.
 
-use super::packed::{self, DuplicateChecker, PackedBuffer, TaggedBuffer};
+use super::expiring_table::ExpiringTable;
+use super::hash::{FieldEntry, RANDOM_TRIES};
+use super::listpack_ex::{self, SET};
+use super::packed::{self, DuplicateChecker, PackedBuffer, Tag, TaggedBuffer};
 use super::{CorruptValue, Entry, ListpackValue, NewKey, Object, ValueType};
 use aikv_collections::dict::CursorScope;
 use aikv_collections::dict::{Dict, PREFETCH_BATCH_SIZE};
-use aikv_collections::element::SetMember;
+use aikv_collections::element::{ExpiringElement, SetMember};
 use aikv_collections::entry::{NewPayload, Payload, PayloadMut};
 use aikv_collections::hash::hash_bytes;
 use aikv_collections::listpack::{self, DigitBuffer};
@@ -14,6 +21,7 @@ use aikv_collections::{dict, intset};
 use aikv_sys::util::rng::Rng;
 use std::cell::OnceCell;
 use std::collections::HashSet;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 /// Hard limit on the members of an intset, regardless of `set-max-intset-entries`.
 const INTSET_MAX: usize = 1 << 30;
@@ -22,6 +30,16 @@ const INTSET_COPY_MIN_MEMBERS: usize = 4;
 const INTSET_COPY_BYTES_PER_MEMBER: usize = 256;
 /// From this many members, a table outgrows the first CPU cache, and work in batches pays off.
 const BATCHED_LEN: usize = 1024;
+
+/// The length of the longest integer as text.
+const INTEGER_LEN_MAX: usize = 20;
+
+static WERE_TTLS_USED: AtomicBool = AtomicBool::new(false);
+
+/// Returns true if a set of this process has ever had member TTLs; see `array::were_arrays_used`.
+pub fn were_ttls_used() -> bool {
+    WERE_TTLS_USED.load(Ordering::Relaxed)
+}
 
 /// The thresholds at which a set changes its encoding (the `set-max-*` options).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,7 +60,7 @@ impl SetLimits {
 }
 
 /// The hash table encoding of a set.
-pub type SetTable = Dict<SetMember>;
+pub type SetTable = ExpiringTable<SetMember>;
 
 /// A member to look up. Its integer form and hash are computed once and reused across sets.
 pub struct Probe<'a> {
@@ -86,22 +104,51 @@ pub enum SetView<'a> {
     /// A listpack of members.
     Listpack(&'a [u8]),
     /// A set in a hash table.
-    Table(&'a SetTable),
+    Table(&'a Dict<SetMember>),
+    /// Pairs of a member and its expire time, and the Unix time in ms up to which members are hidden.
+    ListpackEx(&'a [u8], i64),
+    /// A table with members that are hidden, because they are expired at this Unix time in ms.
+    HidingTable(&'a SetTable, i64),
 }
 
-/// Returns a view of the set in `entry`, which must hold a set.
+/// Returns a view of all stored members of `entry`, which must hold a set.
 #[inline]
 pub fn view(entry: &Entry) -> SetView<'_> {
+    view_at(entry, i64::MIN)
+}
+
+/// Like [`view`], but hides the members that are expired at `now_ms` (Unix time in ms).
+#[inline(always)]
+pub fn view_at(entry: &Entry, now_ms: i64) -> SetView<'_> {
     match entry.payload() {
+        Payload::Object(Object::Set(table))
+            if now_ms > i64::MIN && table.next_expiry().is_some_and(|at| at <= now_ms) =>
+        {
+            SetView::HidingTable(table, now_ms)
+        }
         Payload::Object(Object::Set(table)) => SetView::Table(table),
         _ => {
             let bytes = packed::bytes(entry).expect("a set is packed or a table");
             if intset::is_intset(bytes) {
-                SetView::Intset(bytes)
+                return SetView::Intset(bytes);
+            }
+            let (lp, tag) = packed::split_tag(bytes);
+            if tag.contains(Tag::FIELD_TTLS) {
+                SetView::ListpackEx(lp, now_ms)
             } else {
-                SetView::Listpack(packed::split_tag(bytes).0)
+                SetView::Listpack(lp)
             }
         }
+    }
+}
+
+/// Returns the earliest expire time of any member.
+#[inline]
+pub fn next_expiry(entry: &Entry) -> Option<i64> {
+    match (entry.object(), view(entry)) {
+        (Some(Object::Set(table)), _) => table.next_expiry(),
+        (_, SetView::ListpackEx(bytes, _)) => listpack_ex::next_expiry::<SET>(bytes),
+        _ => None,
     }
 }
 
@@ -115,6 +162,7 @@ pub(super) fn encoding(entry: &Entry) -> &'static str {
     match view(entry) {
         SetView::Intset(_) => "intset",
         _ if is_table(entry) => "hashtable",
+        SetView::ListpackEx(..) => "listpackex",
         _ => "listpack",
     }
 }
@@ -127,6 +175,37 @@ pub enum SetIter<'a> {
     Listpack(listpack::ListpackIter<'a>),
     /// A position in a hash table.
     Table(dict::DictIter<'a, SetMember>),
+    /// A position in a `listpackex`, and the time up to which members are hidden.
+    ListpackEx(listpack::ListpackIter<'a>, i64),
+    /// A position in a hash table, and the time up to which members are hidden.
+    HidingTable(dict::DictIter<'a, SetMember>, i64),
+}
+
+#[inline]
+fn member_item(member: ListpackValue<'_>, expiry: Option<i64>) -> FieldEntry<'_> {
+    FieldEntry { field: member, value: ListpackValue::Str(b""), expiry }
+}
+
+#[inline]
+fn table_item(member: dict::DictRef<'_, SetMember>) -> FieldEntry<'_> {
+    let expiry = member.expire_time();
+    member_item(ListpackValue::Str(member.into_bytes()), expiry)
+}
+
+impl<'a> SetIter<'a> {
+    fn next_item(&mut self) -> Option<FieldEntry<'a>> {
+        match self {
+            SetIter::Intset(..) | SetIter::Listpack(_) => Some(member_item(self.next()?, None)),
+            SetIter::Table(members) => members.next().map(table_item),
+            SetIter::ListpackEx(values, now_ms) => {
+                std::iter::from_fn(|| listpack_ex::next_item::<SET>(values))
+                    .find(|item| !item.is_expired(*now_ms))
+            }
+            SetIter::HidingTable(members, now_ms) => {
+                members.map(table_item).find(|item| !item.is_expired(*now_ms))
+            }
+        }
+    }
 }
 
 impl<'a> Iterator for SetIter<'a> {
@@ -140,22 +219,47 @@ impl<'a> Iterator for SetIter<'a> {
             }
             SetIter::Listpack(values) => values.next(),
             SetIter::Table(members) => members.next().map(|member| ListpackValue::Str(member.into_bytes())),
+            SetIter::ListpackEx(..) | SetIter::HidingTable(..) => Some(self.next_item()?.field),
         }
     }
 }
 
 impl<'a> SetView<'a> {
-    /// Returns the number of members.
+    /// Returns the number of members, including hidden ones, as `SCARD` does.
     #[inline]
     pub fn len(self) -> usize {
         match self {
             SetView::Intset(bytes) => intset::len(bytes),
             SetView::Listpack(bytes) => listpack::len(bytes),
             SetView::Table(table) => table.len(),
+            SetView::ListpackEx(bytes, _) => listpack::len(bytes) / SET,
+            SetView::HidingTable(table, _) => table.len(),
         }
     }
 
-    /// Returns true if there are no members.
+    /// Returns true if the view hides a member.
+    #[inline]
+    pub fn has_expired_members(self) -> bool {
+        match self {
+            SetView::ListpackEx(bytes, now_ms) => {
+                listpack_ex::next_expiry::<SET>(bytes).is_some_and(|at| at <= now_ms)
+            }
+            _ => matches!(self, SetView::HidingTable(..)),
+        }
+    }
+
+    /// Returns the number of members that are not hidden.
+    #[inline]
+    pub fn live_len(self) -> usize {
+        match self {
+            SetView::HidingTable(table, now_ms) => table.len() - table.count_expired(now_ms),
+            _ if self.has_expired_members() => self.iter().count(),
+            _ => self.len(),
+        }
+    }
+
+    /// Returns true if there are no members, not even hidden ones.
+    #[inline]
     pub fn is_empty(self) -> bool {
         self.len() == 0
     }
@@ -165,9 +269,37 @@ impl<'a> SetView<'a> {
     pub fn contains(self, member: &Probe<'_>) -> bool {
         match self {
             SetView::Intset(bytes) => member.value.as_int().is_some_and(|n| intset::contains(bytes, n)),
-            SetView::Listpack(bytes) => find(bytes, member.value).is_some(),
+            SetView::Listpack(bytes) => find(bytes, member.value, 1).is_some(),
             SetView::Table(table) => table.contains(member.hash(), member.bytes),
+            SetView::ListpackEx(..) | SetView::HidingTable(..) => self.item(member).is_some(),
         }
+    }
+
+    /// Returns `member` with its expire time, or `None` if it is missing or hidden.
+    pub fn item(self, member: &Probe<'_>) -> Option<FieldEntry<'a>> {
+        let (item, now_ms) = match self {
+            SetView::Intset(bytes) => {
+                let n = member.value.as_int().filter(|n| intset::contains(bytes, *n))?;
+                return Some(member_item(ListpackValue::Int(n), None));
+            }
+            SetView::Listpack(bytes) => {
+                return Some(member_item(listpack::get(bytes, find(bytes, member.value, 1)?), None));
+            }
+            SetView::Table(table) => return table.get(member.hash(), member.bytes).map(table_item),
+            SetView::ListpackEx(bytes, now_ms) => {
+                (listpack_ex::item::<SET>(bytes, find(bytes, member.value, SET)?), now_ms)
+            }
+            SetView::HidingTable(table, now_ms) => {
+                (table_item(table.get(member.hash(), member.bytes)?), now_ms)
+            }
+        };
+        (!item.is_expired(now_ms)).then_some(item)
+    }
+
+    /// Like [`SetView::iter`], with the expire time of each member.
+    pub fn items(self) -> impl Iterator<Item = FieldEntry<'a>> {
+        let mut members = self.iter();
+        std::iter::from_fn(move || members.next_item())
     }
 
     /// Iterates over the members. The hash table encoding yields strings even for integer members.
@@ -176,6 +308,8 @@ impl<'a> SetView<'a> {
             SetView::Intset(bytes) => SetIter::Intset(bytes, 0..intset::len(bytes)),
             SetView::Listpack(bytes) => SetIter::Listpack(listpack::iter(bytes)),
             SetView::Table(table) => SetIter::Table(table.iter()),
+            SetView::ListpackEx(bytes, now_ms) => SetIter::ListpackEx(listpack::iter(bytes), now_ms),
+            SetView::HidingTable(table, now_ms) => SetIter::HidingTable(table.iter(), now_ms),
         }
     }
 
@@ -209,28 +343,37 @@ impl<'a> SetView<'a> {
 
     /// Returns a uniformly random member, or `None` if the set is empty.
     pub fn random(self, rng: &mut Rng) -> Option<ListpackValue<'a>> {
-        let index = rng.below(self.len() as u64) as usize;
+        let mut index = || rng.below(self.len() as u64) as usize;
         match self {
             SetView::Intset(bytes) => {
-                (!self.is_empty()).then(|| ListpackValue::Int(intset::get(bytes, index)))
+                (!self.is_empty()).then(|| ListpackValue::Int(intset::get(bytes, index())))
             }
-            SetView::Listpack(bytes) => listpack::seek(bytes, index).map(|at| listpack::get(bytes, at)),
+            SetView::Listpack(bytes) => listpack::seek(bytes, index()).map(|at| listpack::get(bytes, at)),
             SetView::Table(table) => {
                 table.random(&mut || rng.next_u64()).map(|member| ListpackValue::Str(member.into_bytes()))
             }
+            SetView::HidingTable(table, now_ms) => {
+                let mut picks = (0..RANDOM_TRIES).filter_map(|_| table.random(&mut || rng.next_u64()));
+                let found = picks.find_map(|it| Some(table_item(it)).filter(|item| !item.is_expired(now_ms)));
+                found.map(|item| item.field).or_else(|| self.random_by_scan(rng))
+            }
+            SetView::ListpackEx(..) => self.random_by_scan(rng),
         }
+    }
+
+    fn random_by_scan(self, rng: &mut Rng) -> Option<ListpackValue<'a>> {
+        self.iter().nth(rng.below(self.live_len() as u64) as usize)
     }
 
     /// Calls `each` for `count` distinct random members, or for all members if there are fewer.
     pub fn sample(self, count: usize, rng: &mut Rng, each: &mut dyn FnMut(ListpackValue<'a>)) {
-        let len = self.len();
+        let len = self.live_len();
         match self {
-            SetView::Table(table) if count < len / 3 => {
+            SetView::Table(_) | SetView::HidingTable(..) if count < len / 3 => {
                 // For a small sample, draw at random and retry on duplicates.
                 let mut seen = HashSet::with_capacity(count);
                 while seen.len() < count {
-                    let Some(member) = table.random(&mut || rng.next_u64()) else { return };
-                    let bytes = member.into_bytes();
+                    let Some(ListpackValue::Str(bytes)) = self.random(rng) else { return };
                     if seen.insert(bytes.as_ptr()) {
                         each(ListpackValue::Str(bytes));
                     }
@@ -247,6 +390,13 @@ impl<'a> SetView<'a> {
             SetView::Table(table) => table.scan_checked(cursor, CursorScope::Table, count, &mut |member| {
                 each(ListpackValue::Str(member.bytes()))
             }),
+            SetView::HidingTable(table, now_ms) => {
+                table.scan_checked(cursor, CursorScope::Table, count, &mut |member| {
+                    if member.expire_time().is_none_or(|at| at > now_ms) {
+                        each(ListpackValue::Str(member.bytes()));
+                    }
+                })
+            }
             _ => {
                 for item in self.iter() {
                     each(item);
@@ -257,8 +407,8 @@ impl<'a> SetView<'a> {
     }
 }
 
-fn find(lp: &[u8], member: ListpackValue<'_>) -> Option<usize> {
-    listpack::find(lp, listpack::first(lp)?, member, 1)
+fn find(lp: &[u8], member: ListpackValue<'_>, stride: usize) -> Option<usize> {
+    listpack::find(lp, listpack::first(lp)?, member, stride)
 }
 
 /// Returns the payload of an empty set.
@@ -284,7 +434,7 @@ pub fn prepare(entry: &mut Entry, limits: &SetLimits, first: &[u8], adding: usiz
         SetView::Intset(_) if adding > limits.max_intset_entries => {
             make_stand_in_or_table(entry, limits, adding, 0)
         }
-        SetView::Listpack(_) if adding > limits.max_listpack_entries => {
+        SetView::Listpack(_) | SetView::ListpackEx(..) if adding > limits.max_listpack_entries => {
             make_stand_in_or_table(entry, limits, adding, 0)
         }
         _ => {}
@@ -316,19 +466,22 @@ pub fn add(entry: &mut Entry, limits: &SetLimits, member: &Probe<'_>) -> bool {
             }
         },
         SetView::Listpack(bytes) => {
-            if find(bytes, member.value).is_some() {
+            if find(bytes, member.value, 1).is_some() {
                 return false;
             }
-            let fits = !packed::is_large(entry)
-                && listpack::len(bytes) < limits.max_listpack_entries
-                && member.bytes.len() <= limits.max_listpack_value
-                && listpack::can_grow_by(bytes, member.bytes.len());
-            if fits {
+            if fits_in_listpack(entry, limits, bytes, listpack::len(bytes), member) {
                 listpack::append(&mut TaggedBuffer::new(entry), member.value);
                 return true;
             }
         }
-        SetView::Table(_) => return add_to_table(make_table(entry), member),
+        SetView::ListpackEx(bytes, _) => {
+            let is_new = find(bytes, member.value, SET).is_none();
+            if is_new {
+                add_to_listpack_ex(entry, limits, member, None);
+            }
+            return is_new;
+        }
+        SetView::Table(_) | SetView::HidingTable(..) => return add_to_table(make_table(entry), member),
     }
     make_stand_in_or_table(entry, limits, 1, member.bytes.len());
     if let SetView::Table(_) = view(entry) {
@@ -336,6 +489,97 @@ pub fn add(entry: &mut Entry, limits: &SetLimits, member: &Probe<'_>) -> bool {
     }
     listpack::append(&mut TaggedBuffer::new(entry), member.value);
     true
+}
+
+/// Returns true if `member` can join the `len` members in the listpack `lp` of `entry`.
+#[inline]
+fn fits_in_listpack(entry: &Entry, limits: &SetLimits, lp: &[u8], len: usize, member: &Probe<'_>) -> bool {
+    !packed::is_large(entry)
+        && len < limits.max_listpack_entries
+        && member.bytes.len() <= limits.max_listpack_value
+        && listpack::can_grow_by(lp, member.bytes.len())
+}
+
+/// Adds a new member to a set in `listpackex`, which becomes a table if necessary.
+fn add_to_listpack_ex(entry: &mut Entry, limits: &SetLimits, member: &Probe<'_>, expiry: Option<i64>) {
+    if let SetView::ListpackEx(bytes, _) = view(entry)
+        && !fits_in_listpack(entry, limits, bytes, listpack::len(bytes) / SET, member)
+    {
+        make_stand_in_or_table(entry, limits, 1, member.bytes.len());
+    }
+    if let SetView::Table(_) = view(entry) {
+        make_table(entry).insert_new(member.hash(), SetMember::with_expiry(member.bytes, expiry));
+    } else {
+        listpack_ex::insert::<SET>(&mut TaggedBuffer::new(entry), member.value, member.value, expiry);
+    }
+}
+
+/// Adds a member if necessary, and gives it the expire time `expiry` (Unix time in ms) or no TTL. Returns the
+/// old expire time, or `None` if the member is new.
+pub fn put(
+    entry: &mut Entry,
+    limits: &SetLimits,
+    member: &Probe<'_>,
+    expiry: Option<i64>,
+) -> Option<Option<i64>> {
+    if expiry.is_some() {
+        allow_ttls(entry, limits);
+    }
+    match view(entry) {
+        SetView::Intset(_) | SetView::Listpack(_) => (!add(entry, limits, member)).then_some(None),
+        SetView::ListpackEx(bytes, _) => {
+            let Some(at) = find(bytes, member.value, SET) else {
+                add_to_listpack_ex(entry, limits, member, expiry);
+                return None;
+            };
+            let old = listpack_ex::item::<SET>(bytes, at).expiry;
+            listpack_ex::set_expiry::<SET>(&mut TaggedBuffer::new(entry), at, expiry);
+            Some(old)
+        }
+        SetView::Table(_) | SetView::HidingTable(..) => {
+            let table = make_table(entry);
+            let old = table.set_expiry(member.hash(), member.bytes, expiry);
+            if old.is_none() {
+                table.insert_new(member.hash(), SetMember::with_expiry(member.bytes, expiry));
+            }
+            old
+        }
+    }
+}
+
+/// Converts an intset or a listpack so that it can hold TTLs. Redis: `setTypeConvertToExpireEncoding`.
+fn allow_ttls(entry: &mut Entry, limits: &SetLimits) {
+    if !were_ttls_used() {
+        WERE_TTLS_USED.store(true, Ordering::Relaxed);
+    }
+    let set = view(entry);
+    let may_be_too_long = match set {
+        SetView::Intset(_) => limits.max_listpack_value < INTEGER_LEN_MAX,
+        SetView::Listpack(_) => false,
+        _ => return,
+    };
+    let (len, was_stand_in) = (set.len(), is_table(entry));
+    let bytes = listpack_ex::with_tag(listpack_ex::pack::<SET>(set.items()));
+    entry.set_payload(ValueType::Set as u8, packed::payload(&bytes));
+    if was_stand_in || may_be_too_long || len > limits.max_listpack_entries {
+        make_stand_in_or_table(entry, limits, 0, 0);
+    }
+}
+
+/// Removes up to `max` members that are expired at `now_ms`, passing each to `each`. Returns their number.
+pub(super) fn remove_expired(
+    entry: &mut Entry,
+    now_ms: i64,
+    max: usize,
+    each: &mut dyn FnMut(&[u8]),
+) -> usize {
+    match view_at(entry, now_ms) {
+        SetView::ListpackEx(..) => {
+            listpack_ex::remove_expired::<SET>(&mut TaggedBuffer::new(entry), now_ms, max, each)
+        }
+        SetView::HidingTable(..) => make_table(entry).remove_expired(now_ms, max, each),
+        _ => 0,
+    }
 }
 
 #[inline]
@@ -372,18 +616,12 @@ pub fn add_all<'a>(
     added + members.filter(|member| add(entry, limits, member)).count()
 }
 
-/// Adds members that differ from each other and from those of the set. Unless there are none, the set becomes
-/// a table.
-pub fn add_distinct(entry: &mut Entry, mut members: Vec<SetMember>) {
-    if members.is_empty() {
-        return;
+/// Adds members that differ from each other and from those of the set, which must have no TTLs. Unless there
+/// are none, the set becomes a table.
+pub fn add_distinct(entry: &mut Entry, members: Vec<SetMember>) {
+    if !members.is_empty() {
+        make_table(entry).extend_persistent(members);
     }
-    let table = make_table(entry);
-    if members.len() > 2 * table.len() {
-        // Filling a table of the final size is faster than growing this one.
-        members.extend(std::mem::take(table).iter().map(|member| SetMember::new(member.bytes())));
-    }
-    table.extend_distinct(members.len(), members);
 }
 
 /// Returns the length of the longest member when the members are written as decimal text.
@@ -400,10 +638,14 @@ pub fn remove(entry: &mut Entry, member: &Probe<'_>) -> bool {
             member.value.as_int().is_some_and(|n| intset::remove(&mut PackedBuffer(entry), n))
         }
         SetView::Listpack(bytes) => {
-            let found = find(bytes, member.value);
+            let found = find(bytes, member.value, 1);
             found.inspect(|at| listpack::delete(&mut TaggedBuffer::new(entry), *at, 1)).is_some()
         }
-        SetView::Table(_) => make_table(entry).delete(member.hash(), member.bytes, |_| ()).is_some(),
+        SetView::ListpackEx(bytes, _) => {
+            let found = find(bytes, member.value, SET);
+            found.inspect(|at| listpack::delete(&mut TaggedBuffer::new(entry), *at, SET)).is_some()
+        }
+        SetView::Table(_) | SetView::HidingTable(..) => make_table(entry).remove(member.hash(), member.bytes),
     }
 }
 
@@ -451,6 +693,29 @@ pub(super) fn load_listpack(
     Ok(entry)
 }
 
+/// Builds a set from an RDB listpack with expire times. See [`super::load`].
+pub(super) fn load_listpack_ex(
+    new_key: NewKey<'_>,
+    limits: &SetLimits,
+    bytes: &[u8],
+) -> Result<Entry, CorruptValue> {
+    let lp = listpack::validate_and_normalize(bytes).ok_or(CorruptValue)?;
+    let (mut checker, members) = (DuplicateChecker::new(), || listpack::iter(&lp).step_by(SET));
+    for member in members() {
+        checker.add(member);
+    }
+    if !listpack::len(&lp).is_multiple_of(SET) || !checker.are_all_distinct(members()) {
+        return Err(CorruptValue);
+    }
+    listpack_ex::validate::<SET>(&lp)?;
+    let mut entry = new_key.entry(ValueType::Set, packed::payload(&listpack_ex::with_tag(lp.into_owned())));
+    WERE_TTLS_USED.store(true, Ordering::Relaxed);
+    if view(&entry).len() > limits.max_listpack_entries {
+        make_stand_in_or_table(&mut entry, limits, 0, 0);
+    }
+    Ok(entry)
+}
+
 /// Converts an intset to a listpack. Does nothing for other encodings.
 fn make_listpack(entry: &mut Entry) {
     if let SetView::Intset(bytes) = view(entry) {
@@ -474,11 +739,11 @@ fn make_stand_in_or_table(entry: &mut Entry, limits: &SetLimits, adding: usize, 
 /// Converts the set to the hash table encoding if necessary, and returns the table.
 pub(super) fn make_table(entry: &mut Entry) -> &mut SetTable {
     if !matches!(view(entry), SetView::Table(_)) {
-        let mut table = SetTable::new();
+        let mut table = SetTable::default();
         let mut digits = DigitBuffer::default();
-        for value in view(entry).iter() {
-            let bytes = value.bytes(&mut digits);
-            table.insert_new(hash_bytes(bytes), SetMember::new(bytes));
+        for item in view(entry).items() {
+            let bytes = item.field.bytes(&mut digits);
+            table.insert_new(hash_bytes(bytes), SetMember::with_expiry(bytes, item.expiry));
         }
         entry.set_payload(ValueType::Set as u8, NewPayload::Object(Box::new(Object::Set(table))));
     }
@@ -488,15 +753,60 @@ pub(super) fn make_table(entry: &mut Entry) -> &mut SetTable {
     }
 }
 
-pub(super) fn duplicate(table: &SetTable) -> SetTable {
-    let mut copy = SetTable::new();
-    copy.extend_distinct(table.len(), table.iter().map(|member| SetMember::new(member.bytes())));
-    copy
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn members_with_ttls_match_model_in_every_encoding() {
+        let mut rng = Rng::from_seed(aikv_sys::util::rng::test_seed());
+        for round in 0..120 {
+            let max_listpack_entries = [0, 4, 128][round % 3];
+            let limits = SetLimits { max_intset_entries: 8, max_listpack_entries, max_listpack_value: 20 };
+            let mut entry = crate::value::empty_entry(ValueType::Set);
+            let mut model = std::collections::BTreeMap::<Vec<u8>, Option<i64>>::new();
+            let (names, prefix) = (1 + rng.below(40), ["", "m", "a-member-that-is-too-long"][round / 3 % 3]);
+            for _ in 0..150 {
+                let name =
+                    format!("{}{}", [prefix, ""][rng.below(2) as usize], rng.below(names)).into_bytes();
+                // The times lie in several eras of a table's index.
+                let (probe, now_ms) = (Probe::new(&name), 1 + (rng.below(20) << 30) as i64);
+                match rng.below(10) {
+                    0..=3 => {
+                        let expiry = (rng.below(4) > 0).then_some(now_ms);
+                        assert_eq!(
+                            put(&mut entry, &limits, &probe, expiry),
+                            model.insert(name.clone(), expiry)
+                        );
+                    }
+                    4..=6 => {
+                        assert_eq!(add(&mut entry, &limits, &probe), !model.contains_key(&name));
+                        model.entry(name.clone()).or_default();
+                    }
+                    7 => assert_eq!(remove(&mut entry, &probe), model.remove(&name).is_some()),
+                    8 => entry = crate::value::duplicate(&entry, b""),
+                    _ => {
+                        let due = model.values().flatten().filter(|at| **at <= now_ms).count();
+                        let mut check = |name: &[u8]| assert!(model.remove(name).unwrap().unwrap() <= now_ms);
+                        assert_eq!(remove_expired(&mut entry, now_ms, 2, &mut check), due.min(2));
+                    }
+                }
+                assert_eq!(next_expiry(&entry), model.values().flatten().min().copied());
+                let (set, mut live) = (view_at(&entry, now_ms), model.clone());
+                live.retain(|_, expiry| expiry.is_none_or(|at| at > now_ms));
+                assert_eq!((set.len(), set.live_len()), (model.len(), live.len()));
+                assert_eq!(live, set.items().map(|item| (item.field.to_vec(), item.expiry)).collect());
+                assert_eq!(set.item(&probe).map(|item| item.expiry), live.get(&name).copied());
+                assert_eq!(set.contains(&probe), live.contains_key(&name));
+                let picked = set.random(&mut rng).map(|member| live.contains_key(&member.to_vec()));
+                assert_eq!(picked, (!live.is_empty()).then_some(true));
+                let (mut sampled, mut scanned) = (HashSet::new(), 0);
+                set.sample(3, &mut rng, &mut |member| assert!(sampled.insert(member.to_vec())));
+                assert_eq!(sampled.iter().filter(|it| live.contains_key(*it)).count(), live.len().min(3));
+                assert_eq!((set.scan(0, 1000, &mut |_| scanned += 1), scanned), (0, live.len()));
+            }
+        }
+    }
 
     #[test]
     fn adding_many_members_stores_the_same_bytes_as_adding_each() {

@@ -321,6 +321,9 @@ impl<'a> CommandWriter<'a> {
             }
             _ => self.other_value(entry)?,
         }
+        if value::next_field_expiry(entry).is_some() {
+            self.field_expiries(entry)?;
+        }
         self.attributes(entry);
         Ok(())
     }
@@ -366,16 +369,18 @@ impl<'a> CommandWriter<'a> {
             with_bytes(item.field, |bytes| self.arg(bytes));
             with_bytes(item.value, |bytes| self.arg(bytes));
         }
-        for item in view.iter() {
-            let Some(at) = item.expiry else { continue };
+        Ok(())
+    }
+
+    fn field_expiries(&mut self, entry: &Entry) -> io::Result<()> {
+        let words = value::fields::words(entry_type(entry));
+        for (field, at) in value::fields::expiries(entry) {
             self.write_if_full()?;
             self.header(6);
-            self.arg(b"HPEXPIREAT");
-            self.arg(key);
+            self.args(&[words.expire_at, entry.key()]);
             self.number(at);
-            self.arg(b"FIELDS");
-            self.arg(b"1");
-            with_bytes(item.field, |bytes| self.arg(bytes));
+            self.args(&[words.keyword.as_bytes(), b"1"]);
+            with_bytes(field, |bytes| self.arg(bytes));
         }
         Ok(())
     }

@@ -68,6 +68,7 @@ const BATCH_MAX_BYTES: usize = 16 << 10;
 /// The initial capacity for the strings of a batch, which is enough for a small value.
 const BATCH_INITIAL_BYTES: usize = 2048;
 const HASH_DUPLICATE_ERROR: &str = "Duplicate hash fields detected";
+const SET_DUPLICATE_ERROR: &str = "Duplicate set members detected";
 const ZSET_DUPLICATE_ERROR: &str = "Duplicate zset fields detected";
 
 /// The layout of the elements that follow a value's element count.
@@ -97,12 +98,14 @@ pub(super) enum ElementLayout {
     ArrayElements,
     /// Redis' hash layout: expire time, field and value. If `base` is set, expire times are relative to it.
     ExpiringFields { base: Option<u64> },
+    /// The expire time of a set member, relative to `base`, and the member.
+    ExpiringMembers { base: Option<u64> },
 }
 
 impl ElementLayout {
     /// Returns true if the elements are looked up by name, as in a set, sorted set or hash.
     fn has_members(self) -> bool {
-        self.has_values() || self.has_scores() || self == ElementLayout::Members
+        self.has_values() || self.has_scores() || matches!(self, Self::Members | Self::ExpiringMembers { .. })
     }
 
     fn has_scores(self) -> bool {
@@ -200,12 +203,12 @@ impl PartialValue {
     }
 
     fn read_count<R: Read>(&mut self, input: &mut RdbInput<R>, rdb_type: u8) -> RdbResult<()> {
-        if rdb_type == types::HASH_METADATA {
-            let base = input.fixed64()?;
-            if base > FIELD_EXPIRY_MAX + 1 {
-                return Err(input.corrupt("Hash has an invalid minimum field expire time"));
-            }
-            self.elements = ElementLayout::ExpiringFields { base: Some(base) };
+        if let ElementLayout::ExpiringFields { base } | ElementLayout::ExpiringMembers { base } =
+            &mut self.elements
+            && rdb_type != types::HASH_METADATA_PRE_GA
+            && *base.insert(input.fixed64()?) > FIELD_EXPIRY_MAX + 1
+        {
+            return Err(input.corrupt("Hash or set has an invalid minimum expire time"));
         }
         self.remaining = input.length()?;
         if self.elements == ElementLayout::ArrayElements {
@@ -323,7 +326,12 @@ impl PartialValue {
             let (new, error_text) = match member.extra {
                 MemberExtra::None => {
                     let new = set::add(&mut self.entry, &limits.set, &set::Probe::new(name));
-                    (new, "Duplicate set members detected")
+                    (new, SET_DUPLICATE_ERROR)
+                }
+                MemberExtra::Ttl(ttl) if !self.elements.has_values() => {
+                    let expiry = if let hash::FieldTtl::At(at) = ttl { Some(at) } else { None };
+                    let old = set::put(&mut self.entry, &limits.set, &set::Probe::new(name), expiry);
+                    (old.is_none(), SET_DUPLICATE_ERROR)
                 }
                 MemberExtra::Score(score) => {
                     let old = zset::set(&mut self.entry, &limits.zset, name, score);
@@ -369,15 +377,17 @@ impl PartialValue {
 
     fn read_member<R: Read>(&mut self, input: &mut RdbInput<R>) -> RdbResult<BufferedMember> {
         let extra = match self.elements {
-            ElementLayout::ExpiringFields { base } => match input.length()? {
-                0 => MemberExtra::Ttl(hash::FieldTtl::Clear),
-                // Release candidates of Redis 7.4 store the absolute time. Later versions store
-                // `expire time - base + 1`.
-                ttl => {
-                    let at = base.map_or(Some(ttl), |base| (ttl - 1).checked_add(base));
-                    MemberExtra::Ttl(validate_field_expiry(input, at)?)
+            ElementLayout::ExpiringFields { base } | ElementLayout::ExpiringMembers { base } => {
+                match input.length()? {
+                    0 => MemberExtra::Ttl(hash::FieldTtl::Clear),
+                    // Release candidates of Redis 7.4 store the absolute time. Later versions store
+                    // `expire time - base + 1`.
+                    ttl => {
+                        let at = base.map_or(Some(ttl), |base| (ttl - 1).checked_add(base));
+                        MemberExtra::Ttl(validate_field_expiry(input, at)?)
+                    }
                 }
-            },
+            }
             _ => MemberExtra::None,
         };
         let start = self.strings.len();
@@ -430,7 +440,10 @@ pub(super) fn layout_of(rdb_type: RdbType) -> Option<(ValueType, ElementLayout)>
         types::LIST_QUICKLIST => (ValueType::List, ElementLayout::Ziplists),
         types::LIST_QUICKLIST_2 => (ValueType::List, ElementLayout::Nodes),
         types::SET => (ValueType::Set, ElementLayout::Members),
-        types::SET_INTSET | types::SET_LISTPACK => (ValueType::Set, ElementLayout::None),
+        types::SET_METADATA => (ValueType::Set, ElementLayout::ExpiringMembers { base: None }),
+        types::SET_INTSET | types::SET_LISTPACK | types::SET_LISTPACK_EX => {
+            (ValueType::Set, ElementLayout::None)
+        }
         types::ZSET => (ValueType::Zset, ElementLayout::TextScores),
         types::ZSET_2 => (ValueType::Zset, ElementLayout::BinaryScores),
         types::ZSET_ZIPLIST | types::ZSET_LISTPACK => (ValueType::Zset, ElementLayout::None),
@@ -456,7 +469,7 @@ pub(super) fn layout_of(rdb_type: RdbType) -> Option<(ValueType, ElementLayout)>
 fn validate_field_expiry<R: Read>(input: &RdbInput<R>, at: Option<u64>) -> RdbResult<hash::FieldTtl> {
     match at {
         Some(at @ 1..=FIELD_EXPIRY_MAX) => Ok(hash::FieldTtl::At(at as i64)),
-        _ => Err(input.corrupt("Hash field has an invalid expire time")),
+        _ => Err(input.corrupt("Hash field or set member has an invalid expire time")),
     }
 }
 
@@ -482,6 +495,7 @@ fn integrity_error_text(rdb_type: u8) -> &'static str {
         types::HASH_ZIPLIST => "Hash ziplist integrity check failed.",
         types::SET_INTSET => "Intset integrity check failed.",
         types::SET_LISTPACK => "Set listpack integrity check failed.",
+        types::SET_LISTPACK_EX => "Set listpack with expirations integrity check failed.",
         types::ZSET_LISTPACK => "Zset listpack integrity check failed.",
         types::HASH_LISTPACK => {
             "Hash listpack integrity check failed: no pairs, or listpack with dup elements"
@@ -506,7 +520,7 @@ fn read_packed<R: Read>(
     new_key: NewKey<'_>,
     limits: &EncodingLimits,
 ) -> RdbResult<Entry> {
-    if rdb_type == types::HASH_LISTPACK_EX {
+    if matches!(rdb_type, types::HASH_LISTPACK_EX | types::SET_LISTPACK_EX) {
         // Skip the minimum expire time, which can be derived from the listpack.
         input.fixed64()?;
     }
@@ -518,6 +532,7 @@ fn read_packed<R: Read>(
         types::HASH_ZIPLIST => from_ziplist(new_key, limits, PackedKind::Hash, bytes),
         types::SET_INTSET => load_packed(PackedKind::Intset, bytes),
         types::SET_LISTPACK => load_packed(PackedKind::Set, bytes),
+        types::SET_LISTPACK_EX => load_packed(PackedKind::SetWithExpiry, bytes),
         types::ZSET_LISTPACK => load_packed(PackedKind::Zset, bytes),
         types::HASH_LISTPACK => load_packed(PackedKind::Hash, bytes),
         _ => load_packed(PackedKind::HashWithExpiry, bytes),

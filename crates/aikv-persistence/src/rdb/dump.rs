@@ -150,6 +150,11 @@ fn with_portable_footer(payload: &[u8], needed_version: u16) -> Option<Vec<u8>> 
     Some(portable)
 }
 
+/// Returns true if a payload has the type of a set with member TTLs, which release 0.2.0 cannot load.
+pub fn has_member_ttls(payload: &[u8]) -> bool {
+    matches!(payload, [kind::SET_LISTPACK_EX | kind::SET_METADATA, ..])
+}
+
 /// Describes the type of a payload that has passed [`verify`], if only a newer server can load the value.
 pub fn unsupported_type(payload: &[u8]) -> Option<String> {
     if let ([kind::BITMAP, rest @ ..], RdbFlavor::Redis) = (payload, format_of(payload).flavor) {

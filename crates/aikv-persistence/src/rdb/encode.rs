@@ -19,12 +19,19 @@ pub(super) fn rdb_type_for(entry: &Entry, version: u16) -> u8 {
     match entry_type(entry) {
         ValueType::String => types::STRING,
         ValueType::List => types::LIST_QUICKLIST_2,
+        ValueType::Set if set::next_expiry(entry).is_some() => {
+            if set::is_table(entry) {
+                types::SET_METADATA
+            } else {
+                types::SET_LISTPACK_EX
+            }
+        }
         ValueType::Set => match set::view(entry) {
             set::SetView::Intset(_) => types::SET_INTSET,
             set::SetView::Listpack(_) if version >= VERSION_ACTIVE_CONSUMERS && !set::is_table(entry) => {
                 types::SET_LISTPACK
             }
-            set::SetView::Listpack(_) | set::SetView::Table(_) => types::SET,
+            _ => types::SET,
         },
         ValueType::Zset if zset::is_skiplist(entry) => types::ZSET_2,
         ValueType::Zset => types::ZSET_LISTPACK,
@@ -48,7 +55,7 @@ pub(super) fn write_value<W: Write>(out: &mut RdbOutput<W>, entry: &Entry, rdb_t
     match entry_type(entry) {
         ValueType::String => write_string(out, entry),
         ValueType::List => write_list(out, list::view(entry)),
-        ValueType::Set => write_set(out, set::view(entry), rdb_type),
+        ValueType::Set => write_set(out, entry, rdb_type),
         ValueType::Zset => write_zset(out, zset::view(entry), rdb_type),
         ValueType::Hash => write_hash(out, hash::view_with_expired(entry)),
         ValueType::Stream => write_stream(out, stream::view(entry), rdb_type, ConsumerTimes::Stored),
@@ -92,19 +99,30 @@ fn write_node<W: Write>(out: &mut RdbOutput<W>, node: &QuicklistNode) {
     }
 }
 
-fn write_set<W: Write>(out: &mut RdbOutput<W>, set: set::SetView<'_>, rdb_type: u8) {
-    match set {
+fn write_set<W: Write>(out: &mut RdbOutput<W>, entry: &Entry, rdb_type: u8) {
+    let next = set::next_expiry(entry).inspect(|next| out.fixed64(*next as u64));
+    match set::view(entry) {
         set::SetView::Intset(bytes) => out.string(bytes),
         set::SetView::Listpack(bytes) if rdb_type == types::SET_LISTPACK => out.string(bytes),
-        set::SetView::Listpack(_) | set::SetView::Table(_) => {
+        set::SetView::ListpackEx(bytes, _) if rdb_type == types::SET_LISTPACK_EX => out.string(bytes),
+        set => {
             out.length(set.len() as u64);
-            for member in set.iter() {
+            for item in set.items() {
                 if out.has_failed() {
                     return;
                 }
-                out.value(member);
+                write_relative_expiry(out, item.expiry, next);
+                out.value(item.field);
             }
         }
+    }
+}
+
+/// Writes `expiry - earliest + 1`, or 0 for no TTL. Writes nothing in a collection without TTLs.
+#[inline]
+fn write_relative_expiry<W: Write>(out: &mut RdbOutput<W>, expiry: Option<i64>, earliest: Option<i64>) {
+    if let Some(earliest) = earliest {
+        out.length(expiry.map_or(0, |at| (at - earliest) as u64 + 1));
     }
 }
 
@@ -147,10 +165,7 @@ fn write_hash<W: Write>(out: &mut RdbOutput<W>, hash: hash::HashView<'_>) {
                 if out.has_failed() {
                     return;
                 }
-                if let Some(next) = next {
-                    // Store `expire time - earliest expire time + 1`. Zero means no TTL.
-                    out.length(item.expiry.map_or(0, |at| (at - next) as u64 + 1));
-                }
+                write_relative_expiry(out, item.expiry, next);
                 out.value(item.field);
                 out.value(item.value);
             }

@@ -20,6 +20,8 @@ pub(crate) const VERSION_XNACK: u16 = 14;
 pub(crate) const VERSION_ARRAYS: u16 = 14;
 /// Adds blessed keys (Redis 8.12).
 pub(crate) const VERSION_BLESSED: u16 = 17;
+/// Adds TTLs of set members (Redis 8.12).
+pub(crate) const VERSION_MEMBER_EXPIRY: u16 = 17;
 /// The newest version that AiKv writes.
 pub(crate) const VERSION_MAX: u16 = 17;
 /// Adds hash templates (Redis 8.10).
@@ -239,6 +241,10 @@ pub mod kind {
     pub(crate) const TEMPLATE_STRINGS_BY_ID: u8 = 32;
     /// A string as a Roaring bitmap, which AiKv never writes.
     pub(crate) const BITMAP: u8 = 33;
+    /// A small set with member TTLs, as a listpack.
+    pub(crate) const SET_LISTPACK_EX: u8 = 34;
+    /// A set with member TTLs.
+    pub(crate) const SET_METADATA: u8 = 35;
 
     /// The first type number whose meaning differs in Valkey.
     pub(crate) const VALKEY_FIRST_DIVERGENT: u8 = 22;
@@ -248,6 +254,7 @@ pub mod kind {
     /// Returns the lowest RDB version in which AiKv can write a value of this type.
     pub(crate) fn min_version(kind: u8) -> u16 {
         match kind {
+            SET_LISTPACK_EX | SET_METADATA => super::VERSION_MEMBER_EXPIRY,
             ARRAY => super::VERSION_ARRAYS,
             STREAM_LISTPACKS_5 => super::VERSION_XNACK,
             STREAM_LISTPACKS_4 => super::VERSION_IDMP,
@@ -289,6 +296,8 @@ pub mod kind {
             ARRAY => "array",
             TEMPLATE_LISTPACK..=TEMPLATE_STRINGS_BY_ID => "hash-template",
             BITMAP => "bitmap",
+            SET_LISTPACK_EX => "set-listpack-md",
+            SET_METADATA => "set-hashtable-md",
             _ => "unknown",
         }
     }

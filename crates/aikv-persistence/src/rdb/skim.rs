@@ -79,7 +79,10 @@ pub(super) fn skip_value<R: Read>(input: &mut RdbInput<R>, rdb_type: RdbType) ->
     let Some((_, layout)) = layout_of(rdb_type) else {
         return Err(input.error(RdbErrorKind::unknown("encoding type", rdb_type.number)));
     };
-    if matches!(rdb_type.number, types::HASH_METADATA | types::HASH_LISTPACK_EX) {
+    if matches!(
+        rdb_type.number,
+        types::HASH_METADATA | types::HASH_LISTPACK_EX | types::SET_METADATA | types::SET_LISTPACK_EX
+    ) {
         input.fixed64()?;
     }
     if rdb_type.number == types::BITMAP {
@@ -94,7 +97,10 @@ pub(super) fn skip_value<R: Read>(input: &mut RdbInput<R>, rdb_type: RdbType) ->
 }
 
 fn skip_element<R: Read>(input: &mut RdbInput<R>, layout: ElementLayout) -> RdbResult<()> {
-    if matches!(layout, ElementLayout::Nodes | ElementLayout::ExpiringFields { .. }) {
+    if matches!(
+        layout,
+        ElementLayout::Nodes | ElementLayout::ExpiringFields { .. } | ElementLayout::ExpiringMembers { .. }
+    ) {
         input.length()?;
     }
     input.skip_string()?;

@@ -8,7 +8,7 @@ use super::format::{RdbFlavor, RdbFormat, RdbType, VERSION_ARRAYS, VERSION_IDMP,
 pub(super) const KEYDB_MEMBER_FIELD: &[u8] = b"keydb-subexpire-key";
 pub(super) const KEYDB_MEMBER_TTLS: &str = "The data has member TTLs of KeyDB (EXPIREMEMBER), which AiKv \
     cannot load. On KeyDB, remove them with PERSIST key member, and save again. \
-    HEXPIRE can then set those of hashes";
+    HEXPIRE and SEXPIRE can then set those of hashes and sets";
 
 /// The aux field that identifies a file of Dragonfly.
 pub(super) const DRAGONFLY_FIELD: &[u8] = b"df-ver";
@@ -35,9 +35,6 @@ pub(super) fn describe(format: RdbFormat, number: u8) -> Option<String> {
         }
         (RdbFlavor::Valkey, 242) => ("commands from a forkless sync (Valkey 9.2)", "On Valkey, run SAVE"),
         _ if !is_newer => return None,
-        (RdbFlavor::Redis, 34 | 35) => {
-            ("set members with a TTL (Redis 8.12)", "On Redis, remove the TTLs with SPERSIST, and save again")
-        }
         (RdbFlavor::Valkey, 23) => ("a path hash (Valkey 9.2)", USE_OTHER_TYPE),
         _ => return Some(message(&format!("type {number} of RDB version {format}"), USE_OTHER_TYPE)),
     };

@@ -12,7 +12,7 @@ use crate::{ToolResult, count, dump, progress, warn};
 use aikv::{NetOp, Server, check_tier_dir};
 use aikv_config::{Config, Engine, LogLevel};
 use aikv_db::search::saved::redisearch;
-use aikv_db::value::{self, Entry, hash};
+use aikv_db::value::{self, Entry, fields};
 use aikv_persistence::aof::manifest::{AofDir, Manifest};
 use aikv_persistence::aof::opened::{OpenedAof, OpenedFile};
 use aikv_persistence::manager::aof_dir_in;
@@ -98,11 +98,11 @@ fn warn_about_flushes(lines: &[String]) {
     }
 }
 
-/// A hash expires with its last field.
+/// A hash or set expires with its last field or member.
 pub(crate) fn has_expired(entry: &Entry, now_ms: i64) -> bool {
     let is_due = |at_ms: Option<i64>| at_ms.is_some_and(|at_ms| at_ms <= now_ms);
     is_due(entry.expiry())
-        || (is_due(value::next_field_expiry(entry)) && hash::view(entry, now_ms).live_len() == 0)
+        || (is_due(value::next_field_expiry(entry)) && fields::live_len(entry, now_ms) == 0)
 }
 
 /// Prints the keys of each database, and the expired ones. Returns the number of keys that have not expired.

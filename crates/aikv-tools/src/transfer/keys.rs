@@ -9,7 +9,7 @@ use super::target::{KeyReply, Target, WINDOW_BYTES};
 use crate::connection::{Value, is_refusal};
 use crate::warn;
 use aikv_db::keyspace::blessed::bless_command;
-use aikv_db::value::{self, DigitBuffer, Entry, hash};
+use aikv_db::value::{self, Entry, ValueType, fields, hash};
 use aikv_persistence::rdb::{Compression, dump};
 use aikv_sys::util::hash_slot::key_slot;
 
@@ -34,23 +34,25 @@ pub(crate) struct Key {
     collection: Option<Collection>,
 }
 
-/// The expire time of a hash field.
+/// The expire time of a hash field or set member.
 pub(crate) struct FieldTtl {
+    words: &'static fields::FieldWords,
     field: Vec<u8>,
     at_ms: String,
 }
 
 impl FieldTtl {
     pub(crate) fn list(entry: &Entry) -> impl Iterator<Item = FieldTtl> {
-        let hash = value::next_field_expiry(entry).map(|_| hash::view_with_expired(entry));
-        hash.into_iter().flat_map(|hash| hash.iter()).filter_map(|item| {
-            let at_ms = item.expiry?.to_string();
-            Some(FieldTtl { field: item.field.bytes(&mut DigitBuffer::default()).to_vec(), at_ms })
+        let words = fields::words(value::entry_type(entry));
+        fields::expiries(entry).map(move |(field, at)| FieldTtl {
+            words,
+            field: field.to_vec(),
+            at_ms: at.to_string(),
         })
     }
 
     pub(crate) fn command<'a>(&'a self, key: &'a [u8]) -> [&'a [u8]; 6] {
-        [b"HPEXPIREAT", key, self.at_ms.as_bytes(), b"FIELDS", b"1", &self.field]
+        [self.words.expire_at, key, self.at_ms.as_bytes(), self.words.keyword.as_bytes(), b"1", &self.field]
     }
 }
 
@@ -81,8 +83,11 @@ impl Key {
     }
 
     fn encode(&mut self, entry: &Entry, target: &Target) {
-        // Valkey cannot load Redis' encoding of field TTLs.
-        if target.is_valkey() && value::next_field_expiry(entry).is_some() {
+        // Valkey cannot load Redis' encoding of field TTLs. A set with TTLs has no equivalent there.
+        if target.is_valkey()
+            && value::entry_type(entry) == ValueType::Hash
+            && value::next_field_expiry(entry).is_some()
+        {
             self.payload = dump::dump_without_field_ttls(hash::view_with_expired(entry));
             self.field_ttls = FieldTtl::list(entry).collect();
         } else {

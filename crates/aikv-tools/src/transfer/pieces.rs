@@ -121,7 +121,7 @@ impl Upload<'_> {
             // The length is exact only as long as no field can expire.
             self.check(&[self.commands.length, self.temporary], min_length)?;
             self.set_field_ttls(entry)?;
-            min_length = hash::view(entry, Clock::real().wall_ms() + CLOCK_MARGIN_MS).iter().count();
+            min_length = value::fields::live_len(entry, Clock::real().wall_ms() + CLOCK_MARGIN_MS);
         }
         let (min_length, mode) =
             (min_length.to_string(), if key.is_replacing() { "replace" } else { "keep" });

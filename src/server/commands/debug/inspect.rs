@@ -67,6 +67,9 @@ fn serialized_len(entry: &Entry) -> usize {
             set::SetView::Intset(bytes) | set::SetView::Listpack(bytes) if !set::is_table(entry) => {
                 string_len(bytes)
             }
+            set::SetView::ListpackEx(bytes, _) if !set::is_table(entry) => {
+                size_of::<i64>() + string_len(bytes)
+            }
             set => length_len(set.len()) + set.iter().map(value_len).sum::<usize>(),
         },
         ValueType::Zset => match zset::view(entry) {
@@ -307,7 +310,9 @@ pub(crate) fn listpack(ctx: &mut ServerCtx<'_>) -> CmdResult {
             list::ListView::Quicklist(_) => return Err(NO_LISTPACK),
         },
         ValueType::Set => match set::view(&entry) {
-            set::SetView::Listpack(bytes) if !set::is_table(&entry) => bytes,
+            set::SetView::Listpack(bytes) | set::SetView::ListpackEx(bytes, _) if !set::is_table(&entry) => {
+                bytes
+            }
             _ => return Err(NO_LISTPACK),
         },
         ValueType::Zset => match zset::view(&entry) {

@@ -340,6 +340,21 @@ fn blessings_arrive_with_the_copy_and_with_the_stream() {
 }
 
 #[test]
+fn member_ttls_arrive_with_the_copy_and_with_the_stream() {
+    let (source, standby) = (start_source(AIKV, &[]), ServiceCluster::start(ARGS));
+    let mut writer = source.connect();
+    run(&mut writer, &["SADDEX small PXAT 4000000000000 MEMBERS 1 a", "COPY small large"]);
+    run(&mut writer, &[&format!("SADD large {}", "x".repeat(2_000_000))]);
+    let mut client = follow(&standby, source.port);
+    run(&mut writer, &["SADDEX later PXAT 4000000000000 MEMBERS 1 a"]);
+    for key in ["later", "small", "large"] {
+        let (request, expected) = (format!("SPEXPIRETIME {key} MEMBERS 1 a"), Reply::Int(4_000_000_000_000));
+        wait_until(key, || client.line(&request) == Reply::Array(vec![expected.clone()]));
+    }
+    assert_eq!(client.line("SCARD large"), Reply::Int(2));
+}
+
+#[test]
 fn large_keys_arrive_in_pieces_with_their_expire_times() {
     let (source, standby) = (start_source(AIKV, &[]), ServiceCluster::start(ARGS));
     let mut writer = source.connect();

@@ -6,6 +6,8 @@ use crate::value::json::{parse::parse_stored, print::to_json_text};
 use crate::value::module_type::ModuleValue;
 use crate::value::{Entry, Object, free_effort_exceeds, memory_bytes, next_field_expiry};
 use aikv_collections::blob::Blob;
+use aikv_collections::dict::Dict;
+use aikv_collections::element::HashField;
 use aikv_collections::entry::{NewPayload, Payload};
 use aikv_collections::hash::hash_bytes;
 
@@ -116,7 +118,7 @@ impl Plain {
 /// Keeps the layout, so that HSCAN cursors stay valid, and HVALS lines up with an earlier HKEYS.
 fn encode_fields(table: &FieldTable) -> Option<Blob> {
     let mut layout = Vec::new();
-    let fields = table.fields().save_layout(&mut layout)?;
+    let fields = table.save_layout(&mut layout)?;
     // The estimate of `eligible_bytes` may have missed a large field.
     let len = fields.iter().map(|field| 4 + field.name().len() + field.value().len()).sum::<usize>();
     if len > MAX_OBJECT_BYTES {
@@ -138,9 +140,10 @@ fn decode_fields(mut rest: &[u8]) -> FieldTable {
         rest = tail;
         rest.split_off(..usize::from(u16::from_le_bytes(*len)))
     };
-    let mut table = FieldTable::with_layout(next_part().expect("the layout comes first"));
+    let mut table =
+        FieldTable::with_layout_of(Dict::with_layout(next_part().expect("the layout comes first")));
     while let Some((name, value)) = next_part().zip(next_part()) {
-        table.insert_new(hash_bytes(name), name, value, None);
+        table.insert_new(hash_bytes(name), HashField::new(name, value, None));
     }
     table
 }

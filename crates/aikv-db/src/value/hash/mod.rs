@@ -5,23 +5,21 @@
 //!
 //! Read hashes through [`view`], which hides fields that are expired at the given time; [`remove_expired`]
 //! deletes them. The functions that modify a hash treat expired fields like any other, so a write command
-//! must remove the expired fields first. A stored hash changes only inside `Keyspace::modify_hash`.
+//! must remove the expired fields first. A stored hash changes only inside `Keyspace::modify_fields`.
 //!
-//! - `table`: the hash table encoding. `listpack_ex`: the listpack with field TTLs.
-//! - `shape`: shared lists of field names. `shaped`: the encoding that uses those lists. A shaped hash is
-//!   reported and saved as a listpack, unless it is a stand-in.
+//! `shape` has the shared lists of field names, and `shaped` the encoding that uses them. A shaped hash is
+//! reported and saved as a listpack, unless it is a stand-in.
 
-mod listpack_ex;
 mod shape;
 mod shaped;
-mod table;
 #[cfg(test)]
 mod tests;
 
 pub use shape::shape_count;
 pub use shaped::ShapedHash;
-pub use table::FieldTable;
 
+use super::expiring_table::ExpiringTable;
+use super::listpack_ex::{self, HASH};
 use super::packed::{self, DuplicateChecker, Tag, TaggedBuffer};
 use super::{CorruptValue, Entry, ListpackValue, NewKey, Object, ValueType};
 use crate::resp::Args;
@@ -41,9 +39,12 @@ use std::collections::HashSet;
 pub const EXPIRY_MAX: i64 = (1 << 48) - 1;
 /// Maximum number of attempts to pick an unexpired field at random. If every attempt hits an expired field,
 /// `HashView::random` falls back to a linear scan.
-const RANDOM_TRIES: u32 = 100;
+pub(super) const RANDOM_TRIES: u32 = 100;
 /// [`set_expiries`] encodes a whole packed hash for at least this many fields, and this fraction (1/n) of it.
 const REPACK_MIN_FIELDS: usize = 4;
+
+/// The hash table encoding of a hash.
+pub type FieldTable = ExpiringTable<HashField>;
 
 /// The thresholds at which a hash converts to a hash table (the `hash-max-listpack-*` options).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -67,7 +68,7 @@ pub enum FieldTtl {
 
 impl FieldTtl {
     /// Returns the expire time that the field gets, or `None` if the field keeps its own.
-    fn new_expiry(self) -> Option<Option<i64>> {
+    pub(super) fn new_expiry(self) -> Option<Option<i64>> {
         match self {
             FieldTtl::Keep => None,
             FieldTtl::Clear => Some(None),
@@ -76,7 +77,7 @@ impl FieldTtl {
     }
 }
 
-/// A hash field with its value and expire time.
+/// A hash field with its value and expire time, or a set member, whose value is empty.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FieldEntry<'a> {
     /// The name of the field.
@@ -85,6 +86,13 @@ pub struct FieldEntry<'a> {
     pub value: ListpackValue<'a>,
     /// Unix time in ms, or `None` if the field has no TTL.
     pub expiry: Option<i64>,
+}
+
+impl FieldEntry<'_> {
+    #[inline]
+    pub(super) fn is_expired(&self, now_ms: i64) -> bool {
+        self.expiry.is_some_and(|at| at <= now_ms)
+    }
 }
 
 /// A borrowed hash in its internal encoding. [`HashView::is_table`] can be true for each of them.
@@ -153,11 +161,7 @@ impl<'a> Iterator for FieldIter<'a> {
                 let field = names.next()?;
                 Some(FieldEntry { field, value: values.next()?, expiry: None })
             }
-            FieldIter::ListpackEx(values) => {
-                let field = values.next()?;
-                let value = values.next()?;
-                Some(FieldEntry { field, value, expiry: listpack_ex::decode_expiry(values.next()?) })
-            }
+            FieldIter::ListpackEx(values) => listpack_ex::next_item::<HASH>(values),
             FieldIter::Table(fields) => {
                 let field = fields.next()?;
                 let (expiry, (name, value)) = (field.expiry(), field.into_pair());
@@ -180,7 +184,7 @@ impl<'a> HashView<'a> {
             HashRepr::Listpack(bytes) => listpack::len(bytes) / 2,
             HashRepr::Shaped(shaped) => shaped.shape().len(),
             HashRepr::ListpackEx(bytes) => listpack::len(bytes) / 3,
-            HashRepr::Table(table) => table.fields().len(),
+            HashRepr::Table(table) => table.len(),
         }
     }
 
@@ -235,7 +239,7 @@ impl<'a> HashView<'a> {
     pub fn next_expiry(self) -> Option<i64> {
         match self.repr {
             HashRepr::Listpack(_) | HashRepr::Shaped(_) => None,
-            HashRepr::ListpackEx(bytes) => listpack_ex::next_expiry(bytes),
+            HashRepr::ListpackEx(bytes) => listpack_ex::next_expiry::<HASH>(bytes),
             HashRepr::Table(table) => table.next_expiry(),
         }
     }
@@ -268,9 +272,9 @@ impl<'a> HashView<'a> {
                 let field_index = shaped.position(field)?;
                 FieldEntry { field: shaped.name(field_index), value: shaped.value(field_index), expiry: None }
             }
-            HashRepr::ListpackEx(bytes) => listpack_ex::item(bytes, find(bytes, field, 3)?),
+            HashRepr::ListpackEx(bytes) => listpack_ex::item::<HASH>(bytes, find(bytes, field, 3)?),
             HashRepr::Table(table) => {
-                let found = table.fields().get(hash_bytes(field), field)?;
+                let found = table.get(hash_bytes(field), field)?;
                 let (expiry, (name, value)) = (found.expiry(), found.into_pair());
                 FieldEntry { field: ListpackValue::Str(name), value: ListpackValue::Str(value), expiry }
             }
@@ -292,7 +296,7 @@ impl<'a> HashView<'a> {
             };
             let at = next.filter(is_match).or_else(|| find(bytes, field, 3))?;
             next = Some(listpack::advance(bytes, at, 3).0);
-            Some(listpack_ex::item(bytes, at)).filter(|item| !self.is_expired(item))
+            Some(listpack_ex::item::<HASH>(bytes, at)).filter(|item| !self.is_expired(item))
         })
     }
 
@@ -342,7 +346,7 @@ impl<'a> HashView<'a> {
             }
             return 0;
         };
-        table.fields().scan_checked(cursor, CursorScope::Table, count, &mut |field| {
+        table.scan_checked(cursor, CursorScope::Table, count, &mut |field| {
             let (name, value) = (ListpackValue::Str(field.name()), ListpackValue::Str(field.value()));
             let item = FieldEntry { field: name, value, expiry: field.expiry() };
             if !self.is_expired(&item) {
@@ -353,7 +357,7 @@ impl<'a> HashView<'a> {
 
     #[inline]
     fn is_expired(self, item: &FieldEntry<'_>) -> bool {
-        item.expiry.is_some_and(|at| at <= self.now_ms)
+        item.is_expired(self.now_ms)
     }
 
     fn items(self) -> FieldIter<'a> {
@@ -364,14 +368,14 @@ impl<'a> HashView<'a> {
                 FieldIter::Shaped(names, values)
             }
             HashRepr::ListpackEx(bytes) => FieldIter::ListpackEx(listpack::iter(bytes)),
-            HashRepr::Table(table) => FieldIter::Table(table.fields().iter()),
+            HashRepr::Table(table) => FieldIter::Table(table.iter()),
         }
     }
 
     fn random_including_expired(self, rng: &mut Rng) -> Option<FieldEntry<'a>> {
         match self.repr {
             HashRepr::Table(table) => {
-                let found = table.fields().random(&mut || rng.next_u64())?;
+                let found = table.random(&mut || rng.next_u64())?;
                 let (expiry, (name, value)) = (found.expiry(), found.into_pair());
                 Some(FieldEntry { field: ListpackValue::Str(name), value: ListpackValue::Str(value), expiry })
             }
@@ -609,7 +613,7 @@ pub fn remove(entry: &mut Entry, field: &[u8]) -> bool {
             return true;
         }
         HashRepr::ListpackEx(bytes) => (bytes, 3),
-        HashRepr::Table(_) => return make_table(entry).remove(field),
+        HashRepr::Table(_) => return make_table(entry).remove(hash_bytes(field), field),
     };
     let Some(at) = find(bytes, field, stride) else { return false };
     listpack::delete(&mut TaggedBuffer::new(entry), at, stride);
@@ -627,9 +631,11 @@ pub fn set_expiry(entry: &mut Entry, field: &[u8], expiry: Option<i64>) -> bool 
         HashRepr::Shaped(shaped) => shaped.position(field).is_some(),
         HashRepr::ListpackEx(bytes) => {
             let found = find(bytes, field, 3);
-            found.inspect(|at| listpack_ex::set_expiry(&mut TaggedBuffer::new(entry), *at, expiry)).is_some()
+            found
+                .inspect(|at| listpack_ex::set_expiry::<HASH>(&mut TaggedBuffer::new(entry), *at, expiry))
+                .is_some()
         }
-        HashRepr::Table(_) => make_table(entry).set_expiry(field, expiry),
+        HashRepr::Table(_) => make_table(entry).set_expiry(hash_bytes(field), field, expiry).is_some(),
     }
 }
 
@@ -677,7 +683,7 @@ pub fn set_expiries<'f>(
     }
     if changes > 0 {
         rows.sort_by_key(|row| (listpack_ex::sort_key(row.item.expiry), row.change_number));
-        let bytes = listpack_ex::with_tag(listpack_ex::pack(rows.iter().map(|row| row.item)));
+        let bytes = listpack_ex::with_tag(listpack_ex::pack::<HASH>(rows.iter().map(|row| row.item)));
         replace_packed(entry, &bytes);
     }
 }
@@ -692,7 +698,7 @@ pub(crate) fn remove_expired(
 ) -> usize {
     match view(entry, now_ms).repr {
         HashRepr::ListpackEx(_) => {
-            listpack_ex::remove_expired(&mut TaggedBuffer::new(entry), now_ms, max, each)
+            listpack_ex::remove_expired::<HASH>(&mut TaggedBuffer::new(entry), now_ms, max, each)
         }
         HashRepr::Table(_) => make_table(entry).remove_expired(now_ms, max, each),
         _ => 0,
@@ -744,7 +750,7 @@ pub(super) fn load(
             new_key.entry(ValueType::Hash, packed::payload(shaped.as_deref().unwrap_or(&lp)))
         }
         _ => {
-            listpack_ex::validate(&lp)?;
+            listpack_ex::validate::<HASH>(&lp)?;
             new_key.entry(ValueType::Hash, packed::payload(&listpack_ex::with_tag(lp.into_owned())))
         }
     };
@@ -758,7 +764,7 @@ pub(super) fn load(
 fn make_listpack_ex(entry: &mut Entry) {
     let hash = view_with_expired(entry);
     if let HashRepr::Listpack(_) | HashRepr::Shaped(_) = hash.repr {
-        let bytes = listpack_ex::with_tag(listpack_ex::pack(hash.items()));
+        let bytes = listpack_ex::with_tag(listpack_ex::pack::<HASH>(hash.items()));
         replace_packed(entry, &bytes);
     }
 }
@@ -771,7 +777,7 @@ pub(crate) fn make_table(entry: &mut Entry) -> &mut FieldTable {
         let (mut name, mut value) = (DigitBuffer::default(), DigitBuffer::default());
         for item in all.items() {
             let (name, value) = (item.field.bytes(&mut name), item.value.bytes(&mut value));
-            table.insert_new(hash_bytes(name), name, value, item.expiry);
+            table.insert_new(hash_bytes(name), HashField::new(name, value, item.expiry));
         }
         entry.set_payload(ValueType::Hash as u8, NewPayload::Object(Box::new(Object::Hash(table))));
     }

@@ -10,7 +10,7 @@ use crate::manager::spool::Spool;
 use crate::manager::{AofState, PersistCtx, PersistEvent, Persistence};
 use crate::rdb::format::{
     VERSION_ACTIVE_CONSUMERS, VERSION_ARRAYS, VERSION_BLESSED, VERSION_DEFAULT, VERSION_FIELD_EXPIRY,
-    VERSION_XNACK,
+    VERSION_MEMBER_EXPIRY, VERSION_XNACK,
 };
 use crate::rdb::{
     AccessInfoKind, Compression, RdbContent, RdbPurpose, RdbWriteOptions, SaveObserver, Unseekable,
@@ -194,13 +194,13 @@ fn repl_aux_fields_if_shared(repl_stream: &ReplStream) -> Vec<(&'static str, Str
 /// version must cover every feature that the dataset might use.
 fn streaming_rdb_version(ctx: &PersistCtx<'_>) -> u16 {
     let keyspace = &ctx.keyspace;
+    let has_field_ttls = (0..keyspace.databases()).any(|db| keyspace.db(db).with_volatile_fields() > 0);
     match ctx.config.rdb_version {
+        0 if has_field_ttls && aikv_db::value::set::were_ttls_used() => VERSION_MEMBER_EXPIRY,
         0 if keyspace.total_blessed() > 0 => VERSION_BLESSED,
         0 if aikv_db::value::array::were_arrays_used() => VERSION_ARRAYS,
         0 if aikv_db::value::stream::were_idmp_or_xnack_used() => VERSION_XNACK,
-        0 if (0..keyspace.databases()).any(|db| keyspace.db(db).with_volatile_fields() > 0) => {
-            VERSION_FIELD_EXPIRY
-        }
+        0 if has_field_ttls => VERSION_FIELD_EXPIRY,
         0 if aikv_db::value::stream::were_streams_used() => VERSION_ACTIVE_CONSUMERS,
         0 => VERSION_DEFAULT,
         version => version,

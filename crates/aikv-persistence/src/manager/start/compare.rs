@@ -5,12 +5,11 @@ use crate::rdb::Compression;
 use crate::rdb::dump::{dump, dump_without_consumer_times};
 use crate::rdb::items::{Item, ItemReader};
 use crate::rdb::read::ChecksumMode;
-use aikv_collections::listpack::DigitBuffer;
 use aikv_db::keyspace::{HashedKey, Keyspace};
 use aikv_db::search::Catalog;
 use aikv_db::search::saved::SavedCatalog;
 use aikv_db::value::digest::value_digest;
-use aikv_db::value::{EncodingLimits, Entry, ValueType, entry_type, hash};
+use aikv_db::value::{EncodingLimits, Entry, ValueType, entry_type, fields};
 use std::collections::BTreeSet;
 use std::fs::File;
 
@@ -68,17 +67,11 @@ fn is_same_entry(a: &Entry, b: &Entry) -> bool {
         && match entry_type(a) {
             ValueType::Stream => dump_without_consumer_times(a) == dump_without_consumer_times(b),
             ValueType::Array => serialize(a) == serialize(b),
-            ValueType::Hash => field_expiries(a) == field_expiries(b),
+            ValueType::Hash | ValueType::Set => field_expiries(a) == field_expiries(b),
             _ => true,
         }
 }
 
 fn field_expiries(entry: &Entry) -> BTreeSet<(i64, Vec<u8>)> {
-    let mut expiries = BTreeSet::new();
-    for item in hash::view_with_expired(entry).iter() {
-        if let Some(at_ms) = item.expiry {
-            expiries.insert((at_ms, item.field.bytes(&mut DigitBuffer::default()).to_vec()));
-        }
-    }
-    expiries
+    fields::expiries(entry).map(|(field, at_ms)| (at_ms, field.to_vec())).collect()
 }

@@ -213,9 +213,9 @@ fn loads_all_four_hash_field_ttl_types() {
         assert_eq!((elements(&entry), encoding(&entry)), (expected.map(String::from).to_vec(), "listpackex"));
     }
     let too_late = restore_error(types::HASH_METADATA_PRE_GA, |out| fields(out, [1 << 48, 0]));
-    assert_eq!(too_late, "Hash field has an invalid expire time");
+    assert_eq!(too_late, "Hash field or set member has an invalid expire time");
     let text = restore_error(types::HASH_METADATA, |out| out.fixed64(u64::MAX));
-    assert_eq!(text, "Hash has an invalid minimum field expire time");
+    assert_eq!(text, "Hash or set has an invalid minimum expire time");
 }
 
 #[test]
@@ -384,7 +384,7 @@ fn loads_valkey_files_and_payloads() {
     assert_eq!(elements(&distant), ["f", "v", "281474976710655", "g", "w"]);
     for wrong in [0, -2, i64::MIN] {
         let error = dump::restore(&payload(80, [wrong, -1]), b"k", None, &limits()).unwrap_err();
-        assert_eq!(error.kind.to_string(), "Hash field has an invalid expire time");
+        assert_eq!(error.kind.to_string(), "Hash field or set member has an invalid expire time");
     }
 }
 

@@ -67,7 +67,10 @@ pub(super) fn random_entry(rng: &mut Rng, key: &[u8], limits: &EncodingLimits) -
             ValueType::Set if rng.below(3) > 0 => {
                 set::add(&mut draft, &limits.set, &set::Probe::new(i.to_string().as_bytes()));
             }
-            ValueType::Set => drop(set::add(&mut draft, &limits.set, &set::Probe::new(&text))),
+            ValueType::Set => {
+                let expiry = (rng.below(4) == 0).then(|| 1 + rng.below(1 << 44) as i64);
+                set::put(&mut draft, &limits.set, &set::Probe::new(&text), expiry);
+            }
             ValueType::Zset => {
                 let scores = [f64::INFINITY, -0.0, 1.5, rng.next_u64() as i64 as f64, 3.0];
                 zset::set(&mut draft, &limits.zset, &text, scores[rng.below(5) as usize]);
