@@ -174,8 +174,8 @@ pub(super) fn include(
             location,
         ));
     }
-    let path = loader.config.base_dir().join(pattern);
-    let files = if pattern.contains(['*', '?', '[']) { expand_glob(&path) } else { vec![path] };
+    let (base, is_glob) = (loader.config.base_dir().to_owned(), pattern.contains(['*', '?', '[']));
+    let files = if is_glob { expand_glob(base, Path::new(pattern)) } else { vec![base.join(pattern)] };
     for file in files {
         let location = Location { file: Some(file.clone()), line: None };
         let text = read_user_text(&file).map_err(|error| read_error(&location, &error))?;
@@ -184,9 +184,9 @@ pub(super) fn include(
     Ok(())
 }
 
-/// Returns the files that match a path with wildcards, sorted by name.
-fn expand_glob(pattern: &Path) -> Vec<PathBuf> {
-    let mut found = vec![PathBuf::new()];
+/// Returns the files that match a path with wildcards, sorted by name. `base` is taken literally.
+fn expand_glob(base: PathBuf, pattern: &Path) -> Vec<PathBuf> {
+    let mut found = vec![base];
     for part in pattern.components() {
         let name = part.as_os_str().as_encoded_bytes();
         if !name.iter().any(|byte| b"*?[".contains(byte)) {
