@@ -6,7 +6,7 @@ pub(crate) mod bitfield;
 use crate::string::range::{LengthChange, modify_padded};
 use aikv_collections::blob::Blob;
 use aikv_collections::entry::NewPayload;
-use aikv_db::command::args::{ArgCursor, int, int_in, is_keyword};
+use aikv_db::command::args::{ArgCursor, int, is_keyword};
 use aikv_db::command::error::{self, CmdError, CmdResult};
 use aikv_db::command::spec::{Acl, Flags, READS_KEY, SPEC, Spec, access, key, range};
 use aikv_db::command::{Ctx, DataFn, Outcome, Propagate, check_type};
@@ -277,7 +277,8 @@ fn bitrangeintarray(ctx: &mut Ctx<'_>) -> CmdResult {
         if cursor.take_keyword("zeros") {
             wanted = Bit::Clear;
         } else if cursor.take_keyword("limit") {
-            limit = int_in(cursor.take()?, 1, i64::MAX, error::OUT_OF_RANGE_POSITIVE)? as u64;
+            let negative = CmdError::new("ERR LIMIT can't be negative");
+            limit = u64::try_from(cursor.int()?).map_err(|_| negative)?;
         } else {
             range_unit = parse_unit(cursor.take()?)?;
         }
@@ -292,8 +293,17 @@ fn bitrangeintarray(ctx: &mut Ctx<'_>) -> CmdResult {
         ctx.reply.array(0);
         return Ok(Outcome::Done);
     };
-    let ones = bits::count_range(bytes, from, last);
-    let count = if wanted == Bit::Set { ones } else { last - from + 1 - ones }.min(limit);
+    let count_until = |last| {
+        let ones = bits::count_range(bytes, from, last);
+        if wanted == Bit::Set { ones } else { last - from + 1 - ones }
+    };
+    let total = count_until(last);
+    let mut count = total.min(limit);
+    if matches!(range_unit, Unit::Byte) && (1..total).contains(&limit) {
+        // A page ends with a whole byte, because the next page can start only at a byte.
+        let next = |at| bits::find(bytes, wanted, at, last).expect("the bits were counted above") + 1;
+        count = count_until(((0..limit).fold(from, |at, _| next(at)) - 1) | 7);
+    }
     ctx.reply.array(count as usize);
     for _ in 0..count {
         if ctx.reply.is_full() {
