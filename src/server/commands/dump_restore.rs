@@ -150,7 +150,7 @@ fn restore(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let expiry = match ttl {
         0 => None,
         ttl if options.absolute => Some(ttl),
-        ttl => Some(ttl.checked_add(now_ms).ok_or(BAD_TTL)?),
+        ttl => Some(ttl.checked_add(now_ms).ok_or_else(|| error::invalid_expire("restore"))?),
     };
     let mut entry = read_payload(server, ctx.client, payload, key.bytes, expiry)?;
     check_links(server, ctx.client, &ctx.args, &entry)?;

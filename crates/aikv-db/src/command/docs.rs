@@ -75,7 +75,6 @@ const UNSUPPORTED: &[(&str, &str)] = &[
     ("HOTKEYS GET as in Valkey 9.2", "AiKv uses the reply format of Redis, which came first."),
     ("COMMANDLOG ... MAGNITUDE (Valkey 9.2)", "Would add overhead to every command."),
     ("CLUSTER SLOT-STATS memory-bytes (Redis 8.4)", "Memory usage is not tracked per slot."),
-    ("The eighth element of SLOWLOG GET (Redis 8.12)", "CPU time is not measured separately."),
     ("CONFIG INFO (Valkey)", "The configuration reference lists the type and range of each option."),
     ("ACL DIGEST (Valkey)", "Compare the replies of ACL LIST instead."),
     (
