@@ -25,6 +25,11 @@ const GATED_IN_CODE: &[(&str, ClusterVersion)] = &[
          PERSIST] [ENX] [NX | XX]",
         ClusterVersion::V7,
     ),
+    // Propagated as ZREM and ZADD.
+    (
+        "command zmovemember: source destination MEMBERS nummembers member [member ...] [NX | XX]",
+        ClusterVersion::V7,
+    ),
     // These forms of Redis 8.12 are always propagated and saved as older equivalents.
     ("command bitconvert: key", ClusterVersion::V7),
     (

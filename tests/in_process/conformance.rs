@@ -426,13 +426,13 @@ fn specs_are_internally_consistent() {
         );
         for key_spec in spec.keys {
             let kinds = access::RO | access::RW | access::OW | access::RM;
-            let channel = key_spec.access & access::NOT_KEY != 0;
-            assert!(channel || (key_spec.access & kinds).count_ones() == 1, "{name}: one of RO, RW, OW, RM");
+            let not_key = key_spec.access & access::NOT_KEY != 0;
+            assert!(not_key || (key_spec.access & kinds).count_ones() == 1, "{name}: one of RO, RW, OW, RM");
             let reads =
                 key_spec.access & (kinds | access::INSERT | access::DELETE | access::UPDATE) == access::RO;
             // PFCOUNT caches its estimate in the key.
             let only_reads = flags.has(Flags::READONLY) && !flags.has(Flags::MAY_REPLICATE);
-            assert!(!only_reads || reads, "{name}: read-only command has a key spec that writes");
+            assert!(!only_reads || reads || not_key, "{name}: read-only command has a key spec that writes");
         }
     }
 }

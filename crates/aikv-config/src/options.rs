@@ -358,7 +358,8 @@ options_with_links! {
             MODIFIABLE;
         /// Report in SLOWLOG GET the CPU time of each command that took at least 10 ms.
         /// A time far below the duration means that the server has waited, for example for a CPU.
-        "off-cpu-tracking" off_cpu_tracking: bool = true, YesNo, MODIFIABLE;
+        "off-cpu-tracking" off_cpu_tracking: bool = true, YesNo, MODIFIABLE,
+            min_cluster_version: ClusterVersion::V7;
         /// Request size in bytes at which a command is recorded in COMMANDLOG. -1 disables this.
         "commandlog-request-larger-than" commandlog_request_larger_than: i64 = -1, SizeOrOff,
             MODIFIABLE, apply: ApplyHook::Slowlog;

@@ -1,7 +1,7 @@
 //! A read waits for the writes to what it has read, and for no others.
 
 use super::aof::TestEnv;
-use aikv_db::command::spec::Flags;
+use aikv_db::command::spec::{Flags, access};
 
 /// One key of each type. The second word is the key.
 const VALUES: &[&str] = &[
@@ -37,6 +37,7 @@ const ARGUMENTS: &[&str] = &[
     "@ $ 1",
     "@ - +",
     "@ FIELDS 1 1",
+    "@ MEMBERS 1 1",
     "@ ELE 1",
     "@ 1 1 SUM",
     "@ 1 1 EXACT 1",
@@ -82,7 +83,7 @@ fn keyed_reads(env: &mut TestEnv) -> Vec<String> {
         let flags = command.spec.flags;
         flags.any(Flags::READONLY)
             && !flags.any(Flags::SCRIPT_RUNNER | Flags::NAMES_INDEX)
-            && !command.spec.keys.is_empty()
+            && command.spec.keys.iter().any(|key| key.access & access::NOT_KEY == 0)
     };
     let commands = env.server.table.commands().iter().copied().filter(is_keyed_read);
     let commands = Vec::from_iter(commands);
