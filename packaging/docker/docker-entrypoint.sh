@@ -22,7 +22,7 @@ if [ "${1##*/}" = aikv-server ]; then
         # These commands take the server's options, so aikv-server appends REDIS_ARGS. After `--`, even --user is
         # the server's.
         restore:* | check:config)
-            [[ " $* " != *' --to'[\ =]* ]] || exec aikv "${@:2}"
+            [[ " $* " != *' --to'[\ =]* && " $* " != *' -'[hp]* ]] || exec aikv "${@:2}"
             [ "$2" != restore ] || is_restore=yes
             [[ " $* " == *' -- '* ]] || set -- "$@" -- ;;
         status:* | backup:* | backups:* | inspect:* | history:* | undo:* | import:* | switchover:* | rebalance:* | check:* | help:*)

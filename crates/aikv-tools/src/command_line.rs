@@ -3,11 +3,13 @@
 use super::connection::{Access, Address, AddressKind};
 use super::{CommandResult, Failure, ToolResult};
 use aikv_persistence::manager::kept::shell_word;
+use aikv_sys::util::text::host_and_port;
 use aikv_tls::{ClientFiles, ServerCheck, TlsContext};
-use clap::builder::{PathBufValueParser, TypedValueParser};
+use clap::builder::{NonEmptyStringValueParser, PathBufValueParser, TypedValueParser};
 use clap::parser::ValueSource;
-use clap::{Arg, ArgAction, ArgMatches, Command};
+use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
 use percent_encoding::percent_decode_str;
+use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use url::Url;
 
@@ -48,6 +50,59 @@ pub(super) fn parse_location(text: &str) -> Result<String, &'static str> {
 pub(super) fn server_arg() -> Arg {
     let server = Arg::new("server").value_name("SERVER").default_value("127.0.0.1:6379");
     server.help("The server, or any node of the cluster")
+}
+
+/// Returns the argument that the help calls `SERVER`.
+fn find_server_arg(tool: &Command) -> Option<&Arg> {
+    tool.get_arguments().find(|arg| arg.get_value_names().is_some_and(|names| names[0] == "SERVER"))
+}
+
+/// Declares redis-cli's `-h` and `-p` for a tool that has a `SERVER`. [`apply_host_and_port`] reads them.
+pub(super) fn with_host_and_port(tool: Command) -> Command {
+    if find_server_arg(&tool).is_none() {
+        return tool;
+    }
+    let short = |id, letter, name| Arg::new(id).short(letter).value_name(name).help_heading(COMMON.heading);
+    tool.disable_help_flag(true).args([
+        short("host", 'h', "HOST")
+            .value_parser(NonEmptyStringValueParser::new())
+            .help("Instead of SERVER: its host [default: 127.0.0.1]"),
+        short("port", 'p', "PORT")
+            .value_parser(value_parser!(u16))
+            .help("Instead of SERVER: its port [default: 6379]"),
+        flag("help").action(ArgAction::Help).help("Print help"),
+    ])
+}
+
+/// Adds the `SERVER` that `-h` and `-p` name to `args`, which start with the program and a command of `tree`.
+/// Only a lone `-h` prints the help, so that a script with an empty variable does not succeed without work.
+pub(super) fn apply_host_and_port(tree: &Command, mut args: Vec<OsString>) -> CommandResult<Vec<OsString>> {
+    let Some(tool) = tree.find_subcommand(&args[1]) else { return Ok(args) };
+    let Some(server) = find_server_arg(tool) else {
+        if args.iter().rev().skip(1).any(|arg| arg == "-h") {
+            return Err(Failure::Usage(
+                "This command connects to no server, and takes no -h HOST".to_owned(),
+            ));
+        }
+        return Ok(args);
+    };
+    if args[2..] == ["-h"] {
+        args[2] = "--help".into();
+    }
+    // The caller parses the result again, and reports any error.
+    let Ok(matches) = tool.clone().ignore_errors(true).try_get_matches_from(&args[1..]) else {
+        return Ok(args);
+    };
+    let (host, port) = (matches.get_one::<String>("host"), matches.get_one::<u16>("port"));
+    if host.is_some() || port.is_some() {
+        if matches.value_source(server.get_id().as_str()) == Some(ValueSource::CommandLine) {
+            return Err(Failure::Usage("Name the server either as SERVER, or with -h and -p".to_owned()));
+        }
+        let address = host_and_port(host.map_or("127.0.0.1", String::as_str), *port.unwrap_or(&DEFAULT_PORT));
+        let prefix = server.get_long().map(|name| format!("--{name}=")).unwrap_or_default();
+        args.insert(2, (prefix + &address).into());
+    }
+    Ok(args)
 }
 
 /// Returns the value of an argument, or an empty string.

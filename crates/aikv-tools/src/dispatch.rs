@@ -1,6 +1,6 @@
 //! The entry point: declares the commands, runs one of them or the server, and sets the exit status.
 
-use crate::command_line::{flag, option, path_arg};
+use crate::command_line::{apply_host_and_port, flag, option, path_arg, with_host_and_port};
 use crate::{
     CommandResult, Failure, backup, check, history, import, inspect, rebalance, report, restore,
     server_options, status, switchover, undo,
@@ -78,7 +78,7 @@ fn server_command() -> Command {
 pub fn command() -> Command {
     server_command()
         .bin_name("aikv")
-        .subcommands(TOOLS.iter().map(|tool| (tool.command)()))
+        .subcommands(TOOLS.iter().map(|tool| with_host_and_port((tool.command)())))
         .override_usage(format!("aikv COMMAND [ARGUMENT]...\n       aikv {SERVER_USAGE}"))
         .help_template(format!(
             "Usage: {{usage}}\n\nCommands:\n{{subcommands}}\n\n{SERVER_TEMPLATE}{{after-help}}"
@@ -114,7 +114,7 @@ fn run(args: Vec<OsString>) -> CommandResult<u8> {
         run_tool(check::rdb_command().after_help(None), check::rdb, args)
     } else if !CommandLine::is_redis_name(&program) && command_names().any(|name| name == first) {
         let tree = command();
-        let args = server_options::move_to_end(&tree, args);
+        let args = apply_host_and_port(&tree, server_options::move_to_end(&tree, args))?;
         run_tool(tree, dispatch, args)
     } else {
         run_server(args, &first)

@@ -3,13 +3,13 @@
 use crate::backup::catalog::Backup;
 use crate::backup::settings::{Passwords, Settings};
 use crate::command_line::{self, AccessOptions, SERVER_HELP, flag, option, text};
-use crate::consent::Consent;
+use crate::consent::{Consent, DRY_RUN_RESULT};
 use crate::transfer::options::{ImportMode, ImportOptions, Part, Purpose, SourceName};
 use crate::transfer::room::Eviction;
 use crate::transfer::selection::Selection;
 use crate::transfer::target::Target;
 use crate::transfer::{CrossSlotWrites, Import, LiveSource};
-use crate::{CommandResult, ToolResult};
+use crate::{CommandResult, ToolResult, count, report};
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Arg, ArgAction, ArgMatches, Command};
 use std::ffi::OsString;
@@ -73,6 +73,7 @@ pub(crate) fn command() -> Command {
                 .requires("cutover")
                 .help("With --yes, cut over even if a sharded target will refuse some writes"),
         )
+        .arg(without_follow(Consent::dry_run_arg()))
         .arg(without_follow(flag("replace")).help("Overwrite existing keys, functions and indexes"))
         .arg(
             flag("skip-existing")
@@ -177,10 +178,10 @@ fn parse_options(matches: &ArgMatches) -> CommandResult<ImportOptions> {
 
 /// Runs the import that the command line describes.
 pub(crate) fn run(matches: &ArgMatches) -> CommandResult {
-    Ok(import(parse_options(matches)?)?)
+    Ok(import(parse_options(matches)?, Consent::parse(matches))?)
 }
 
-fn import(options: ImportOptions) -> ToolResult<()> {
+fn import(options: ImportOptions, consent: Consent) -> ToolResult<()> {
     let mut target = Target::discover(&options.target)?;
     let mut import = Import::open(options)?;
     let (endpoint, passwords) = (import.options.target.clone(), import.options.passwords);
@@ -190,11 +191,30 @@ fn import(options: ImportOptions) -> ToolResult<()> {
         import.check(&mut target)?;
         if import.options.mode == ImportMode::Follow {
             import.follow(&mut target)?;
+        } else if consent == Consent::DryRun {
+            import.definitions.check_existing_indexes(&mut target, import.options.mode)?;
+            let keys = import.count_selected_keys()?;
+            require_match(&import.options, keys)?;
+            report(&format!("Plan: copy {} to {}.", count(keys, "key"), endpoint.address));
         } else {
-            import.copy(&mut target)?.report(&import.options);
+            let copied = import.copy(&mut target)?;
+            require_match(&import.options, copied.outcomes.restored + copied.outcomes.existing())?;
+            copied.report(&import.options);
         }
     }
+    if consent == Consent::DryRun {
+        report(DRY_RUN_RESULT);
+        return Ok(());
+    }
     settings.map_or(Ok(()), |settings| settings.apply(&endpoint, passwords, import.options.selection.loss))
+}
+
+/// A mistyped pattern must not look like a finished restore.
+fn require_match(options: &ImportOptions, keys: u64) -> ToolResult<()> {
+    if keys == 0 && options.selection.has_patterns() {
+        return Err("Nothing was copied, because no key matches. Check --match and --db".to_owned());
+    }
+    Ok(())
 }
 
 /// Returns `None` if only the data is selected.

@@ -176,7 +176,7 @@ fn filters_select_from_an_archive_and_existing_keys_are_skipped() {
     shell.fails(&format!("{import} backup.tgz --replace"), "cannot be used with");
     let output = shell.run(&format!("{import} backup.tgz --db 1 --match 'a*'"));
     assert!(output.contains("'a1'") && output.contains("Copied 1 key. Kept 1 "), "{output}");
-    assert!(shell.run(&format!("{import} backup.tgz --match typo 2>&1")).contains("no key matches"));
+    shell.fails(&format!("{import} backup.tgz --match typo"), "no key matches");
     for line in ["KEYS *", "FT._LIST", "FUNCTION LIST"] {
         assert_eq!(send(&target, line), Reply::Array(Vec::new()), "{line}");
     }

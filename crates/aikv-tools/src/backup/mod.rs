@@ -67,6 +67,7 @@ pub(crate) fn command() -> Command {
         )
         .arg(number("timeout", "SECONDS").default_value("3600").help("Fail after this time"))
         .arg(flag("accept-loss").help("Succeed without the cluster's options, if the user may not read them"))
+        .arg(flag("quiet").help("Print only warnings and errors"))
         .args(command_line::connection_args())
         .after_help(format!("{SERVER_HELP}\n{S3_HELP}\n\n{EXAMPLES}"))
 }
@@ -81,21 +82,28 @@ pub(crate) fn run(matches: &ArgMatches) -> CommandResult {
     let progress = Arc::<Progress>::default();
     let counters = Arc::clone(&progress);
     let connect = move || Job::new(endpoint, name, keep.is_some(), counters);
+    let is_quiet = matches.get_flag("quiet");
+    let progress = Some(&*progress).filter(|_| !is_quiet);
     if location != "-" {
         let work = move || back_up_to_store(&connect()?, &location, keep, timeout_s, loss);
-        report(&supervise(timeout_s, &progress, work)?.summary);
+        let stored = supervise(timeout_s, progress, work)?;
+        if !is_quiet {
+            report(&stored.summary);
+        }
     } else if keep.is_some() || io::stdout().is_terminal() {
         return Err(Failure::Usage(
             "--to - writes one archive. Redirect the output, and do not use --keep".to_owned(),
         ));
     } else {
-        let summary = supervise(timeout_s, &progress, move || {
+        let summary = supervise(timeout_s, progress, move || {
             let backup = connect()?.run(&archive::Archive)?;
             archive::finish().map_err(|error| format!("Cannot write to standard output: {error}"))?;
             backup.check_options(loss)?;
             Ok(backup.manifest.summary("standard output"))
         })?;
-        write_ignoring_errors(&mut io::stderr(), &format!("{summary}\n"));
+        if !is_quiet {
+            crate::progress(&summary);
+        }
     }
     Ok(())
 }
@@ -106,7 +114,7 @@ pub(crate) fn save(endpoint: &Endpoint, location: &str) -> ToolResult<String> {
     let job = Job::new(endpoint.clone(), None, false, Arc::clone(&progress))?;
     // A rollback leaves the options as they are.
     let work = move || back_up_to_store(&job, &location, None, u32::MAX, Loss::Accept);
-    let stored = supervise(u32::MAX, &progress, work)?;
+    let stored = supervise(u32::MAX, Some(&progress), work)?;
     report(&stored.summary);
     Ok(stored.location)
 }
@@ -156,7 +164,7 @@ fn back_up_to_store(
 /// Runs `work` on a thread, so that the timeout also ends a blocked system call, and draws the progress.
 fn supervise<T: Send + 'static>(
     timeout_s: u32,
-    progress: &Progress,
+    progress: Option<&Progress>,
     work: impl FnOnce() -> ToolResult<T> + Send + 'static,
 ) -> ToolResult<T> {
     let (sender, receiver) = channel();
@@ -165,12 +173,12 @@ fn supervise<T: Send + 'static>(
         .spawn(move || drop(sender.send(work())))
         .map_err(|error| format!("Cannot start a thread: {error}"))?;
     let draw = |line: &str| {
-        if io::stderr().is_terminal() {
+        if progress.is_some() && io::stderr().is_terminal() {
             write_ignoring_errors(&mut io::stderr(), &format!("\r{line}\x1b[K"));
         }
     };
     let result = (0..timeout_s.saturating_mul(DRAWS_PER_SECOND)).find_map(|_| {
-        draw(&progress.to_string());
+        draw(&progress.map(Progress::to_string).unwrap_or_default());
         match receiver.recv_timeout(Duration::from_secs(1) / DRAWS_PER_SECOND) {
             Err(RecvTimeoutError::Timeout) => None,
             received => Some(received.unwrap_or_else(|_| Err("The backup thread has crashed".to_owned()))),

@@ -37,7 +37,7 @@ pub(crate) mod target;
 
 use crate::backup::catalog::Backup;
 use crate::connection::Connection;
-use crate::layout::KeyCounts;
+use crate::layout::{Info, KeyCounts};
 use crate::replay::datasets;
 use crate::scratch::Scratch;
 use crate::{ToolResult, count, report, warn};
@@ -140,9 +140,7 @@ impl Copied {
         } else if self.outcomes.restored + self.expired + self.indexes == 0 {
             warn(match self.outcomes.existing() {
                 1.. => "no key was missing",
-                0 if options.selection.db.is_some() || options.selection.has_patterns() => {
-                    "no key matches --db and --match"
-                }
+                0 if options.selection.db.is_some() => "no key matches --db",
                 0 if options.selection.has_exclusions() => "--exclude leaves no key to copy",
                 0 => "the source has no keys to copy",
             });
@@ -171,6 +169,21 @@ impl Import {
             self.stored_keys += source.check(target, &self.options, &mut self.definitions)?;
         }
         Ok(())
+    }
+
+    /// Returns the number of keys that a copy would read now. Must follow [`Import::check`].
+    pub(crate) fn count_selected_keys(&self) -> ToolResult<u64> {
+        let (selection, mut keys) = (&self.options.selection, self.stored_keys);
+        for source in self.sources.iter().filter_map(Source::as_server) {
+            let mut server = source.connect()?;
+            for db in Info::fetch(&mut server)?.databases().filter(|db| selection.has_db(*db)) {
+                selection.scan(&mut server, db, &mut |_, found| {
+                    keys += found.len() as u64;
+                    Ok(())
+                })?;
+            }
+        }
+        Ok(keys)
     }
 
     /// Copies one snapshot of each source, and verifies the result.

@@ -2,6 +2,7 @@
 
 use super::ToolResult;
 use crate::command_line::option;
+use crate::connection::Connection;
 use crate::loss::Loss;
 use crate::replay::describe_module_data;
 use aikv_db::search::saved::SavedCatalog;
@@ -52,7 +53,7 @@ impl Selection {
                 .cloned()
                 .unwrap_or_default()
                 .into(),
-            loss: Loss::from_flag(matches.get_flag("accept-loss")),
+            loss: Loss::from_flag(matches!(matches.try_get_one("accept-loss"), Ok(Some(true)))),
         }
     }
 
@@ -71,6 +72,27 @@ impl Selection {
     /// Returns a pattern for SCAN that covers all selected keys.
     pub(crate) fn scan_pattern(&self) -> &[u8] {
         if let [only] = &self.patterns[..] { only } else { b"*" }
+    }
+
+    /// Scans a database, and passes the selected keys of each reply to `visit`, even if there are none.
+    pub(crate) fn scan(
+        &self,
+        server: &mut Connection,
+        db: u64,
+        visit: &mut dyn FnMut(&mut Connection, Vec<Vec<u8>>) -> ToolResult<()>,
+    ) -> ToolResult<()> {
+        if db != 0 {
+            server.call(&[b"SELECT", db.to_string().as_bytes()])?;
+        }
+        let mut cursor = b"0".to_vec();
+        loop {
+            let mut keys = server.scan(&mut cursor, self.scan_pattern())?;
+            keys.retain(|key| self.has_key(key));
+            visit(server, keys)?;
+            if cursor == b"0" {
+                return Ok(());
+            }
+        }
     }
 
     /// Returns true with `--db`, `--match` or `--prefix`. `--exclude` leaves out nothing but its keys.

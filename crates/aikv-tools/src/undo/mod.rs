@@ -24,7 +24,7 @@ use aikv_config::{CommandLine, Config};
 use aikv_persistence::manager::kept::shell_word;
 use aikv_sys::util::text::io_error_text;
 use aikv_sys::{file, process};
-use clap::{ArgMatches, Command};
+use clap::{ArgMatches, Command, value_parser};
 use conflicts::Conflicts;
 use data_dir::DataDir;
 use std::io::{self, IsTerminal};
@@ -42,7 +42,8 @@ const ID_WARNING: &str = "If the application takes IDs from a counter of any kin
 const CONFLICT_ADVICE: &str = "Raise any counter of IDs first. Leave out job queues with --exclude.\n\
     Then repeat with --skip-existing to keep the new contents, or with --replace --match PATTERN to bring \
     back the old";
-const NO_KEY_SELECTED: &str = "No key of that moment is selected. Check --match, or try an earlier --until";
+const NO_KEY_SELECTED: &str =
+    "No key of that moment is selected. Check --match and --db, or try an earlier --until";
 const NOTHING_MISSING_ADVICE: &str = "To bring back old values or TTLs, use --replace. If the mistake was \
     before that moment, choose an earlier --until";
 const AFTER_HELP: &str = "\
@@ -78,6 +79,11 @@ pub(crate) fn command() -> Command {
             option("until", "MOMENT")
                 .default_value("flush")
                 .help("`flush`, a time with a zone, or a position from aikv history"),
+        )
+        .arg(
+            option("db", "N")
+                .value_parser(value_parser!(u64))
+                .help("Bring back only the keys of this database"),
         )
         .args(Selection::args())
         .arg(flag("skip-existing").help("Continue despite conflicts, and keep their new contents"))
@@ -259,7 +265,12 @@ impl Undo {
         let cut = self.find_cut(until).map_err(|error| self.data_dir.explain(&error))?;
         let (kind, description) = (cut.kind, cut.description.clone());
         match kind {
-            CutKind::BeforeFlush { db } => self.selection.db = db,
+            CutKind::BeforeFlush { db: Some(db) } if !self.selection.has_db(db) => {
+                return Err(
+                    format!("--db names another database than the flush, which has emptied {db}").into()
+                );
+            }
+            CutKind::BeforeFlush { db } => self.selection.db = self.selection.db.or(db),
             CutKind::AtTime if self.selection.has_patterns() => {}
             CutKind::AtTime => return Err(Failure::Usage(NEEDS_MATCH.to_owned())),
         }
