@@ -21,6 +21,8 @@ const READ_BUFFER_BYTES: usize = 256 << 10;
 const LINE_BYTES_MAX: u64 = 64 << 10;
 /// Limit for the nesting of arrays in a reply.
 const DEPTH_MAX: usize = 16;
+/// Number of keys that one SCAN visits.
+pub(super) const SCAN_COUNT: u64 = 1000;
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Address {
@@ -386,7 +388,8 @@ impl Connection {
 
     /// Runs SCAN, and returns the keys. Advances `cursor`, which is `0` at the start and at the end.
     pub(super) fn scan(&mut self, cursor: &mut Vec<u8>, pattern: &[u8]) -> ToolResult<Vec<Vec<u8>>> {
-        let reply = self.call(&[b"SCAN", cursor, b"MATCH", pattern, b"COUNT", b"1000"])?;
+        let reply =
+            self.call(&[b"SCAN", cursor, b"MATCH", pattern, b"COUNT", SCAN_COUNT.to_string().as_bytes()])?;
         let is_array = matches!(reply, Value::Array(_));
         let mut keys = reply.into_strings().into_iter();
         *cursor = keys.next().filter(|_| is_array).ok_or("Unexpected reply to SCAN")?;

@@ -34,6 +34,7 @@ const TOOLS: &[Tool] = &[
     Tool { command: history::command, run: history::run },
     Tool { command: restore::command, run: restore::run },
     Tool { command: undo::command, run: undo::run },
+    Tool { command: undo::delete::command, run: undo::delete::run },
     Tool { command: import::command, run: import::run },
     Tool { command: switchover::command, run: switchover::run },
     Tool { command: rebalance::command, run: rebalance::run },

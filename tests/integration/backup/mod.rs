@@ -12,6 +12,7 @@ mod directory;
 mod erasure;
 mod formats;
 mod guides;
+mod habits;
 mod history;
 mod import;
 mod inspect;

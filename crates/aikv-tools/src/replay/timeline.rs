@@ -14,6 +14,9 @@ use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::{fmt, io};
 
+/// `MARK@ID` ends the second key of the first UNLINK of `aikv delete`, and names the position before it.
+pub(crate) const DELETION_MARK: &str = "aikv-delete";
+
 /// The argument of `--until`.
 pub(crate) enum Until {
     Flush,
@@ -158,10 +161,17 @@ fn original_name<'a>(name: &'a [u8], config: &'a Config) -> &'a [u8] {
     renamed.map_or(name, |(old, _)| old.as_bytes())
 }
 
+fn deletion_id(key: &[u8]) -> Option<u64> {
+    let end = key.rsplit(|byte| *byte == b':').next()?;
+    parse_u64(end.strip_prefix(DELETION_MARK.as_bytes())?.strip_prefix(b"@")?)
+}
+
 /// Collects the flushes and times of one log.
 #[derive(Default)]
 struct Scan {
     flushes: Vec<Flush>,
+    /// The ID and the position of each `aikv delete`.
+    deletions: Vec<(u64, u64)>,
     moments: Vec<Moment>,
     last_mark: Option<UnixMs>,
     /// Some writes precede the first mark, so the time of the base says nothing about them.
@@ -208,6 +218,10 @@ impl Scan {
             b"ping" | b"replconf" => {}
             b"flushall" => self.add_flush(None),
             b"flushdb" => self.add_flush(Some(self.db)),
+            b"unlink" if let Some(id) = args.try_get(2).and_then(deletion_id) => {
+                self.deletions.push((id, self.unit_start));
+                self.add_write();
+            }
             _ => self.add_write(),
         }
         self.commands += 1;
@@ -404,6 +418,9 @@ impl Timeline {
         let Place { index, position, description, kind } = match until {
             Until::Time(time) => self.find_time(*time)?,
             Until::Flush => self.find_only_flush().map_err(|reason| format!("{reason}:\n{self}"))?,
+            Until::Position { generation, position: id } if generation == DELETION_MARK => self
+                .find_deletion(*id)
+                .ok_or_else(|| format!("the log does not have the start of that deletion:\n{self}"))?,
             Until::Position { generation, position } => self
                 .find_position(generation, *position)
                 .ok_or_else(|| format!("the log has no flush or time at that position:\n{self}"))?,
@@ -431,6 +448,18 @@ impl Timeline {
             }
             _ => Err("the log has several flushes. Repeat the command with the --until of one of them"),
         }
+    }
+
+    fn find_deletion(&self, id: u64) -> Option<Place> {
+        self.surveys.iter().enumerate().find_map(|(index, survey)| {
+            let &(_, position) = survey.scan.deletions.iter().find(|(found, _)| *found == id)?;
+            Some(Place {
+                index,
+                position,
+                description: "before aikv delete".to_owned(),
+                kind: CutKind::AtTime,
+            })
+        })
     }
 
     fn find_position(&self, generation: &str, position: u64) -> Option<Place> {

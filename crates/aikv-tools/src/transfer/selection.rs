@@ -2,11 +2,12 @@
 
 use super::ToolResult;
 use crate::command_line::option;
-use crate::connection::Connection;
+use crate::connection::{Connection, SCAN_COUNT, Value};
 use crate::loss::Loss;
 use crate::replay::describe_module_data;
 use aikv_db::search::saved::SavedCatalog;
 use aikv_db::value::{self, timeseries};
+use aikv_persistence::progress_bar::ProgressBar;
 use aikv_persistence::rdb::items::{Consumer, Item};
 use aikv_sys::util::glob::{self, Case};
 use clap::{Arg, ArgAction, ArgMatches, value_parser};
@@ -74,7 +75,8 @@ impl Selection {
         if let [only] = &self.patterns[..] { only } else { b"*" }
     }
 
-    /// Scans a database, and passes the selected keys of each reply to `visit`, even if there are none.
+    /// Passes the selected keys of each SCAN to `visit`, with a progress bar. The connection must be new, or
+    /// in a lower database.
     pub(crate) fn scan(
         &self,
         server: &mut Connection,
@@ -84,8 +86,12 @@ impl Selection {
         if db != 0 {
             server.call(&[b"SELECT", db.to_string().as_bytes()])?;
         }
-        let mut cursor = b"0".to_vec();
+        let total =
+            if let Value::Int(keys) = server.try_call(&[b"DBSIZE"])? { keys.unsigned_abs() } else { 0 };
+        let (mut cursor, mut bar, mut scanned) = (b"0".to_vec(), ProgressBar::default(), 0);
         loop {
+            bar.draw(scanned, total);
+            scanned += SCAN_COUNT;
             let mut keys = server.scan(&mut cursor, self.scan_pattern())?;
             keys.retain(|key| self.has_key(key));
             visit(server, keys)?;

@@ -3,6 +3,7 @@
 mod compare;
 mod conflicts;
 mod data_dir;
+pub(crate) mod delete;
 mod integers;
 mod survey;
 
