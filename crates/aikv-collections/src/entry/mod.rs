@@ -195,6 +195,7 @@ struct BitField {
 }
 
 impl BitField {
+    #[inline(always)]
     const fn max(&self) -> u64 {
         (1 << self.bits) - 1
     }

@@ -112,6 +112,8 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
             name: "saddex",
+            // The position in the usual form, which has a time and no condition.
+            member: 6,
             arity: -5,
             flags: WRITES_FAST.with(Flags::DENYOOM),
             summary: "Adds members to a set and optionally sets their time to live.",

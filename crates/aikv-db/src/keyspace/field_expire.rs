@@ -18,6 +18,13 @@ pub(super) const PINNED_RECHECK_MS: i64 = 1_000;
 /// short even for huge hashes.
 pub(super) const FIELD_EXPIRE_BUDGET: usize = 1000;
 
+/// The shortest and longest interval between two batches in which active expiry deletes fields of a small
+/// key. The shortest is the expire cycle of Redis.
+const BATCH_INTERVAL_MIN_MS: i64 = 100;
+const BATCH_INTERVAL_MAX_MS: i64 = PINNED_RECHECK_MS;
+/// The interval grows once fields expire faster than this, which is 10,000 per second.
+const BATCH_US_PER_FIELD: i64 = 100;
+
 /// Returns the earliest expire time of an entry or any of its fields.
 pub(super) fn earliest_expiry(entry: &Entry) -> Option<i64> {
     match (entry.expiry(), next_field_expiry(entry)) {
@@ -264,8 +271,22 @@ impl Keyspace {
         }
         let name = entry.key().to_vec();
         let key = HashedKey { bytes: &name, hash };
-        *field_budget -= self.expire_any_fields(db, key, *field_budget);
-        self.dbs.for_key(db, key).get(key).and_then(|entry| earliest_expiry(&entry))
+        let deleted = self.expire_any_fields(db, key, *field_budget);
+        *field_budget -= deleted;
+        let batch_ms = self.next_batch_ms(deleted);
+        let entry = self.dbs.for_key(db, key).get(key)?;
+        // A large value is exempt, because a command may have to skip or delete all its expired fields.
+        let can_wait = |at| at > now_ms && crate::value::len(&entry) <= FIELD_EXPIRE_BUDGET;
+        let field_ms = next_field_expiry(&entry).map(|at| if can_wait(at) { at.max(batch_ms) } else { at });
+        field_ms.into_iter().chain(entry.expiry()).min()
+    }
+
+    /// Returns the Unix time in ms before which a key that has just lost `deleted` fields need not be visited
+    /// again. A visit costs many times as much as deleting one more field, and reads hide expired fields.
+    fn next_batch_ms(&mut self, deleted: usize) -> i64 {
+        let end_us = self.field_batch_end_us.max(self.now_ms * 1000) + deleted as i64 * BATCH_US_PER_FIELD;
+        self.field_batch_end_us = end_us.min((self.now_ms + BATCH_INTERVAL_MAX_MS) * 1000);
+        (self.field_batch_end_us / 1000).max(self.now_ms + BATCH_INTERVAL_MIN_MS)
     }
 }
 
@@ -372,7 +393,7 @@ mod tests {
                     model.extend(fields.map(|fields| ((to_db, to_name), fields)));
                 }
                 9..=11 => {
-                    now_ms += 1 << rng.below(14);
+                    now_ms += BATCH_INTERVAL_MAX_MS + (1 << rng.below(14));
                     ks.begin(now_ms);
                     let is_expired = |at: &Option<i64>| at.is_some_and(|at| at <= now_ms);
                     if rng.below(3) == 0 && model.contains_key(&(db, name.clone())) {
@@ -416,6 +437,41 @@ mod tests {
         }
         assert_eq!((ks.db(0).len(), ks.db(0).with_volatile_fields()), (0, 0));
         assert_eq!(ks.stats.expired_fields, 5000);
+    }
+
+    /// Runs active expiry in each millisecond of a range, counted from `START_MS`.
+    fn run_during(ks: &mut Keyspace, range_ms: std::ops::RangeInclusive<i64>) {
+        for ms in range_ms {
+            ks.begin(START_MS + ms);
+            run_expire_cycles(ks);
+        }
+    }
+
+    #[test]
+    fn later_fields_of_small_hash_expire_in_one_batch_and_its_key_on_time() {
+        let mut ks = keyspace();
+        for (field, ms) in [(b"a", 10), (b"b", 20), (b"c", 30), (b"d", 120)] {
+            set(&mut ks, 0, b"h", field, FieldTtl::At(START_MS + ms));
+        }
+        ks.set_expiry(0, HashedKey::new(b"h"), Some(START_MS + 150));
+        for (range_ms, expected) in
+            [(1..=10, (1, 0)), (11..=109, (1, 0)), (110..=110, (3, 0)), (111..=150, (3, 1))]
+        {
+            run_during(&mut ks, range_ms);
+            assert_eq!((ks.stats.expired_fields, ks.stats.expired), expected);
+        }
+    }
+
+    #[test]
+    fn batches_grow_under_mass_expiry_up_to_a_limit() {
+        let mut ks = keyspace();
+        for (i, (field, ms)) in (0..20_000).flat_map(|i| [(i, (b"a", 10)), (i, (b"b", 100))]) {
+            set(&mut ks, 0, format!("h{i}").as_bytes(), field, FieldTtl::At(START_MS + ms));
+        }
+        run_during(&mut ks, 1..=300);
+        assert!((20_000..30_000).contains(&ks.stats.expired_fields), "{}", ks.stats.expired_fields);
+        run_during(&mut ks, 301..=100 + BATCH_INTERVAL_MAX_MS);
+        assert!(ks.db(0).is_empty());
     }
 
     #[test]

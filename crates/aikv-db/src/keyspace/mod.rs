@@ -182,6 +182,8 @@ pub struct Keyspace {
     cold: Box<cold::ColdState>,
     uses_cold_values: bool,
     has_held_keys: bool,
+    /// Unix time in µs. Moves ahead with each field that expires; see [`Keyspace::next_batch_ms`].
+    field_batch_end_us: i64,
     now_ms: i64,
     /// The argument of the last [`Keyspace::begin`].
     local_ms: i64,
@@ -219,6 +221,7 @@ impl Keyspace {
             cold: cold::ColdState::new(free_thread.pool_host()),
             uses_cold_values: false,
             has_held_keys: false,
+            field_batch_end_us: 0,
             snapshots: Snapshots::new(free_thread.pool_host().has_threads()),
             listing: ListingState::default(),
             free_thread,
