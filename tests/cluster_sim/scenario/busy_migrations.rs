@@ -23,9 +23,10 @@ const CLAIMING_WORKERS: usize = 20;
 const MIGRATION_TIMEOUT_US: u64 = 5_000_000;
 
 /// The load, in the notation of [`Background`].
-const COMMANDS: [&str; 9] = [
+const COMMANDS: [&str; 10] = [
     "SET @s# v# PX #0",
     "HSETEX @h PX #0 FIELDS 1 f# v#",
+    "SADDEX @set PX #0 MEMBERS 1 m#",
     "RPUSH @q j#",
     "BLMOVE @q @done LEFT RIGHT 0.2",
     "XREADGROUP GROUP g c# BLOCK 300 CLAIM #0 STREAMS @jobs >",
@@ -227,6 +228,51 @@ fn blocked_reader_follows_its_stream_through_a_migration_by_key() {
             let reply = reader.reply();
             assert!(reply.contains("first"), "{reply}");
             call(target, &["CLUSTER", "SETSLOT", &number, "NODE", &node_id_of(target)])?;
+            Ok(())
+        })
+    });
+}
+
+#[test]
+fn member_ttls_survive_both_kinds_of_migration_and_a_failover() {
+    const FILL: &str = "
+        for i = 1, ARGV[1] do redis.call('SADDEX', KEYS[1], 'PX', 15000 + i, 'MEMBERS', 1, i) end
+        redis.call('SADD', KEYS[1], 'lasting')";
+    run_seeds(1, |seed| {
+        run_on_distant_shards(seed, "quorum", || {
+            let (Ends { source, target }, number) = (Ends::find()?, slot().to_string());
+            let keys = ["small", "large"].map(|size| format!("{TAG}{size}"));
+            for (key, len) in keys.iter().zip(["2", "300"]) {
+                call(source, &["EVAL", FILL, "1", key, len])?;
+            }
+            let read = |node| -> Result<Vec<_>, String> {
+                keys.iter()
+                    .map(|key| call(node, &["SPEXPIRETIME", key, "MEMBERS", "2", "2", "lasting"]))
+                    .collect()
+            };
+            let times = read(source)?;
+            migrate(None, Ends { source, target }, None)?;
+            assert_eq!(read(target)?, times);
+
+            call(source, &["CLUSTER", "SETSLOT", &number, "IMPORTING", &node_id_of(target)])?;
+            call(target, &["CLUSTER", "SETSLOT", &number, "MIGRATING", &node_id_of(source)])?;
+            while let RespReply::Array(found) = call(target, &["CLUSTER", "GETKEYSINSLOT", &number, "1"])?
+                && let Some(key) = found.first().map(RespReply::text)
+            {
+                call(target, &["MIGRATE", &host(source), &PORT.to_string(), &key, "0", "800"])?;
+            }
+            call(source, &["CLUSTER", "SETSLOT", &number, "NODE", &node_id_of(source)])?;
+            expect_within(2_000, "times on the first owner", || read(source).as_ref() == Ok(&times))?;
+
+            let is_replica = |node: &usize| *node != source && shard_primary_of(*node) == Some(source);
+            let replica = (0..4).find(is_replica).ok_or("no replica")?;
+            call(replica, &["CLUSTER", "FAILOVER"])?;
+            expect_within(2_000, "times on the new primary", || read(replica).as_ref() == Ok(&times))?;
+            // SCARD counts expired members until active expiry has deleted them.
+            sleep_ms(16_000);
+            for key in &keys {
+                assert_eq!(call(replica, &["SCARD", key])?, RespReply::Int(1));
+            }
             Ok(())
         })
     });
