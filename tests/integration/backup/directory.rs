@@ -4,6 +4,19 @@ use super::{OPTIONS, Shell, backup_line, digest, send, start, start_with_large_k
 use aikv_testkit::{Reply, ServerProcess, wait_until};
 
 #[test]
+fn newest_backup_may_follow_unnamed_ones_of_its_server_but_no_other_name() {
+    let (shell, server) = (Shell::new(), start(""));
+    for (key, options) in [("a", ""), ("b", "--name shop --keep 1"), ("c", "--name shop --keep 1")] {
+        send(&server, &format!("SET {key} 1"));
+        shell.run(&backup_line(server.port, &format!("backups {options}")));
+    }
+    assert_eq!(shell.list("backups").len(), 2);
+    assert_eq!(send(&shell.restore("backups"), "DBSIZE"), Reply::Int(3));
+    shell.run(&backup_line(server.port, "backups --name clone"));
+    shell.fails("aikv inspect backups", "several sources");
+}
+
+#[test]
 fn retention_spares_other_sources_foreign_files_and_the_last_keys() {
     let (shell, server, other) = (Shell::new(), start(""), start(""));
     let back_up = || {

@@ -194,6 +194,12 @@ fn proxy_variables_are_read_as_in_curl() {
     for variables in ["http_proxy=@", "ALL_PROXY=@", "HTTP_PROXY=@ NO_PROXY=27.0.0.1"] {
         shell.fails(&list(variables), "502");
     }
+    shell.run(&list("HTTP_PROXY=@ NO_PROXY=localhost,127.0.0.0/8"));
+    for (name, scheme) in [("ALL_PROXY", "socks5"), ("http_proxy", "socks4a"), ("all_proxy", "socks5h")] {
+        let variable = format!("{name}={}", proxy.replace("http", scheme));
+        shell.fails(&list(&variable), &format!("{name} must be the URL of an HTTP or HTTPS proxy"));
+        shell.run(&list(&format!("{variable} NO_PROXY=127.0.0.1")));
+    }
 }
 
 /// Returns a shell whose bucket accepts only the latest of the keys `key1`, `key2` and so on, and their count.
@@ -265,4 +271,26 @@ fn container_endpoint_gets_its_token_and_is_never_proxied() {
     shell.run(&format!(
         "AWS_CONTAINER_AUTHORIZATION_TOKEN=old AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE=token {line}"
     ));
+}
+
+#[test]
+fn failed_renewal_keeps_the_keys_only_until_they_expire() {
+    for minutes in [4, -1] {
+        let ((mut shell, issued), server) = (shell_with_issued_keys(), start(""));
+        let expiry = shell.run(&format!("date -u -d '{minutes} minutes' +%FT%TZ"));
+        let agent = serve(move |_| {
+            if std::mem::replace(&mut *issued.lock().unwrap(), 1) == 1 {
+                return Some(refusal(403, ""));
+            }
+            let keys = r#""AccessKeyId": "key1", "SecretAccessKey": "secret", "Token": "session""#;
+            Some(ok(format!(r#"{{{keys}, "Expiration": "{}"}}"#, expiry.trim())))
+        });
+        shell.variables.push(("AWS_CONTAINER_CREDENTIALS_FULL_URI", agent));
+        let line = backup_line(server.port, LOCATION);
+        if minutes > 0 {
+            assert!(shell.run(&line).contains("Backed up"));
+        } else {
+            shell.fails(&line, "no credentials from");
+        }
+    }
 }

@@ -257,7 +257,9 @@ fn newest_name(store: &dyn Store) -> ToolResult<String> {
     let has_keys = |name: &&String| read_manifest(store, name).is_ok_and(|manifest| manifest.keys() > 0);
     let best = names.iter().rev().find(has_keys).unwrap_or(newest);
     let (tag, path) = (|name| BackupName::parse(name).map(|name| name.source_tag), store.describe(best));
-    if names.iter().any(|name| tag(name) != tag(newest)) {
+    // An unnamed backup has the tag of its source's ID. A clone shares that ID, so two names conflict.
+    let unnamed_tag = read_manifest(store, newest).ok().and_then(|it| it.source_id).map(|id| source_tag(&id));
+    if names.iter().any(|name| tag(name) != tag(newest) && tag(name) != unnamed_tag.as_deref()) {
         return Err(format!(
             "{location} has backups of several sources. Name one from aikv backups, such as {path}"
         ));

@@ -15,6 +15,8 @@ use ureq::{Agent, Body};
 use url::Url;
 
 const RENEWAL_MARGIN: SignedDuration = SignedDuration::from_mins(5);
+/// The pause after a failed renewal, so that a silent issuer does not delay every request.
+const RENEWAL_PAUSE: SignedDuration = SignedDuration::from_mins(1);
 /// The link-local agent of ECS, and those of EKS Pod Identity.
 const AGENT_HOSTS: [&str; 3] = ["169.254.170.2", "169.254.170.23", "fd00:ec2::23"];
 
@@ -26,6 +28,8 @@ pub(super) enum Provider {
 pub(super) struct Lease {
     credentials: Credentials,
     expiry: Timestamp,
+    /// The end of the pause after a failed renewal. Never later than `expiry`.
+    retry_at: Timestamp,
 }
 
 /// A service that issues temporary credentials.
@@ -64,15 +68,24 @@ impl Provider {
         Ok(Provider::Temporary { issuer: Box::new(issuer), lease: Mutex::default() })
     }
 
-    /// Returns credentials for one request, and renews them shortly before they expire.
+    /// Returns credentials for one request, and renews them shortly before they expire. If that fails,
+    /// the old ones serve until they expire.
     pub(super) fn current(&self) -> Result<Credentials, Failure> {
         match self {
             Provider::Static(credentials) => Ok(credentials.clone()),
             Provider::Temporary { issuer, lease } => {
                 let mut lease = lease.lock().unwrap_or_else(PoisonError::into_inner);
-                let valid = lease.take().filter(|it| it.expiry.duration_since(super::now()) > RENEWAL_MARGIN);
-                let valid =
-                    valid.map_or_else(|| issuer.issue().map_err(|failure| issuer.blame(failure)), Ok)?;
+                let now = super::now();
+                let is_fresh =
+                    |it: &Lease| it.expiry.duration_since(now) > RENEWAL_MARGIN || now < it.retry_at;
+                let valid = match lease.take() {
+                    Some(fresh) if is_fresh(&fresh) => fresh,
+                    old => issuer.issue().or_else(|failure| {
+                        let now = super::now();
+                        let old = old.filter(|old| now < old.expiry).ok_or_else(|| issuer.blame(failure))?;
+                        Ok::<_, Failure>(Lease { retry_at: old.expiry.min(now + RENEWAL_PAUSE), ..old })
+                    })?,
+                };
                 Ok(lease.insert(valid).credentials.clone())
             }
         }
@@ -118,7 +131,8 @@ impl Issuer {
         };
         match expiry.parse() {
             Ok(expiry) if !key.is_empty() && !secret.is_empty() => {
-                Ok(Lease { credentials: Credentials::new_with_token(key, secret, token), expiry })
+                let credentials = Credentials::new_with_token(key, secret, token);
+                Ok(Lease { credentials, expiry, retry_at: Timestamp::MIN })
             }
             _ => Err(Failure::Permanent("the response has no keys or no expiration".to_owned())),
         }

@@ -2,12 +2,14 @@
 
 use crate::ToolResult;
 use crate::command_line::variable;
+use ipnet::IpNet;
 use std::io;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use ureq::http::StatusCode;
 use ureq::tls::{Certificate, TlsConfig};
-use ureq::{Agent, Proxy};
+use ureq::{Agent, Proxy, ProxyProtocol};
 use url::Url;
 
 /// A request that makes no progress for this long is retried, well before the source's `repl-timeout`.
@@ -63,23 +65,32 @@ pub(super) fn element<'a>(xml: &'a str, tag: &str) -> &'a str {
     xml.split_once(tag).and_then(|(_, rest)| rest.split('<').next()).unwrap_or_default().trim()
 }
 
+/// Returns true if an entry of `NO_PROXY` covers `url`. A range covers only an address, and no host name.
+fn is_exempt(url: &Url, entry: &str) -> bool {
+    let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
+    let port = format!(":{}", url.port_or_known_default().unwrap_or_default());
+    let entry = entry.strip_suffix(&port).unwrap_or(entry);
+    let domain = entry.trim_start_matches(['*', '.']).trim_matches(['[', ']']);
+    let range = domain.parse::<IpNet>().or_else(|_| domain.parse::<IpAddr>().map(IpNet::from));
+    let is_in_range = range.is_ok_and(|range| host.parse().is_ok_and(|ip: IpAddr| range.contains(&ip)));
+    entry == "*" || is_in_range || host == domain || host.ends_with(&format!(".{domain}"))
+}
+
 /// Selects the proxy as curl does. `ureq` would ignore the scheme, and misread spaces in `NO_PROXY`.
 pub(super) fn proxy_for(url: &Url) -> ToolResult<Option<Proxy>> {
-    let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
-    let is_match = |entry: &str| {
-        let domain = entry.trim_start_matches(['*', '.']).trim_matches(['[', ']']);
-        entry == "*" || host == domain || host.ends_with(&format!(".{domain}"))
-    };
     let exceptions = variable(&["no_proxy", "NO_PROXY"]).unwrap_or_default().to_ascii_lowercase();
-    if exceptions.split(',').map(str::trim).any(is_match) {
+    if exceptions.split(',').any(|entry| is_exempt(url, entry.trim())) {
         return Ok(None);
     }
     let name = format!("{}_PROXY", url.scheme().to_ascii_uppercase());
-    let proxy = variable(&[&name.to_ascii_lowercase(), &name, "all_proxy", "ALL_PROXY"]);
-    // The value may hold a password.
-    proxy
-        .map(|url| Proxy::new(&url).map_err(|_| format!("{name} or ALL_PROXY is not a valid URL")))
-        .transpose()
+    let names = [name.to_ascii_lowercase(), name, "all_proxy".to_owned(), "ALL_PROXY".to_owned()];
+    let found = names.iter().find_map(|name| Some((name, variable(&[name.as_str()])?)));
+    let Some((name, value)) = found else { return Ok(None) };
+    // `ureq` panics at a SOCKS proxy. The value may hold a password, so the error omits it.
+    let is_http = |proxy: &Proxy| matches!(proxy.protocol(), ProxyProtocol::Http | ProxyProtocol::Https);
+    Proxy::new(&value).ok().filter(is_http).map(Some).ok_or_else(|| {
+        format!("{name} must be the URL of an HTTP or HTTPS proxy. Unset it, or add the host to NO_PROXY")
+    })
 }
 
 pub(super) fn create_agent(proxy: Option<Proxy>) -> ToolResult<Agent> {
@@ -106,6 +117,23 @@ pub(super) fn create_agent(proxy: Option<Proxy>) -> ToolResult<Agent> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn no_proxy_covers_ranges_domains_and_ports() {
+        for (url, covering, others) in [
+            ("http://10.1.2.3:90", "10.0.0.0/8 10.1.2.3/32 10.1.2.3:90", "10.1.2.0/31 10.1.2.3:9 ::/0 10/x"),
+            ("http://[fd00::1]", "fd00::/8 fd00:0::1 [fd00::1]:80", "fe00::/8 0.0.0.0/0"),
+            ("https://s3.example", "* .example s3.example:443", "0.0.0.0/0 3.example s3.example:80"),
+        ] {
+            let url = Url::parse(url).unwrap();
+            for entry in covering.split(' ') {
+                assert!(is_exempt(&url, entry), "{entry}");
+            }
+            for entry in others.split(' ') {
+                assert!(!is_exempt(&url, entry), "{entry}");
+            }
+        }
+    }
 
     #[test]
     fn refusal_has_a_reason_with_and_without_xml() {
