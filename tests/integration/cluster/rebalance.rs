@@ -81,6 +81,25 @@ fn drain_names_a_shard_through_a_replica_and_survives_a_failover() {
 }
 
 #[test]
+fn repeated_drain_spares_the_shard_that_the_node_now_leads() {
+    let cluster = Cluster::start(3, &[]);
+    cluster.meet();
+    cluster.assign_slots(3);
+    let shard = || format!("--drain {}", text(cluster.run(2, "CLUSTER MYSHARDID")));
+    let (by_node, by_shard) = (format!("--drain 127.0.0.1:{}", cluster.nodes[2].port), shard());
+    assert_prints(&cluster, &by_node, "Moved 546");
+    wait_until("the promotion in another shard", || {
+        cluster.run(2, "CLUSTER FAILOVER");
+        let nodes = text(cluster.run(2, "CLUSTER NODES"));
+        shard() != by_shard && nodes.contains("slave") && nodes.contains("myself,master")
+    });
+    assert_prints(&cluster, &by_node, &format!("To drain its present shard, pass {}", shard()));
+    assert_prints(&cluster, &by_shard, "no such node or shard");
+    assert!(text(cluster.run(0, "CLUSTER INFO")).contains("cluster_size:2"));
+    assert_prints(&cluster, &shard(), "Moved 8192 slots");
+}
+
+#[test]
 fn new_shard_needs_equal_users_and_is_reached_at_one_kind_of_address() {
     let cluster = Cluster::start(2, &["--cluster-wide-settings", "no"]);
     cluster.meet();

@@ -101,17 +101,30 @@ impl Cluster {
         })
     }
 
-    /// Returns true if a recent migration of a primary's shard brought the slots of a shard that has since
-    /// been dissolved. The nodes of a drained shard become replicas in the shard that got its last slots.
-    pub(super) fn has_absorbed_shard(&mut self, primary: &Primary) -> ToolResult<bool> {
-        let reply = self.connection(&primary.address)?.call(&[b"CLUSTER", b"GETSLOTMIGRATIONS"])?;
-        let Value::Array(migrations) = reply else { return Ok(false) };
-        Ok(migrations.into_iter().map(Value::into_strings).any(|words| {
-            let field = |name: &[u8]| words.windows(2).find(|pair| pair[0] == name).map(|pair| &pair[1][..]);
-            let source =
-                field(b"source_node").and_then(|id| self.layout.primary_of(&String::from_utf8_lossy(id)));
-            field(b"operation") == Some(b"IMPORT") && source.is_none_or(|source| source.id == primary.id)
-        }))
+    /// Returns true if a recent migration has emptied a shard that may have been the node's. Such a shard's
+    /// nodes join the one that got its last slots, and can then be promoted, or migrate to any other shard.
+    pub(super) fn may_come_from_drained_shard(&mut self, node_id: &str) -> ToolResult<bool> {
+        let (mut drained, mut foreign) = (Vec::new(), Vec::new());
+        for primary in self.layout.primaries.clone() {
+            let reply = self.connection(&primary.address)?.call(&[b"CLUSTER", b"GETSLOTMIGRATIONS"])?;
+            let Value::Array(migrations) = reply else { continue };
+            for words in migrations.into_iter().map(Value::into_strings) {
+                let field = |name: &[u8]| {
+                    let pair = words.windows(2).find(|pair| pair[0] == name);
+                    pair.map(|pair| String::from_utf8_lossy(&pair[1]).into_owned()).unwrap_or_default()
+                };
+                let source = field(b"source_node");
+                // The target of a migration was not in the shard of its source.
+                foreign.extend((field(b"target_node") == node_id).then(|| source.clone()));
+                let has_left = self.layout.primary_of(&source).is_none_or(|it| it.id == primary.id);
+                drained.extend((field(b"operation") == "IMPORT" && has_left).then_some(source));
+            }
+        }
+        Ok(drained.iter().any(|source| !foreign.contains(source)))
+    }
+
+    pub(super) fn shard_id(&mut self, primary: &Primary) -> ToolResult<String> {
+        self.connection(&primary.address)?.call(&[b"CLUSTER", b"MYSHARDID"]).map(Value::into_text)
     }
 
     /// Returns the lines of `ACL LIST`, or `None` if the primary refuses that command.

@@ -32,7 +32,7 @@ pub(crate) fn command() -> Command {
     Command::new("rebalance")
         .about("Spread the slots of a cluster evenly over its shards")
         .arg(Arg::new("server").value_name("SERVER").required(true).help("Any node of the cluster"))
-        .arg(drain.help("Leave no slots on this node's shard. NODE is an ID or HOST:PORT"))
+        .arg(drain.help("Leave no slots on this node's shard. NODE is HOST:PORT, its ID or the shard's ID"))
         .arg(flag("dry-run").help("Print the moves, and change nothing"))
         .arg(flag(ALLOW_DIFFERENT_USERS).help("Fill a new shard even if its ACL users differ"))
         .args(command_line::connection_args())
@@ -124,27 +124,32 @@ fn check_result(before: &Layout, after: &Layout, moves: &[Move], drained: &[Stri
 
 /// Returns the ID of the primary of the shard that `--drain name` refers to.
 fn find_shard(cluster: &mut Cluster, name: &str) -> ToolResult<String> {
-    let Node { id, primary_id, .. } = find_node(cluster.layout(), name)?.clone();
-    // A repeated run must not go on to drain the shard that the node has joined.
-    if id != primary_id
-        && let Some(primary) = cluster.layout().primary_of(&id).cloned()
-        && cluster.has_absorbed_shard(&primary)?
-    {
-        return Err(format!(
-            "--drain {name}: this replica may come from a shard that is already drained. If so, omit the \
-             option. To drain its present shard, name the primary {}",
-            primary.address
-        ));
+    let node = find_node(cluster.layout(), name).cloned();
+    for primary in cluster.layout().primaries.clone() {
+        match &node {
+            None if cluster.shard_id(&primary)? == name => return Ok(primary.id),
+            Some(node) if node.primary_id == primary.id => {
+                // A repeated run must not go on to drain the shard that the node has joined.
+                if !primary.has_slots() || !cluster.may_come_from_drained_shard(&node.id)? {
+                    return Ok(primary.id);
+                }
+                return Err(format!(
+                    "--drain {name}: this node may come from a shard that is already drained. If so, omit \
+                     the option. To drain its present shard, pass --drain {}",
+                    cluster.shard_id(&primary)?
+                ));
+            }
+            _ => {}
+        }
     }
-    Ok(primary_id)
+    Err(format!("--drain {name}: no such node or shard. Use an ID from CLUSTER NODES"))
 }
 
-fn find_node<'a>(layout: &'a Layout, name: &str) -> ToolResult<&'a Node> {
+fn find_node<'a>(layout: &'a Layout, name: &str) -> Option<&'a Node> {
     let resolved = name.to_socket_addrs().into_iter().flatten().map(|address| address.to_string());
     let addresses: Vec<_> =
         resolved.chain([name.to_owned()]).filter_map(|text| Address::parse(&text)).collect();
-    let node = layout.nodes.iter().find(|node| node.id == name || addresses.contains(&node.address));
-    node.ok_or_else(|| format!("--drain {name}: no such node. Use an ID from CLUSTER NODES"))
+    layout.nodes.iter().find(|node| node.id == name || addresses.contains(&node.address))
 }
 
 fn plan_moves(layout: &Layout, drained: &[String]) -> ToolResult<Vec<Move>> {
