@@ -10,6 +10,7 @@ use aikv_db::command::Outcome;
 use aikv_db::command::spec::{DbAccess, Flags};
 use aikv_db::command::table::Command;
 use aikv_db::resp::Args;
+use aikv_db::stats::Flush;
 use aikv_sys::log;
 
 const UNDO_ADVICE: &str = ". To undo it, see \"Keys were deleted by mistake\" in docs/TROUBLESHOOTING.md";
@@ -42,13 +43,20 @@ impl Server {
         outcome: &Outcome,
     ) {
         if matches!(outcome, Outcome::Continue(_)) {
-            self.record_destruction(client, command, args);
+            self.record_destruction(client, command, args, 0);
         }
     }
 
-    /// Records a command with `Flags::LOGS_CALLER` that has taken effect, or has started to.
+    /// Records a command with `Flags::LOGS_CALLER` that has taken effect, or has started to. `keys` is the
+    /// number of keys that the command has deleted so far.
     #[cold]
-    pub(super) fn record_destruction(&mut self, client: &Client, command: &Command, args: Args<'_>) {
+    pub(super) fn record_destruction(
+        &mut self,
+        client: &Client,
+        command: &Command,
+        args: Args<'_>,
+        keys: u64,
+    ) {
         if command.has_flag(Flags::NAMES_INDEX) {
             let index = quoted_name(args.get(1));
             // The shards have work to do only if the documents are deleted too.
@@ -60,12 +68,12 @@ impl Server {
             let [first, second] = [1, 2].map(|at| String::from_utf8_lossy(args.get(at)));
             log_change(client, command, &[&first, &second], "");
         } else {
-            self.record_flush(client, command);
+            self.record_flush(client, command, keys);
         }
     }
 
     /// Records a FLUSHALL or FLUSHDB in the server log, the history and the statistics.
-    fn record_flush(&mut self, client: &Client, command: &Command) {
+    fn record_flush(&mut self, client: &Client, command: &Command, keys: u64) {
         log_change(client, command, &[], UNDO_ADVICE);
         let now = self.time.now.unix();
         if self.has_write_log() {
@@ -73,7 +81,8 @@ impl Server {
         }
         self.stats.keys_restored_since_flush = 0;
         let is_live = !self.is_loading() && self.cluster.node().is_none_or(|node| node.has_applied_log());
-        self.stats.last_flush.record(is_live.then_some(now));
+        let db = (command.spec.databases != DbAccess::All).then_some(client.db);
+        self.stats.last_flush.record(Flush { time: is_live.then_some(now), db, keys });
     }
 
     fn has_write_log(&self) -> bool {

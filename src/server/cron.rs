@@ -73,6 +73,7 @@ const JOBS: &[CronJob] = &[
     (1000, |_| aikv_sys::logging::rate_limit::tick()),
     (1000, Server::record_relay_refusals),
     (1000, Server::service_cron),
+    (1000, Server::end_abandoned_import),
     (1000, |server| server.if_node(|node, _| node.repeat_message_counts())),
     (1000, Server::observers_cron),
     (200, |server| server.memory.big_keys.schedule(&server.config, server.time.now.mono_ms())),
@@ -101,6 +102,8 @@ pub(crate) struct CronState {
     pub(super) is_cut_off: bool,
     /// The last result of [`Server::users_doubt_cron`].
     pub(super) users_doubt: Option<UsersDoubt>,
+    /// When `aikv import` was last connected. `None` unless that tool has used the current `import-mode`.
+    pub(super) import_seen_at: Option<MonoMs>,
     pub(super) snapshot_pacing: ScanPacing,
     pub(super) erasure: Erasure,
     pub(super) scheduler: Scheduler,

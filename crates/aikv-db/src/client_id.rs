@@ -4,6 +4,9 @@
 use crate::handle::{Handle, HandleTable};
 use std::fmt;
 
+/// The client name of `aikv import --follow`, whose `import-mode` ends with its connections.
+pub const IMPORT_CLIENT_NAME: &[u8] = b"aikv-import";
+
 /// A client's ID, as reported by CLIENT ID. IDs increase and are never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClientId(u64);

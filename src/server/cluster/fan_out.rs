@@ -57,7 +57,7 @@ impl Server {
         if call.command.has_flag(Flags::LOGS_CALLER)
             && self.with_node(|node, ctx| node.would_change_definitions(ctx, call))
         {
-            self.record_destruction(client, call.command, call.args.as_args());
+            self.record_destruction(client, call.command, call.args.as_args(), 0);
         }
     }
 

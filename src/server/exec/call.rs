@@ -79,7 +79,7 @@ impl Server {
             client.mark_write_reply();
             self.propagate_change(client.db, command, args, propagate);
             if command.has_flag(Flags::LOGS_CALLER) {
-                self.record_destruction(client, command, args);
+                self.record_destruction(client, command, args, self.keyspace.changes.dirty() - dirty);
             }
         } else if command.has_flag(Flags::LOGS_CALLER) {
             self.record_started_destruction(client, command, args, &outcome);

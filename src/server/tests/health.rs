@@ -141,6 +141,44 @@ fn long_pause_and_import_mode_warn_until_they_end() {
     }
 }
 
+#[test]
+fn import_mode_ends_only_after_our_own_tool_has_gone() {
+    for (name, stays) in [("aikv-import", false), ("other-tool", true)] {
+        let server = &mut TestServer::new(config_with(&[]));
+        let is_importing_after = |server: &mut TestServer, ms| {
+            warnings_after(server, ms);
+            server.end_abandoned_import();
+            server.config.import_mode
+        };
+        let tool = server.connect();
+        server.request(tool, &format!("CLIENT SETNAME {name}"));
+        server.request(tool, "CONFIG SET import-mode yes");
+        server.request(tool, "CLIENT IMPORT-SOURCE ON");
+        assert!(is_importing_after(server, HOUR_MS));
+        server.on_connection_closed(tool);
+        assert!(is_importing_after(server, 9000));
+        assert_eq!(is_importing_after(server, 1000), stays);
+        query(server, "CONFIG SET import-mode yes");
+        assert!(is_importing_after(server, HOUR_MS));
+    }
+}
+
+#[test]
+fn largest_flush_of_the_last_hour_is_reported() {
+    let server = &mut TestServer::new(config_with(&[]));
+    for (request, later_ms, expected) in [
+        ("SELECT 2\r\nMSET a 1 b 1 c 1\r\nFLUSHDB ASYNC", HOUR_MS / 2, ["2", "3"]),
+        ("SELECT 0\r\nMSET a 1 b 1\r\nFLUSHALL ASYNC", 0, ["2", "3"]),
+        ("SET a 1\r\nFLUSHDB ASYNC\r\nFLUSHDB ASYNC", HOUR_MS / 2 + 1000, ["-1", "2"]),
+    ] {
+        query(server, request);
+        warnings_after(server, later_ms);
+        assert_eq!(["recent_flush_db", "recent_flush_keys"].map(|name| field(server, name)), expected);
+    }
+    warnings_after(server, HOUR_MS / 2);
+    assert!(!query(server, "INFO persistence").contains("recent_flush"));
+}
+
 /// Attaches a standby, and makes one write.
 fn attach_standby(server: &mut TestServer) -> ClientIndex {
     server.repl_stream.set_backlog_size(16384);

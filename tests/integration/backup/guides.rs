@@ -80,13 +80,16 @@ fn getting_started_survives_a_crash_of_the_leader() {
 }
 
 #[test]
-fn backup_guide_restores_a_stopped_and_a_running_server() {
+fn setup_backup_undo_and_restore_work_in_order_on_one_installation() {
     let mut reader = Reader::new(BACKUP);
     let mut server = reader.start();
     send(&server, "MSET a 1 b 1 c 1");
     reader.follow("--to /backup/aikv");
     reader.follow("aikv backups");
-    reader.run("rehearsal");
+    run_all(&mut server.connect(), &block(BACKUP, "ACL SETUSER").replace('\n', ","));
+    reader.write("backup-password", "SECRET\n");
+    reader.replace("0 3 * * *", "");
+    assert!(reader.run("--keep 14").contains("Backed up 3 keys"));
     reader.follow("aikv inspect /backup/aikv\n");
     reader.replace("0 5 * * 0", "");
     reader.run("> /dev/null");
@@ -94,9 +97,18 @@ fn backup_guide_restores_a_stopped_and_a_running_server() {
     reader.follow("--match");
     run_all(&mut server.connect(), "SET session:1 x,WAITAOF 1 0 0");
     reader.follow("--compare");
-    run_all(&mut server.connect(), "DEL session:1,SET later 1");
+
+    run_all(&mut server.connect(), "DEL session:1,FLUSHALL,WAITAOF 1 0 0");
+    let status = reader.shell.run(&format!("aikv status 127.0.0.1:{}", reader.port));
+    assert!(status.contains("Recent flush: FLUSHALL deleted 3 keys at 2"), "{status}");
+    reader.turn_to(UNDO);
+    reader.follow("aikv undo\n");
+
+    reader.turn_to(BACKUP);
+    send(&server, "SET later 1");
     server.shut_down(b"SAVE");
     reader.follow("systemctl stop");
+    reader.run("rehearsal");
 
     let server = reader.start();
     assert_eq!(send(&server, "DBSIZE"), Reply::Int(3));
@@ -104,15 +116,10 @@ fn backup_guide_restores_a_stopped_and_a_running_server() {
     reader.follow("--save-to");
     assert_eq!(send(&server, "DBSIZE"), Reply::Int(3));
     send(&server, "SET user:42:cart 1");
-    reader.run("--to /backup/aikv");
+    reader.run("--keep 14");
     reader.run("--prefix old:");
     assert_eq!(send(&server, "DEL user:42:cart old:user:42:cart"), Reply::Int(2));
     reader.follow("--parts users");
-
-    run_all(&mut server.connect(), &block(BACKUP, "ACL SETUSER").replace('\n', ","));
-    reader.write("backup-password", "SECRET\n");
-    reader.replace("0 3 * * *", "");
-    assert!(reader.run("--keep 14").contains("Backed up 3 keys"));
 }
 
 #[test]

@@ -236,9 +236,11 @@ fn restart_keeps_the_time_of_the_flush_and_the_recoverable_range() {
             cluster.nodes[0] = ServerProcess::aikv(cluster.nodes[0].dir(), &options);
         }
         // The range begins two seconds after the first time in the log.
-        for (field, expected) in
-            [("last_flush_time", flushed_s..=stopped_s), ("oldest_recoverable_time", 1..=stopped_s + 1)]
-        {
+        for (field, expected) in [
+            ("last_flush_time", flushed_s..=stopped_s),
+            ("oldest_recoverable_time", 1..=stopped_s + 1),
+            ("recent_flush_keys", 1..=1),
+        ] {
             wait_until(&format!("{field} with {log}"), || {
                 expected.contains(&number(&cluster.nodes[0], field))
             });

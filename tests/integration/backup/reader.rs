@@ -35,6 +35,11 @@ impl Reader {
         reader
     }
 
+    /// Continues with another guide, on the same installation.
+    pub(super) fn turn_to(&mut self, page: &'static str) {
+        self.page = page;
+    }
+
     /// Replaces `text` in all later commands and files. This takes precedence over earlier replacements.
     pub(super) fn replace(&mut self, text: &'static str, local: impl std::fmt::Display) {
         self.replacements.insert(0, (text, local.to_string()));

@@ -119,6 +119,7 @@ fn flushslot_deletes_one_slot_on_the_primary_and_its_replica() {
     }
     cluster.run_ok(0, "CLUSTER FLUSHSLOT 5061 ASYNC");
     cluster.run_ok(0, "CLUSTER FLUSHSLOT 5061");
+    wait_until("the log line", || cluster.nodes[0].log().contains("CLUSTER FLUSHSLOT 5061 by user"));
     assert_eq!(watcher.line("EXEC"), Reply::Nil);
     wait_until("the deletion", || [0, 1].map(|node| count(node, 5061)) == [Reply::Int(0), Reply::Int(0)]);
     assert_eq!([0, 1].map(|node| count(node, 865)), [Reply::Int(1), Reply::Int(1)]);

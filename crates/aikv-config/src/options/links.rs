@@ -17,6 +17,7 @@ macro_rules! options_with_links { ($($table:tt)*) => { options_with_ignored! {
             aliases: &["primaryauth"];
         /// Suspend expiration and eviction while a migration tool imports data into this server.
         /// The tool identifies itself with CLIENT IMPORT-SOURCE and can then access expired keys.
+        /// If `aikv import` is killed, the mode ends ten seconds after its last connection.
         "import-mode" import_mode: bool = false, YesNo, MODIFIABLE, apply: ApplyHook::ClientMemory,
             scope: Scope::Leader;
         /// Let a replica serve possibly stale data while it is disconnected from its primary.

@@ -136,11 +136,23 @@ pub struct RecentPeaks {
     pub expiry_lag_ms: u64,
 }
 
+/// A FLUSHALL or FLUSHDB.
+pub struct Flush {
+    /// `None` during a replay, until the log gives the time.
+    pub time: Option<UnixMs>,
+    /// `None` for all databases.
+    pub db: Option<usize>,
+    /// The number of deleted keys.
+    pub keys: u64,
+}
+
 /// The time of the last flush. A replayed flush gets its time from the log.
 #[derive(Default)]
 pub struct LastFlush {
     time: Option<UnixMs>,
     awaits_log_time: bool,
+    /// The flushes that have deleted more keys than every later one, oldest and so largest first.
+    largest: Vec<Flush>,
 }
 
 impl LastFlush {
@@ -149,9 +161,17 @@ impl LastFlush {
         self.time
     }
 
-    /// Records a flush, whose `time` is `None` during a replay.
-    pub fn record(&mut self, time: Option<UnixMs>) {
-        *self = LastFlush { time: time.or(self.time), awaits_log_time: time.is_none() };
+    /// Returns the flush of the last hour that has deleted the most keys, if any has deleted one.
+    pub fn largest_recent(&self, now: UnixMs) -> Option<&Flush> {
+        const HOUR_MS: i64 = 3_600_000;
+        self.largest.iter().find(|flush| flush.time.is_some_and(|time| now.ms_since(time) <= HOUR_MS))
+    }
+
+    /// Records a flush that has just run, or was just replayed.
+    pub fn record(&mut self, flush: Flush) {
+        (self.time, self.awaits_log_time) = (flush.time.or(self.time), flush.time.is_none());
+        self.largest.retain(|earlier| earlier.keys > flush.keys);
+        self.largest.extend((flush.keys > 0).then_some(flush));
     }
 
     /// Passes on the time of the writes that were just replayed, or `None` if the log has none for them.
@@ -159,6 +179,10 @@ impl LastFlush {
     pub fn record_log_time(&mut self, time: Option<UnixMs>) {
         if std::mem::take(&mut self.awaits_log_time) {
             self.time = self.time.max(time);
+            self.largest.retain_mut(|flush| {
+                flush.time = flush.time.or(time);
+                flush.time.is_some()
+            });
         }
     }
 }

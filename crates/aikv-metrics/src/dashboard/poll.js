@@ -32,14 +32,14 @@ function drawWarnings(warnings) {
   redraw(card, content);
 }
 
-const FLUSH_NOTICE_MS = 3600e3;
-
 /** A flush can be intended, so it is a notice and not a warning, which would raise an alert. */
 function drawFlush(data) {
   const card = document.getElementById("flush"), content = document.createElement("div");
-  const flushMs = 1000 * info.last_flush_time, { text, command } = undoAdvice(data);
-  card.hidden = !flushMs || data.timestamp_ms - flushMs > FLUSH_NOTICE_MS;
-  addElement("h2", content, "FLUSHALL or FLUSHDB at " + timeOfDay(flushMs));
+  const flushMs = 1000 * (info.recent_flush_time ?? 0), { text, command } = undoAdvice(data);
+  card.hidden = !flushMs;
+  const flush = +info.recent_flush_db < 0 ? "FLUSHALL" : "FLUSHDB of database " + info.recent_flush_db;
+  const keys = plural(+info.recent_flush_keys, "key");
+  addElement("h2", content, `${flush} deleted ${keys} at ${timeOfDay(flushMs)}`);
   addElement("p", content, text);
   if (command) addElement("code", content, command);
   redraw(card, content);

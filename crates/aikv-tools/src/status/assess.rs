@@ -113,6 +113,18 @@ pub(super) struct Data {
     pub last_backup_age_seconds: Option<u64>,
     /// A Unix time in seconds.
     pub oldest_recoverable_time: Option<u64>,
+    pub recent_flush: Option<Flush>,
+}
+
+/// The largest flush of the last hour.
+#[derive(Serialize)]
+pub(super) struct Flush {
+    /// A Unix time in seconds.
+    pub time: u64,
+    /// `None` for all databases.
+    pub db: Option<u64>,
+    /// The sum of the shards, each of which runs its own flush.
+    pub keys: u64,
 }
 
 impl Data {
@@ -121,7 +133,14 @@ impl Data {
             let value = |info: &&Info| info.field(name).parse().ok().filter(|value| *value >= min);
             shards.iter().map(value).collect::<Option<Vec<u64>>>()?.into_iter().max()
         };
+        let flushed_keys = |info: &&Info| info.number("recent_flush_keys");
+        let flushed = shards.iter().copied().max_by_key(flushed_keys).filter(|info| flushed_keys(info) > 0);
         Data {
+            recent_flush: flushed.map(|info| Flush {
+                time: info.number("recent_flush_time"),
+                db: info.field("recent_flush_db").parse().ok(),
+                keys: shards.iter().map(flushed_keys).sum(),
+            }),
             keys: shards.iter().map(|info| info.key_counts().keys).sum(),
             last_backup_age_seconds: largest("last_backup_age_seconds", 0),
             oldest_recoverable_time: largest("oldest_recoverable_time", 1),

@@ -1,6 +1,6 @@
 //! Formats a [`Status`] for a person.
 
-use super::assess::{Data, Node, NodeStats, Overrides, Standby, Status, UNKNOWN, Verdict};
+use super::assess::{Data, Flush, Node, NodeStats, Overrides, Standby, Status, UNKNOWN, Verdict};
 use crate::{count, describe_duration};
 use aikv_sys::util::memsize::human_bytes;
 use jiff::Timestamp;
@@ -12,6 +12,7 @@ pub(super) fn render(status: &Status) -> String {
     let mut paragraphs = vec![headline(status), table(&status.nodes)];
     paragraphs.extend(status.standby.as_ref().map(standby_line));
     paragraphs.extend(status.data.as_ref().map(data_line));
+    paragraphs.extend(status.data.as_ref().and_then(|data| data.recent_flush.as_ref()).map(flush_line));
     paragraphs.extend(latency_line(status));
     paragraphs.extend(status.overrides.as_ref().map(overrides_line));
     let errors: Vec<String> = status.nodes.iter().filter_map(|node| node.error.clone()).collect();
@@ -119,6 +120,12 @@ fn data_line(data: &Data) -> String {
         None => "no times recorded".to_owned(),
     };
     format!("Data: {}. Last backup: {backup}. Undo: {undo}.", count(data.keys, "key"))
+}
+
+fn flush_line(Flush { time, db, keys }: &Flush) -> String {
+    let command = db.map_or("FLUSHALL".to_owned(), |db| format!("FLUSHDB of database {db}"));
+    let time = Timestamp::from_second(*time as i64).unwrap_or_default();
+    format!("Recent flush: {command} deleted {} at {time}. See aikv undo --help.", count(*keys, "key"))
 }
 
 /// Describes the node with the longest wait, but prefers one whose wait dominates.

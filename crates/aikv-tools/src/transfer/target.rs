@@ -16,6 +16,7 @@ use crate::command_line::Endpoint;
 use crate::connection::{Access, Address, Connection, Value};
 use crate::layout::{Info, KeyCounts, Layout};
 use crate::progress;
+use aikv_db::client_id::IMPORT_CLIENT_NAME;
 use aikv_db::resp::push_request;
 use aikv_sys::clock::boot_time_us;
 use aikv_sys::util::hash_slot::{SLOTS, key_slot};
@@ -37,6 +38,8 @@ const CHECK_AFTER_IDLE: Duration = Duration::from_millis(50);
 /// A stopping primary waits a few seconds for an import to leave, so an idle import checks this often.
 const ROLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const IMPORT_SOURCE_ON: &[&[u8]] = &[b"CLIENT", b"IMPORT-SOURCE", b"ON"];
+/// Lets the target end `import-mode` if this process is killed. The import also works if an ACL refuses this.
+const SET_NAME: &[&[u8]] = &[b"CLIENT", b"SETNAME", IMPORT_CLIENT_NAME];
 
 /// Checks a connection that has nothing in flight, without waiting for the server.
 fn require_open(connection: &mut Connection) -> ToolResult<()> {
@@ -455,6 +458,7 @@ impl Target {
         })?;
         let connect = || {
             let mut connection = find_owner(&self.layout, slot, &self.access)?.connection;
+            connection.try_call(SET_NAME).map_err(Fault::Temporary)?;
             if let Value::Error(error) = connection.try_call(IMPORT_SOURCE_ON).map_err(Fault::Temporary)? {
                 require_primary(&mut connection).map_err(Fault::Temporary)?;
                 return Err(Fault::Permanent(format!(
@@ -640,6 +644,7 @@ impl Target {
     /// removed, because the source propagates their deletion.
     pub(crate) fn enter_import_mode(&mut self) -> ToolResult<()> {
         for node in &mut self.nodes {
+            node.connection.try_call(SET_NAME)?;
             node.connection.call(&[b"CONFIG", b"SET", b"import-mode", b"yes"])?;
             node.must_leave_import_mode = true;
         }
@@ -648,6 +653,7 @@ impl Target {
 
     /// Lets these connections see expired keys, and follow the planned failovers of a cluster.
     pub(super) fn become_import_source(&mut self) -> ToolResult<()> {
+        self.connections()?.try_for_each(|connection| connection.try_call(SET_NAME).map(drop))?;
         self.broadcast(IMPORT_SOURCE_ON)?;
         self.is_import_source = true;
         Ok(())

@@ -9,6 +9,7 @@ use crate::server::exec::blocking::UNBLOCKED;
 use crate::server::{ServerCtx, ServerHandler};
 use aikv_clients::client::info::RunningCommand;
 use aikv_clients::client::{AdmissionFlags, Client, CloseMode, ReplyMode};
+use aikv_db::client_id::IMPORT_CLIENT_NAME;
 use aikv_db::client_id::{ClientId, ClientIndex};
 use aikv_db::command::Outcome;
 use aikv_db::command::args::{int, is_keyword};
@@ -358,6 +359,9 @@ fn import_source(ctx: &mut ServerCtx<'_>) -> CmdResult {
         return Err(NO_IMPORT);
     }
     ctx.client.flags.is_import_source = parse_on_off(ctx.args.get(2))?;
+    if ctx.client.info.name == IMPORT_CLIENT_NAME {
+        ctx.server.cron.import_seen_at = Some(ctx.server.time.now.mono());
+    }
     ctx.client.reply.ok();
     Ok(Outcome::Done)
 }

@@ -158,6 +158,7 @@ pub(super) fn delete_slot_keys(ctx: &mut ServerCtx<'_>) -> CmdResult {
         }
         commands.push(command);
     }
+    ctx.log_change(&[&slot.to_string()]);
     ctx.propagate = Propagate::As(commands);
     ctx.client.reply.ok();
     Ok(Outcome::Done)

@@ -324,6 +324,7 @@ pub(super) fn trim_slots(ctx: &mut ServerCtx<'_>) -> CmdResult {
     {
         return Err(CmdError::text(format!("ERR Slot {slot} is served or being migrated by this node")));
     }
+    ctx.log_change(&[]);
     ctx.server.if_node(|node, cluster_ctx| node.delete_slot_keys(cluster_ctx, &slots));
     ctx.client.reply.ok();
     Ok(Outcome::Done)

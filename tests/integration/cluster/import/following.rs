@@ -127,3 +127,11 @@ fn end_of_import_mode_fences_the_import() {
         assert_eq!(text(target.line("GETDEL owner")), "target");
     }
 }
+
+#[test]
+fn import_mode_ends_after_the_import_is_killed() {
+    let (source, target) = (start(""), start(""));
+    Import::follow(&source, &target).process.kill();
+    wait_until("the end of the mode", || !is_in_import_mode(&target));
+    assert!(target.log().contains("aikv import has gone"));
+}

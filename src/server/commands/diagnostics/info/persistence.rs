@@ -39,6 +39,11 @@ pub(super) fn persistence(s: &Server, f: &mut Fields) {
     f.add("history_bytes", history.bytes);
     f.add("oldest_recoverable_time", history.oldest_time.map_or(0, |time| time.as_secs()));
     f.add("last_flush_time", s.stats.last_flush.time().map_or(0, |time| time.as_secs()));
+    if let Some(flush) = s.stats.last_flush.largest_recent(s.time.now.unix()) {
+        f.add("recent_flush_time", flush.time.map_or(0, |time| time.as_secs()));
+        f.add("recent_flush_db", flush.db.map_or(-1, |db| db as i64));
+        f.add("recent_flush_keys", flush.keys);
+    }
     f.add("keys_restored_since_flush", s.stats.keys_restored_since_flush);
     if let Some(space) = s.resources.disk_space() {
         f.add("data_dir_free_bytes", space.available_bytes);
