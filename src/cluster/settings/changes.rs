@@ -56,9 +56,10 @@ fn timeout_error() -> CmdError {
 /// Checks that every node of a cluster with this version can apply `change`.
 ///
 /// # Errors
-/// Fails for roles before version 7, because an older node would disable the users that hold them.
+/// Fails for roles and newer commands before version 7, because an older node would disable their users.
 pub(crate) fn check_version(change: &UserChange, version: ClusterVersion) -> Result<(), CmdError> {
-    if change.has_roles() { check_cluster_version(version, ClusterVersion::V7, "role") } else { Ok(()) }
+    let Some(feature) = change.newer_feature() else { return Ok(()) };
+    check_cluster_version(version, ClusterVersion::V7, &String::from_utf8_lossy(feature))
 }
 
 /// Computes the effect of a command from the committed settings, and changes nothing.

@@ -152,7 +152,7 @@ fn acl_roles_follow_commands_restarts_and_files_like_users() {
 }
 
 #[test]
-fn acl_roles_enter_no_log_before_cluster_version_7() {
+fn acl_roles_and_newer_commands_enter_no_log_before_cluster_version_7() {
     for is_ha_mode in [false, true] {
         let prepare = |world: &mut World| {
             world.is_ha_mode = is_ha_mode;
@@ -170,6 +170,11 @@ fn acl_roles_enter_no_log_before_cluster_version_7() {
                 assert!(ask_cluster(line).contains("needs cluster version 7"), "{line}");
             }
             assert_eq!(ask_cluster("ACL SETUSER app resetroles"), "OK");
+            for rule in ["-BLESS", "+bless|get", "(~a +sttl)", "-acl|setrole", "+@pathhash"] {
+                let reply = ask_cluster(&format!("ACL SETUSER app {rule}"));
+                assert!(reply.contains("needs cluster version 7"), "{rule}: {reply}");
+            }
+            assert_eq!(ask_cluster("ACL SETUSER app +ttl +acl|whoami ~bless +clusterscan"), "OK");
             Ok(())
         };
         run_seeds(1, |seed| run_in_ha_cluster(seed, NODES.len(), prepare, scenario));

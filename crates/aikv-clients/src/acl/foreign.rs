@@ -15,9 +15,27 @@ const COMMANDS: &str = "@pathhash acl|digest bitconvert bitroarop cluster|syncsl
 /// counts as a command of another server.
 const MODULE_PREFIXES: &str = "_ft ft search timeseries ts";
 
+/// The names, own or foreign, that a node of cluster version 6 rejects in a rule.
+const SINCE_VERSION_7: &str = "@pathhash acl|delrole acl|digest acl|getrole acl|roles acl|setrole bitconvert \
+    bitroarop bless config|info phdel phget phgetall phmget phmset phpathcount phpathdel phpathexists \
+    phpathscan phprefixes phscan phset saddex sexpire sexpireat sexpiretime spersist spexpire spexpireat \
+    spexpiretime spttl sttl topk._add_seeded topk._incrby_seeded";
+
+fn is_in(list: &str, name: &[u8]) -> bool {
+    list.split(' ').any(|known| known.as_bytes() == name)
+}
+
+/// Returns the role keyword or the command in `rule`, a word of a described user, that needs version 7.
+pub(super) fn newer_name(rule: &[u8]) -> Option<&[u8]> {
+    if rule.starts_with(b"role=") {
+        return Some(b"role");
+    }
+    let [b'+' | b'-', name @ ..] = rule.strip_suffix(b")").unwrap_or(rule) else { return None };
+    [name, name.split(|byte| *byte == b'|').next()?].into_iter().find(|name| is_in(SINCE_VERSION_7, name))
+}
+
 /// Returns true if `name`, a command in lowercase, exists only in other servers.
 pub(super) fn is_foreign(name: &[u8], catalog: &CommandCatalog) -> bool {
-    let is_in = |list: &str, name: &[u8]| list.split(' ').any(|known| known.as_bytes() == name);
     let is_name = name.iter().all(|byte| byte.is_ascii_alphanumeric() || b"._|".contains(byte));
     let command = name.split(|byte| *byte == b'|').next().unwrap_or(name);
     match command.iter().position(|byte| *byte == b'.') {

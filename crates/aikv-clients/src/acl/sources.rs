@@ -79,10 +79,12 @@ pub struct UserChange {
 }
 
 impl UserChange {
-    /// Returns true if a record is that of a role, or assigns one.
-    pub fn has_roles(&self) -> bool {
-        let assigns = |rules: &[u8]| rules.split(|byte| *byte == b' ').any(|rule| rule.starts_with(b"role="));
-        self.records.iter().any(|(name, record)| role_name(name).is_some() || assigns(record.as_bytes()))
+    /// Names a feature in the records that needs cluster version 7: roles, or a rule for a newer command.
+    pub fn newer_feature(&self) -> Option<&[u8]> {
+        self.records.iter().find_map(|(name, record)| match role_name(name) {
+            Some(_) => Some(&b"role"[..]),
+            None => record.as_bytes().split(|byte| *byte == b' ').find_map(super::foreign::newer_name),
+        })
     }
 }
 
