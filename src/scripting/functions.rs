@@ -2,7 +2,8 @@
 //! of a library. Loading a library runs that source again to register the functions.
 
 use super::run_without_commands;
-use aikv_db::command::error::CmdError;
+use aikv_config::ClusterVersion;
+use aikv_db::command::error::{CmdError, check_cluster_version};
 use aikv_db::command::script_flags::{LibraryMetadata, ScriptFlags, parse_library_shebang};
 use aikv_lua::{FunctionRef, Registration, ScriptOutcome, Vm, VmRole};
 use aikv_persistence::manager::FunctionStore;
@@ -143,6 +144,8 @@ pub struct Functions {
     limit: usize,
     seed: u64,
     origin: Origin,
+    /// See [`Functions::for_log`].
+    log_version: Option<ClusterVersion>,
 }
 
 impl Functions {
@@ -158,6 +161,7 @@ impl Functions {
             limit,
             seed,
             origin: Origin::Client,
+            log_version: None,
         }
     }
 
@@ -187,6 +191,19 @@ impl Functions {
         let result = run(self);
         self.origin = Origin::Client;
         self.set_limit(limit);
+        result
+    }
+
+    /// Calls `run`, which loads libraries that will enter a Raft log of `version`, or no log with `None`.
+    /// Before version 7, a follower would load a library that registers a name twice without its functions.
+    pub(crate) fn for_log<T>(
+        &mut self,
+        version: Option<ClusterVersion>,
+        run: impl FnOnce(&mut Functions) -> T,
+    ) -> T {
+        self.log_version = version;
+        let result = run(self);
+        self.log_version = None;
         result
     }
 
@@ -298,15 +315,20 @@ impl Functions {
             ScriptOutcome::Raised(failure) => Some(failed(registering, &failure.text)),
             ScriptOutcome::Fatal(text) => Some(failed(registering, &[b"ERR ", text.as_slice()].concat())),
         };
-        match error {
-            None => Ok(registered.into_iter().map(FunctionInfo::new).collect()),
-            Some(error) => {
-                for f in registered.into_iter().filter_map(|r| r.callback) {
-                    self.vm.release(f);
-                }
-                self.reject_if_new(error).map(|()| Vec::new())
+        let result = match (error, self.log_version) {
+            (Some(error), _) => self.reject_if_new(error).map(|()| false),
+            (None, Some(version)) if registered.iter().any(|it| it.is_replacement) => {
+                check_cluster_version(version, ClusterVersion::V7, "a repeated function name").map(|()| true)
             }
+            (None, _) => Ok(true),
+        };
+        if matches!(result, Ok(true)) {
+            return Ok(registered.into_iter().map(FunctionInfo::new).collect());
         }
+        for f in registered.into_iter().filter_map(|r| r.callback) {
+            self.vm.release(f);
+        }
+        result.map(|_| Vec::new())
     }
 
     /// Installs the libraries in `new` atomically.
@@ -410,6 +432,7 @@ impl Functions {
     /// On error, the existing libraries are unchanged.
     pub(crate) fn replace_all(&mut self, sources: &[Vec<u8>]) -> Result<(), CmdError> {
         let mut fresh = Functions::new(self.limit, self.seed.wrapping_add(1));
+        fresh.log_version = self.log_version;
         for source in sources {
             fresh.as_accepted(|fresh| fresh.load(source, RestorePolicy::Append, || false))?;
         }
@@ -437,6 +460,7 @@ impl Functions {
         })?;
         if policy == RestorePolicy::Flush {
             let mut fresh = Functions { origin: self.origin, ..Functions::new(self.limit, self.seed) };
+            fresh.log_version = self.log_version;
             for source in &sources {
                 fresh.load(source, RestorePolicy::Append, start_timer())?;
             }

@@ -17,6 +17,8 @@ pub struct Registration {
     pub flags: Vec<Vec<u8>>,
     /// The Lua function. Always `Some` once the registration has succeeded.
     pub callback: Option<FunctionRef>,
+    /// True if this function has replaced an earlier one of the same library.
+    pub is_replacement: bool,
 }
 
 /// The message for an invalid registration.
@@ -54,6 +56,7 @@ unsafe fn register(l: LuaState) -> Option<ErrorMessage> {
         Some(_) => Some(earlier.len()),
         None => earlier.iter().position(|other| other.name.eq_ignore_ascii_case(&new.name)),
     };
+    all.last_mut()?.is_replacement = dropped.is_some();
     if let Some(function) = dropped.and_then(|index| all.remove(index).callback) {
         ffi::luaL_unref(l, ffi::LUA_REGISTRYINDEX, function.0);
     }

@@ -111,7 +111,7 @@ impl FullCopy {
             .step(STEP_BYTES, &mut |item| self.contents.add(item))
             .map_err(|error| error.to_string())?;
         self.contents.pieces.rewind().map_err(|error| error.to_string())?;
-        let Contents { commands, stream_db, libraries, databases, bytes, .. } = &self.contents;
+        let Contents { commands, stream_db, libraries, databases, bytes, limits, .. } = &self.contents;
         // A step that ends no key has added to a large one.
         self.open_key_bytes = if *bytes == checked_bytes { self.open_key_bytes + STEP_BYTES } else { 0 };
         let is_key_large = self.open_key_bytes > LARGE_KEY_BYTES as u64;
@@ -128,7 +128,8 @@ impl FullCopy {
                 Err(RejectReason::MissingDb(*stream_db as u64, *databases).to_string())
             }
             (RdbLoadStatus::Done, None) => {
-                let loaded = Functions::new(0, 0).replace_all(libraries);
+                let loaded =
+                    Functions::new(0, 0).for_log(Some(limits.version), |it| it.replace_all(libraries));
                 loaded.map_err(|error| String::from_utf8_lossy(error.as_bytes()).into_owned())?;
                 Ok(CopyStep::Checked)
             }

@@ -9,7 +9,7 @@ use aikv_db::command::spec::{SPEC, Spec};
 use aikv_db::command::{CmdResult, Ctx, DataFn, Outcome};
 use aikv_db::keyspace::HashedKey;
 use aikv_persistence::rdb::Compression;
-use aikv_persistence::rdb::dump::dump;
+use aikv_persistence::rdb::dump::{dump, dump_libraries};
 use aikv_sys::util::quote::push_quoted;
 use std::sync::Arc;
 
@@ -67,6 +67,35 @@ fn set_members_get_ttls_only_from_cluster_version_7() {
             assert_eq!(reply.contains("needs cluster version 7"), is_refused, "{request}: {reply}");
             assert_eq!(reply.starts_with('-'), is_refused, "{request}: {reply}");
         }
+    }
+}
+
+#[test]
+fn library_repeats_a_function_name_only_from_cluster_version_7() {
+    let code = |count: u8| {
+        format!("#!lua name=a\nfor i = 1, {count} do redis.register_function('f', function() end) end")
+    };
+    let request = |head: &str, arg: &[u8], tail: &str| {
+        let mut request = head.as_bytes().to_vec();
+        push_quoted(&mut request, arg);
+        String::from_utf8(request).unwrap() + tail
+    };
+    let payload = dump_libraries(&[code(2).as_bytes()], Compression::Off);
+    let mut server = node_at(ClusterVersion::V6);
+    let client = server.connect();
+    for request in [
+        request("FUNCTION LOAD ", code(2).as_bytes(), ""),
+        request("FUNCTION RESTORE ", &payload, ""),
+        request("FUNCTION RESTORE ", &payload, " FLUSH"),
+    ] {
+        let reply = server.request(client, &request);
+        assert!(reply.contains("needs cluster version 7"), "{request}: {reply}");
+    }
+    assert_eq!(server.request(client, &request("FUNCTION LOAD ", code(1).as_bytes(), "")), "$1\r\na\r\n");
+    let functions = &mut server.scripting.scripts.functions;
+    for (version, is_accepted) in [(ClusterVersion::V6, false), (ClusterVersion::V7, true)] {
+        let copied = functions.for_log(Some(version), |it| it.replace_all(&[code(2).into_bytes()]));
+        assert_eq!(copied.is_ok(), is_accepted);
     }
 }
 

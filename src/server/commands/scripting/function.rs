@@ -468,6 +468,11 @@ fn load_libraries<T>(
     load: impl FnOnce(&mut Functions, &dyn Fn() -> LoadTimer) -> Result<T, CmdError>,
 ) -> Result<(T, Option<LibraryChange>), CmdError> {
     let (is_shared, clock) = (is_for_all_shards(ctx), ctx.server.time.clock.clone());
+    // Whatever a primary runs enters its log, also the stream of a standby's source.
+    let version = ctx.server.cluster.primary_term().is_some().then(|| ctx.server.cluster.version());
+    let load = |functions: &mut Functions, start_timer: &dyn Fn() -> LoadTimer| {
+        functions.for_log(version, |functions| load(functions, start_timer))
+    };
     let functions = &mut ctx.server.scripting.scripts.functions;
     if is_accepted(ctx.client) {
         return Ok((functions.as_accepted(|functions| load(functions, &|| Box::new(|| false)))?, None));
