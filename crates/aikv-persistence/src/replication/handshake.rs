@@ -34,7 +34,7 @@ pub enum HandshakeStep {
     Capa,
     /// `REPLCONF version`.
     Version,
-    /// A standby's `CONFIG GET`, which the source may refuse.
+    /// The `CONFIG GET` of a standby, or of a replica of Redis. The source may refuse it.
     Options,
     /// The length of a string in that reply. Holds the number of strings that are still to come.
     OptionLength(usize),
@@ -109,7 +109,7 @@ impl PrimaryLink {
         }
         let text = without_echoed_args(&String::from_utf8_lossy(line)).to_owned();
         let is_error = line.starts_with(b"-");
-        let next = match step {
+        let mut next = match step {
             HandshakeStep::Ping => return self.handle_ping_reply(&text, params),
             HandshakeStep::Auth if is_error => {
                 return HandshakeEvent::Failed(format!("Unable to AUTH to MASTER: {text}"));
@@ -120,6 +120,11 @@ impl PrimaryLink {
             HandshakeStep::Address => HandshakeStep::Capa,
             HandshakeStep::Capa => HandshakeStep::Version,
             HandshakeStep::Version if params.standby_token.is_some() => HandshakeStep::Options,
+            // Only Redis rejects the version, and only Redis has options that a replica cannot follow.
+            HandshakeStep::Version if is_error && !params.failover => {
+                self.state = LinkState::Handshake(HandshakeStep::Options);
+                return HandshakeEvent::Send(request(&source_options::REQUEST));
+            }
             HandshakeStep::Version => HandshakeStep::Psync,
             HandshakeStep::Options => {
                 self.source_options.clear();
@@ -147,7 +152,15 @@ impl PrimaryLink {
             }
         };
         if is_error {
-            log::info!("(Non critical) Master does not understand REPLCONF: {text}");
+            let command = if step == HandshakeStep::Options { "CONFIG GET" } else { "REPLCONF" };
+            log::info!("(Non critical) Master does not understand {command}: {text}");
+        }
+        if next == HandshakeStep::Hello {
+            if let Err(reason) = source_options::check(&self.source_options) {
+                return HandshakeEvent::Failed(reason);
+            } else if params.standby_token.is_none() {
+                next = HandshakeStep::Psync;
+            }
         }
         self.state = LinkState::Handshake(next);
         if next == HandshakeStep::Psync {
@@ -330,6 +343,24 @@ mod tests {
         // A full resync would replace this server's data with a different history. Abort the failover
         // instead, which makes this server a primary again: two primaries are better than none.
         assert!(!is_accepted(&format!("+FULLRESYNC {id} 5")));
+    }
+
+    #[test]
+    fn redis_that_creates_json_paths_is_refused_by_name() {
+        let last_event = |standby_token, options: &[&str]| {
+            let (mut link, params) = (link(None), HandshakeParams { standby_token, ..Default::default() });
+            let replies = ["+PONG", "+OK", "+OK", "-ERR Unrecognized REPLCONF option"].iter().chain(options);
+            replies.map(|reply| link.handle_reply(reply.as_bytes(), &params)).last().unwrap()
+        };
+        let name = "json-auto-create-deep-paths";
+        for token in [None, Some(0)] {
+            let event = last_event(token, &["*2", "$27", name, "$3", "yes"]);
+            assert!(matches!(&event, HandshakeEvent::Failed(text) if text.contains(name)), "{event:?}");
+        }
+        assert_eq!(last_event(None, &[]), HandshakeEvent::Send(request(&source_options::REQUEST)));
+        for options in [&["*2", "$27", name, "$2", "no"][..], &["*0"], &["-NOPERM"]] {
+            assert_eq!(last_event(None, options), HandshakeEvent::Send(request(&[b"PSYNC", b"?", b"-1"])));
+        }
     }
 
     #[test]

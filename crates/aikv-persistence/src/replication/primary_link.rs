@@ -54,7 +54,7 @@ pub struct PrimaryLink {
     pub standby_source: Option<PrimaryAddress>,
     /// True if the source of a standby is an HA cluster, whose stream has the times of its writes.
     pub has_time_marks: bool,
-    /// The strings with which the source of a standby has answered [`super::source_options::REQUEST`].
+    /// The strings with which a standby's source, or Redis, has answered [`super::source_options::REQUEST`].
     pub source_options: Vec<String>,
     /// The error with which the primary has refused the last `PSYNC`, unless that error is temporary.
     pub psync_refusal: Option<String>,

@@ -11,6 +11,19 @@ const TUNING: [&str; 3] = ["ts-num-threads", "ts-libmr-protocol", "ts-topology-e
 /// A longer reply to [`REQUEST`] is not stored.
 pub(super) const MAX_STRINGS: usize = 64;
 
+/// Checks `reply`, the strings that [`REQUEST`] has returned.
+///
+/// # Errors
+/// Fails if the source creates JSON paths. Its commands do not show that, so writes would be lost unnoticed.
+pub fn check(reply: &[String]) -> Result<(), String> {
+    if reply.chunks_exact(2).any(|pair| pair == [DEEP_PATHS, "yes"]) {
+        return Err(format!(
+            "The source has {DEEP_PATHS} yes, which AiKv does not support. Set it to no there"
+        ));
+    }
+    Ok(())
+}
+
 /// Returns a warning if any option in `reply`, the strings that [`REQUEST`] has returned, has another value
 /// here. Unknown options are left out.
 pub fn describe_differences(

@@ -267,8 +267,7 @@ impl Import {
         Err(error)
     }
 
-    /// Returns the number of keys. An error can leave the target in import mode, and the sources paused.
-    /// Warns if the source's writes would store other data here. Either side may refuse `CONFIG GET`.
+    /// Warns or fails if the source's writes would store other data here. `CONFIG GET` may be refused.
     fn compare_source_options(&self, target: &mut Target) -> ToolResult<()> {
         let fetch = |connection: &mut Connection| -> ToolResult<Vec<String>> {
             let strings = connection.try_call(&source_options::REQUEST)?.into_strings();
@@ -277,6 +276,7 @@ impl Import {
         let source = self.sources.iter().find_map(Source::as_server);
         let (Some(source), Some(target)) = (source, target.connections()?.next()) else { return Ok(()) };
         let (theirs, ours) = (fetch(&mut source.connect()?)?, fetch(target)?);
+        source_options::check(&theirs)?;
         let own_value =
             |option: &OptionSpec| Some(ours.chunks_exact(2).find(|it| it[0] == option.name)?[1].clone());
         if let Some(text) = source_options::describe_differences(&theirs, own_value) {
@@ -285,6 +285,7 @@ impl Import {
         Ok(())
     }
 
+    /// Returns the number of keys. An error can leave the target in import mode, and the sources paused.
     fn follow_and_verify(
         &self,
         target: &mut Target,
