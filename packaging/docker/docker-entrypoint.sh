@@ -25,7 +25,7 @@ if [ "${1##*/}" = aikv-server ]; then
             [[ " $* " != *' --to'[\ =]* && " $* " != *' -'[hp]* ]] || exec aikv "${@:2}"
             [ "$2" != restore ] || is_restore=yes
             [[ " $* " == *' -- '* ]] || set -- "$@" -- ;;
-        status:* | backup:* | backups:* | inspect:* | history:* | undo:* | delete:* | import:* | switchover:* | rebalance:* | check:* | help:*)
+        status:* | backup:* | backups:* | inspect:* | history:* | undo:* | erase:* | delete:* | import:* | switchover:* | rebalance:* | check:* | help:*)
             exec aikv "${@:2}" ;;
     esac
 fi

@@ -2,7 +2,7 @@
 
 use crate::command_line::{apply_host_and_port, flag, option, path_arg, with_host_and_port};
 use crate::{
-    CommandResult, Failure, backup, check, history, import, inspect, rebalance, report, restore,
+    CommandResult, Failure, backup, check, erase, history, import, inspect, rebalance, report, restore,
     server_options, status, switchover, undo,
 };
 use aikv::{serve, write_ignoring_errors};
@@ -35,6 +35,7 @@ const TOOLS: &[Tool] = &[
     Tool { command: restore::command, run: restore::run },
     Tool { command: undo::command, run: undo::run },
     Tool { command: undo::delete::command, run: undo::delete::run },
+    Tool { command: erase::command, run: erase::run },
     Tool { command: import::command, run: import::run },
     Tool { command: switchover::command, run: switchover::run },
     Tool { command: rebalance::command, run: rebalance::run },

@@ -42,6 +42,11 @@ impl Info {
         self.0.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':')).unwrap_or_default()
     }
 
+    /// Returns the values of a field that can repeat.
+    pub(super) fn values(&self, name: &str) -> impl Iterator<Item = &str> {
+        self.0.lines().filter_map(move |line| line.strip_prefix(name)?.strip_prefix(':'))
+    }
+
     /// Returns the value of a field, or 0 if it is missing.
     pub(super) fn number(&self, name: &str) -> u64 {
         self.field(name).parse().unwrap_or(0)

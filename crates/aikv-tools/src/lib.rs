@@ -6,6 +6,7 @@
 // The commands.
 mod backup;
 mod check;
+mod erase;
 mod history;
 mod import;
 mod inspect;

@@ -56,6 +56,7 @@ pub(crate) const GROUPS: &[&[(Spec, ServerHandler)]] = &[
     replication::COMMANDS,
     cluster::COMMANDS,
     module::COMMANDS,
+    self::persistence::erasure::COMMANDS,
     self::persistence::save::COMMANDS,
     pubsub::COMMANDS,
     command::COMMANDS,

@@ -1,12 +1,17 @@
 //! Removes deleted data from the Raft logs and the disk tier, by `history-max-age` or for `BGREWRITEAOF`. The
-//! AOF applies the same age by itself.
+//! AOF applies the same age by itself. `ERASURE START` replaces all files, one [`Step`] at a time.
 
 use crate::server::Server;
+use crate::server::cron::history;
 use aikv_cluster::multi_raft::ClusterRequest;
-use aikv_cluster::wal;
+use aikv_cluster::wal::{self, Wal};
 use aikv_persistence::history::{AgeLimit, LogAge};
+use aikv_persistence::manager::{AofState, Persistence};
+use aikv_sys::background::WorkerPool;
 use aikv_sys::clock::UnixMs;
 use aikv_sys::log;
+use std::error::Error;
+use std::io;
 use std::sync::atomic::Ordering::Relaxed;
 
 #[derive(Default)]
@@ -22,9 +27,116 @@ pub(crate) struct Erasure {
     /// The number of the last [`ClusterRequest::EraseLogs`].
     last_request: u64,
     is_erasing_tier: bool,
+    step: Step,
+}
+
+/// The progress of `ERASURE START`. The history follows the log, because it receives the replaced files.
+#[derive(Default)]
+enum Step {
+    #[default]
+    Idle,
+    /// A rewrite that is already running may have captured the deleted data.
+    BeforeLog,
+    /// Has the number of successful rewrites before the requested one.
+    Aof(u64),
+    /// Has the commit index at the request.
+    RaftLog(u64),
+    BeforeDump,
+    Dump,
+    BeforeHistory,
+    History(WorkerPool<io::Result<()>>),
+    Tier,
+    Done,
+    Failed(String),
+}
+
+impl Erasure {
+    pub(super) fn on_dump_saved(&mut self, success: bool) {
+        if matches!(self.step, Step::Dump) {
+            let failed = || Step::Failed("The dump was not saved. See the server log".to_owned());
+            self.step = if success { Step::BeforeHistory } else { failed() };
+        }
+    }
 }
 
 impl Server {
+    /// Starts again if an erasure is running, because that one can miss the latest deletions.
+    pub(in crate::server) fn start_erasure(&mut self) {
+        self.cron.erasure.step = Step::BeforeLog;
+    }
+
+    /// Returns the field `state` of `ERASURE STATUS`.
+    pub(in crate::server) fn erasure_state(&self) -> String {
+        match &self.cron.erasure.step {
+            Step::Idle => "idle",
+            Step::BeforeLog | Step::Aof(_) | Step::RaftLog(_) => "running rewriting its log",
+            Step::BeforeDump | Step::Dump => "running saving its dump",
+            Step::BeforeHistory | Step::History(_) => "running deleting its history",
+            Step::Tier => "running compacting its disk tier",
+            Step::Done => "done",
+            Step::Failed(reason) => return format!("failed {reason}"),
+        }
+        .to_owned()
+    }
+
+    /// Returns the next step, or `None` while the current one lasts.
+    fn next_erasure_step(&mut self) -> Result<Option<Step>, Box<dyn Error>> {
+        let (aof, node) = (&self.persistence.aof, self.cluster.node());
+        let is_rewriting = aof.rewrite.is_running() || aof.rewrite.is_scheduled();
+        Ok(Some(match self.cron.erasure.step {
+            Step::BeforeLog if let Some(node) = node => {
+                let commit_index = node.raft_status.commit_index.load(Relaxed);
+                self.erase_raft_logs();
+                Step::RaftLog(commit_index)
+            }
+            Step::BeforeLog if aof.state() == AofState::Off => Step::BeforeDump,
+            Step::BeforeLog if !aof.rewrite.is_running() => {
+                let count = aof.rewrite.count;
+                self.with_persistence(Persistence::request_rewrite).map_err(|error| error.to_string())?;
+                Step::Aof(count)
+            }
+            Step::Aof(count) if aof.rewrite.count > count => Step::BeforeDump,
+            Step::Aof(_) if !is_rewriting => {
+                return Err("The AOF rewrite has failed. See the server log".into());
+            }
+            Step::RaftLog(index) if let Some(node) = node.filter(|_| !self.is_erasing_raft_log()) => {
+                let starts = Wal::log_starts(node.dir())?;
+                let start = node.shard_id().and_then(|shard| starts.get(&shard));
+                return Ok(start.is_some_and(|start| start.0 >= index).then_some(Step::BeforeDump));
+            }
+            Step::BeforeDump if self.persistence.has_child() => return Ok(None),
+            // A save would move a foreign dump aside, where that dump can replace an earlier one.
+            Step::BeforeDump if self.persistence.rdb.own_files.is_own(&self.config.dbfilename) => {
+                self.with_persistence(Persistence::save_in_background)?;
+                Step::Dump
+            }
+            Step::BeforeDump | Step::BeforeHistory => {
+                let history = history(&self.cluster, &self.persistence, &self.config, self.time.now.unix());
+                let mut worker = WorkerPool::new("aikv-erase", 1, self.background.pool_host());
+                worker.submit(move || history.erase());
+                Step::History(worker)
+            }
+            Step::History(ref mut worker) => {
+                let Some(()) = worker.try_take().transpose()? else { return Ok(None) };
+                self.keyspace.erase_tier_garbage();
+                Step::Tier
+            }
+            Step::Tier if !self.keyspace.is_erasing_tier_garbage() => Step::Done,
+            _ => return Ok(None),
+        }))
+    }
+
+    fn advance_erasure(&mut self) {
+        if self.lifecycle.is_loading() || self.scripting.is_suspended() {
+            return;
+        }
+        let next = self.next_erasure_step().unwrap_or_else(|error| Some(Step::Failed(error.to_string())));
+        if let Some(step) = next {
+            self.cron.erasure.step = step;
+            log::info!("Erasure: {}", self.erasure_state());
+        }
+    }
+
     /// Does the part of `BGREWRITEAOF` that is not about the AOF.
     pub(in crate::server) fn request_erasure(&mut self) {
         self.cron.erasure.is_requested = true;
@@ -38,6 +150,7 @@ impl Server {
     }
 
     pub(in crate::server) fn erasure_cron(&mut self) {
+        self.advance_erasure();
         let (now, limit) = (self.time.now.unix(), AgeLimit::of(&self.config, &self.env.process.run_id));
         let erasure = &mut self.cron.erasure;
         let swept_at = erasure.swept_at.unwrap_or_else(|| {

@@ -134,6 +134,7 @@ impl Server {
             }
             PersistEvent::BackgroundJobsDone => self.unblock_lazy_free_clients(),
             PersistEvent::RdbSaved { success } => {
+                self.cron.erasure.on_dump_saved(success);
                 self.with_primary(|primary| primary.on_bgsave_done(success))
             }
             PersistEvent::RaftSnapshotSaved { success } => {

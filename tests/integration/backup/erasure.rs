@@ -1,4 +1,4 @@
-//! Deleted data leaves the disks by its age, or after the steps of the persistence guide.
+//! Deleted data leaves the disks by its age, or with `aikv erase`.
 
 use super::guides::PERSISTENCE;
 use super::reader::Reader;
@@ -47,16 +47,28 @@ impl Secret {
         wait_until(file_name, || servers.iter().all(|server| self.files_of(server).contains(file_name)));
     }
 
+    /// Leaves out the unlinked files that are still open.
+    #[track_caller]
+    fn assert_gone(&self, servers: &[ServerProcess]) {
+        for server in servers {
+            let files = self.files_of(server);
+            assert!(files.lines().all(|file| file.ends_with("(deleted)")), "{files}");
+        }
+    }
+
     fn wait_until_gone(&self, servers: &[ServerProcess]) {
         wait_until("the erasure", || servers.iter().all(|server| self.files_of(server).is_empty()));
     }
 }
 
-fn follow_guide(server: &ServerProcess) {
+fn follow_guide(port: u16) {
     let mut reader = Reader::new(PERSISTENCE);
-    reader.replace("6379", server.port);
-    reader.replace("/var/lib/aikv", server.dir().display());
-    reader.run("history-max-size 0");
+    reader.replace("aikv erase db-1:6379", format!("aikv erase 127.0.0.1:{port} --yes"));
+    reader.run("aikv erase");
+}
+
+fn erase_line(port: u16, rest: &str) -> String {
+    format!("aikv erase 127.0.0.1:{port} --timeout 60 {rest}")
 }
 
 /// Returns a primary, its replica and a witness, which have the secret in their logs.
@@ -152,24 +164,22 @@ fn deleted_value_leaves_the_tier_and_the_logs_by_age_but_a_witness_waits_for_eac
 }
 
 #[test]
-#[ignore = "needs redis-cli"]
 fn guide_erases_a_value_from_a_busy_shard_and_its_witness() {
     let secret = Secret::new();
     let cluster = shard_with_witness(&secret);
     cluster.run(0, "DEL secret");
     while_writing(cluster.nodes[0].connect(), || {
-        for node in &cluster.nodes {
-            follow_guide(node);
-        }
+        follow_guide(cluster.nodes[2].port);
+        secret.assert_gone(&cluster.nodes);
         secret.wait_until_gone(&cluster.nodes);
     });
     assert_eq!(cluster.run(0, "DBSIZE"), Reply::Int(KEYS + 1));
 }
 
 #[test]
-#[ignore = "needs redis-cli"]
 fn guide_erases_a_value_from_a_busy_ha_cluster_and_loses_no_other() {
-    let (secret, mut service) = (Secret::new(), ServiceCluster::start(&words(TIER)));
+    let (secret, mut service) =
+        (Secret::new(), ServiceCluster::start(&words(&format!("{TIER} --appendfsync always"))));
     let nodes = &service.cluster.nodes;
     secret.store_with_tier(&mut service.connect(0));
     for node in nodes {
@@ -181,10 +191,9 @@ fn guide_erases_a_value_from_a_busy_ha_cluster_and_loses_no_other() {
     }
     service.connect(0).line("DEL secret");
     let count = while_writing(service.connect(0), || {
-        for node in nodes {
-            follow_guide(node);
-            assert!(!node.dir().join("appendonlydir").exists());
-        }
+        follow_guide(nodes[1].port);
+        secret.assert_gone(nodes);
+        assert!(nodes.iter().all(|node| !node.dir().join("appendonlydir").exists()));
         secret.wait_until_gone(nodes);
     });
     for node in &mut service.cluster.nodes {
@@ -195,4 +204,88 @@ fn guide_erases_a_value_from_a_busy_ha_cluster_and_loses_no_other() {
     }
     let client = &mut service.connect(service.leader(&[0, 1, 2]));
     assert_eq!([client.line("GET count"), client.line("DBSIZE")], [count, Reply::Int(KEYS + 1)]);
+}
+
+#[test]
+fn erase_covers_every_file_of_a_server_and_its_replica_and_changes_no_option() {
+    let options = format!("{TIER} --appendonly yes --appendfsync always");
+    let (secret, shell, servers) = (Secret::new(), Shell::new(), [start(&options), start(&options)]);
+    let (port, client) = (servers[0].port, &mut servers[0].connect());
+    send(&servers[1], &format!("REPLICAOF 127.0.0.1 {port}"));
+    wait_until("the replica", || client.line("INFO replication").text().contains("state=online"));
+    secret.store_with_tier(client);
+    client.line("WAIT 1 0");
+    for server in &servers {
+        send(server, "SAVE");
+        send(server, "BGREWRITEAOF");
+    }
+    for file_name in ["temp-tier", "dump.rdb", "base.rdb", "history/"] {
+        secret.wait_until_in(&servers, file_name);
+    }
+    client.line(&format!("SET secret {}", secret.0));
+    client.line("DEL secret");
+    shell.fails(&erase_line(port, ""), "Add --yes");
+    assert!(shell.run(&erase_line(port, "--dry-run")).contains(&format!(":{}", servers[1].port)));
+    secret.wait_until_in(&servers, "history/");
+    let config = client.line("CONFIG GET history-max-size");
+    shell.run(&erase_line(port, "--yes"));
+    secret.assert_gone(&servers);
+    secret.wait_until_gone(&servers);
+    assert_eq!(
+        [client.line("CONFIG GET history-max-size"), client.line("DBSIZE")],
+        [config, Reply::Int(KEYS)]
+    );
+    shell.fails(&erase_line(servers[1].port, "--yes"), "which is not erased");
+    client.line("CONFIG SET expected-replicas 2");
+    shell.fails(&erase_line(port, "--yes"), "is not connected");
+}
+
+#[test]
+fn erase_lists_the_files_that_were_moved_aside_and_deletes_none() {
+    const FILES: [&str; 5] = [
+        "kept-1",
+        "dump.rdb",
+        "history/copy",
+        "appendonlydir/lost-1-appendonly.aof.1.incr.aof",
+        "appendonlydir/appendonly.aof.1.incr.aof.cut-1",
+    ];
+    let (shell, server) = (Shell::new(), start("--appendonly yes"));
+    std::fs::create_dir_all(server.dir().join("history")).unwrap();
+    for name in FILES {
+        std::fs::write(server.dir().join(name), "last copy").unwrap();
+    }
+    let output = shell.command(&erase_line(server.port, "--yes")).output().unwrap();
+    assert_eq!(output.status.code(), Some(1), "{output:?}");
+    for name in FILES {
+        assert!(String::from_utf8_lossy(&output.stdout).contains(name), "{name}: {output:?}");
+        assert_eq!(std::fs::read(server.dir().join(name)).unwrap(), b"last copy");
+        std::fs::remove_file(server.dir().join(name)).unwrap();
+    }
+    shell.run(&erase_line(server.port, "--yes"));
+}
+
+#[test]
+fn erase_fails_while_a_member_is_down_and_its_witness_keeps_the_value() {
+    let secret = Secret::new();
+    let mut cluster = shard_with_witness(&secret);
+    cluster.nodes[1].kill();
+    cluster.run(0, "DEL secret");
+    Shell::new().fails(&erase_line(cluster.nodes[0].port, "--yes"), "witness");
+    secret.assert_gone(&cluster.nodes[..1]);
+}
+
+#[test]
+fn erase_fails_until_the_standby_is_named() {
+    let (secret, shell) = (Secret::new(), Shell::new());
+    let (source, standby) = (start("--appendonly yes"), ServiceCluster::start(&[]));
+    let (nodes, client) = (&standby.cluster.nodes, &mut standby.connect(0));
+    client.line(&format!("REPLICAOF 127.0.0.1 {}", source.port));
+    wait_until("the standby", || client.line("INFO replication").text().contains("standby_state:streaming"));
+    send(&source, &format!("SET secret {}", secret.0));
+    secret.wait_until_in(nodes, "/log.");
+    send(&source, "DEL secret");
+    shell.fails(&erase_line(source.port, "--yes"), "--standby");
+    shell.run(&erase_line(source.port, &format!("--yes --standby 127.0.0.1:{}", nodes[0].port)));
+    secret.assert_gone(nodes);
+    secret.assert_gone(&[source]);
 }

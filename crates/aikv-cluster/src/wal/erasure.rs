@@ -1,14 +1,15 @@
 //! Removes old entries from the files of a member, also from a segment that has newer entries too.
 
 use super::file_system::{FileSystem, OsFiles};
-use super::node_dir::{list_member_dirs, name_of};
+use super::node_dir::{list_member_dirs, member_at, name_of};
 use super::record::{RecordType, read_record};
 use super::replay::SegmentData;
-use super::{Segment, list_segments, member_kind};
-use crate::ids::LogIndex;
+use super::{Segment, Wal, list_segments, member_kind};
+use crate::ids::{LogIndex, ShardId};
 use crate::raft_group::{LogId, MemberKind};
 use aikv_sys::clock::UnixMs;
 use aikv_sys::file;
+use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 
@@ -18,6 +19,24 @@ pub fn oldest_segment_time(dir: &Path) -> Option<UnixMs> {
     member_dirs.retain(|member_dir| member_kind(member_dir) != Some(MemberKind::Meta));
     let segments = member_dirs.iter().filter_map(|member_dir| list_segments(&OsFiles, member_dir).ok());
     file::oldest_time(segments.flatten().map(|segment| segment.path))
+}
+
+impl Wal {
+    /// Returns for each shard the index up to which the node directory `dir` has no entries.
+    ///
+    /// # Errors
+    /// Fails if a directory cannot be listed.
+    pub fn log_starts(dir: &Path) -> io::Result<BTreeMap<ShardId, LogIndex>> {
+        let mut starts = BTreeMap::new();
+        for member_dir in list_member_dirs(dir)? {
+            let Some(shard) = member_at(&member_dir).and_then(|it| it.group_id.shard_id()) else { continue };
+            for segment in list_segments(&OsFiles, &member_dir)? {
+                let start = starts.entry(shard).or_insert(segment.prev.index);
+                *start = segment.prev.index.min(*start);
+            }
+        }
+        Ok(starts)
+    }
 }
 
 /// Deletes the segments for which `is_obsolete` holds, and what a crash has left of their temporary files.

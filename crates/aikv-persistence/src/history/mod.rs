@@ -357,6 +357,32 @@ impl History {
         retention::prune(&settings, *disk)
     }
 
+    /// Deletes all generations of this log.
+    ///
+    /// # Errors
+    /// Returns the first I/O error.
+    pub fn erase(&self) -> io::Result<()> {
+        let _disk = lock(&self.disk);
+        self.list_own().iter().try_for_each(|generation| {
+            generation.delete().and_then(|()| file::fsync_dir(file::directory_of(&generation.path)))
+        })
+    }
+
+    /// Returns the entries of the history in `data_dir` that [`History::erase`] leaves.
+    ///
+    /// # Errors
+    /// Fails if the directory cannot be listed.
+    pub fn list_foreign(&self, data_dir: &Path) -> io::Result<Vec<PathBuf>> {
+        let (mut paths, own) = (file::list(&data_dir.join(HISTORY_DIR))?, self.list_own());
+        paths.retain(|path| own.iter().all(|generation| generation.path != *path));
+        Ok(paths)
+    }
+
+    fn list_own(&self) -> Vec<KeptGeneration> {
+        let settings = lock(&self.settings).clone();
+        settings.map(|it| KeptGeneration::list_of(&it.data_dir, &it.owner).readable).unwrap_or_default()
+    }
+
     /// Prunes after a full disk or quota has failed a write, and caps the history at half of what remains.
     pub fn halve(&self, limits: DiskLimits) -> HistoryStatus {
         let status = self.prune(limits);

@@ -14,6 +14,7 @@
 //! - `error`: the errors of these operations.
 //! - `kept`: moving files aside instead of overwriting them.
 //! - `last_backup`: the time of the last successful backup.
+//! - `leftovers`: the files that an erasure only lists.
 //! - `resync_copy`: keeping the data of a former primary before a full resync.
 //! - `start`: deciding which file a start loads.
 
@@ -24,6 +25,7 @@ pub mod data_dir;
 pub mod error;
 pub mod kept;
 pub mod last_backup;
+mod leftovers;
 pub mod rdb;
 mod resync_copy;
 mod snapshot_file;

@@ -27,7 +27,7 @@ pub(crate) struct Member {
 }
 
 impl Group {
-    pub(super) fn is_shard(&self) -> bool {
+    pub(crate) fn is_shard(&self) -> bool {
         self.name != "metadata"
     }
 
