@@ -35,6 +35,7 @@ fn node_at(version: ClusterVersion) -> TestServer {
     let mut topology = serde_json::to_value(Topology::clone(cluster.topology())).unwrap();
     topology["cluster_version"] = version.0.into();
     cluster.set_topology(Arc::new(serde_json::from_value(topology).unwrap()));
+    server.lifecycle.set_replica(false);
     server.refresh_derived_state();
     server
 }
