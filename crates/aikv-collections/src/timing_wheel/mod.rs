@@ -333,6 +333,14 @@ impl TimingWheel {
         WheelProgress::Idle
     }
 
+    /// Returns about the items that [`TimingWheel::advance`] resolves first at `now_ms`, for prefetching.
+    pub fn upcoming(&self, now_ms: i64) -> impl Iterator<Item = u64> {
+        let due = (self.now..=now_ms).take(SLOTS).map(|unit| (0, unit));
+        due.chain([(1, (now_ms >> LEVEL_SHIFT) + 1)])
+            .filter_map(|(level, unit)| Some(self.levels[level].as_ref()?.slots[slot_of(unit)].iter()))
+            .flatten()
+    }
+
     /// Resolves and reschedules all items and removes duplicates, up to `budget` items per call. Call this
     /// function when the number of items is more than twice the number of keys that have a deadline.
     ///

@@ -4,12 +4,17 @@
 
 use super::field_expire::{FIELD_EXPIRE_BUDGET, PINNED_RECHECK_MS, earliest_expiry, has_any_ttl};
 use super::{Db, ExpirePolicy, Keyspace};
+use aikv_collections::dict::PREFETCH_BATCH_SIZE;
+use aikv_collections::entry::Payload;
+use aikv_collections::prefetch_bytes;
 use aikv_collections::timing_wheel::WheelProgress;
 use std::collections::BTreeSet;
 
 /// Maximum number of keys that one cycle deletes or reschedules per database. An idle server runs one cycle
 /// per iteration, and a busy server more.
 const EXPIRE_BUDGET: usize = 400;
+/// With this limit, the prefetched values of one cycle fit in the second CPU cache.
+const VALUE_PREFETCH_BYTES: usize = 512;
 /// Wheel items swept per cycle when active expiry is off. That deletes nothing, so it costs less per item.
 const SWEEP_BUDGET: usize = 4000;
 /// Allowance for stale wheel items. A sweep discards stale items once the size of a wheel exceeds two items
@@ -28,6 +33,19 @@ fn earlier(a_ms: Option<i64>, b_ms: Option<i64>) -> Option<i64> {
 impl Db {
     fn needs_sweep(&self) -> bool {
         self.wheel.as_ref().is_some_and(|wheel| wheel.len() > sweep_threshold(self))
+    }
+
+    /// Prefetches the entries and small values of the next cycle, so that their cache misses overlap.
+    fn prefetch_due(&self, now_ms: i64) {
+        let Some(wheel) = &self.wheel else { return };
+        for hashes in Vec::from_iter(wheel.upcoming(now_ms).take(EXPIRE_BUDGET)).chunks(PREFETCH_BATCH_SIZE) {
+            let entries = Db::prefetch(hashes.iter().map(|hash| (self, *hash)));
+            for entry in entries.iter().flatten().filter(|entry| !entry.is_cold()) {
+                if let Payload::Inline(bytes) = entry.payload() {
+                    prefetch_bytes(&bytes[..bytes.len().min(VALUE_PREFETCH_BYTES)]);
+                }
+            }
+        }
     }
 
     /// Returns the earliest Unix time in ms at which a key or field may be due.
@@ -114,6 +132,9 @@ impl Keyspace {
 
     fn active_expire_db(&mut self, db: usize, has_time: &dyn Fn() -> bool) -> bool {
         let now_ms = self.now_ms;
+        if self.dbs[db].with_volatile_fields() > 0 {
+            self.dbs[db].prefetch_due(now_ms);
+        }
         let Some(mut wheel) = self.dbs[db].wheel.take() else { return false };
         let stale = wheel.len() > sweep_threshold(&self.dbs[db]);
         let mut field_budget = FIELD_EXPIRE_BUDGET;

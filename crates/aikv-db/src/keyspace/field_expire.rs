@@ -4,7 +4,7 @@
 //! A command changes a hash or set in place only through [`Keyspace::modify_fields`] or
 //! [`Keyspace::modify_live_set`], which update the wheel. So does inserting, removing or replacing an entry.
 
-use super::change_log::{ChangeKind, event};
+use super::change_log::{ChangeKind, Subscribers, event};
 use super::keys::is_hash_in_slots;
 use super::{DeleteReason, ExpirePolicy, HashedKey, Keyspace, free_entry};
 use crate::resp::{Args, OwnedArgs};
@@ -229,10 +229,18 @@ impl Keyspace {
             // for that copy.
             return 0;
         }
-        let (kind, mut removed) = (entry_type(&entry), OwnedArgs::default());
-        let change = FieldsChange::apply(entry, |entry| remove(entry, &mut |field| removed.push(field)));
-        if !removed.is_empty() {
-            self.stats.expired_fields += removed.len() as u64;
+        let (kind, mut removed, mut count) = (entry_type(&entry), OwnedArgs::default(), 0);
+        let needs_names =
+            self.changes.subscriptions.intersects(Subscribers::PROPAGATION | Subscribers::FIELDS);
+        let mut on_removed = |field: &[u8]| {
+            count += 1;
+            if needs_names {
+                removed.push(field);
+            }
+        };
+        let change = FieldsChange::apply(entry, |entry| remove(entry, &mut on_removed));
+        if count > 0 {
+            self.stats.expired_fields += count as u64;
             let names = removed.as_args();
             for field in names.iter() {
                 self.changes.record_field_removal(db, fields::words(kind).remove, key.bytes, field);
@@ -244,7 +252,7 @@ impl Keyspace {
         if self.commit_change(db, key, change, DeleteReason::Expired).is_deleted {
             self.record_event(db, key.bytes, event::DEL);
         }
-        removed.len()
+        count
     }
 
     /// Handles the wheel item for the key hash `hash`. Deletes the key if it has expired. Otherwise deletes
@@ -293,7 +301,6 @@ impl Keyspace {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::keyspace::change_log::Subscribers;
     use crate::keyspace::expire::tests::run_expire_cycles;
     use crate::keyspace::lru_lfu::{AccessClock, AccessPolicy};
     use crate::keyspace::{LazyFreeHandle, TtlUpdate};
