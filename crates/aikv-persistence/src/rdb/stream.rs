@@ -10,6 +10,7 @@ use super::output::RdbOutput;
 use aikv_db::value::stream::{
     Consumer, ConsumerGroup, IdmpRetention, IdmpState, Stream, StreamId, StreamMeta, record_idmp_or_xnack_use,
 };
+use aikv_sys::clock::Clock;
 use std::io::{Read, Write};
 
 /// Encodes an unknown `entries-read` counter. Redis: `SCG_INVALID_ENTRIES_READ`.
@@ -64,9 +65,9 @@ pub(super) fn write_stream<W: Write>(
     times: ConsumerTimes,
 ) {
     out.length(stream.nodes_len() as u64);
-    for (master, listpack) in stream.nodes() {
+    for (master, listpack) in stream.nodes_to_save() {
         out.string(&encode_id(master));
-        out.string(listpack);
+        out.string(&listpack);
     }
     let meta = stream.meta();
     out.length(meta.len);
@@ -95,11 +96,15 @@ fn write_idmp<W: Write>(out: &mut RdbOutput<W>, stream: &Stream) {
     let idmp = stream.idmp.as_deref().unwrap_or(&empty);
     out.length(idmp.retention.seconds);
     out.length(idmp.retention.messages);
-    out.length(idmp.producers_len() as u64);
-    for (producer, messages) in idmp.producers() {
+    // Only a later message removes an expired record, which would keep the IDs of a deleted entry for good.
+    let cutoff = idmp.retention_cutoff(Clock::real().wall_ms());
+    let is_saved = |(id, _): &&(StreamId, _)| *id >= cutoff || stream.get(*id).is_some();
+    let producers = || idmp.producers().filter(|(_, messages)| messages.keys().any(|it| is_saved(&it)));
+    out.length(producers().count() as u64);
+    for (producer, messages) in producers() {
         out.string(producer);
-        out.length(messages.len() as u64);
-        for (id, message) in messages.keys() {
+        out.length(messages.keys().filter(is_saved).count() as u64);
+        for (id, message) in messages.keys().filter(is_saved) {
             out.string(message);
             write_id(out, *id);
         }

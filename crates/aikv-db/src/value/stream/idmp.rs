@@ -87,7 +87,7 @@ impl IdmpState {
     }
 
     /// Returns the lowest entry ID that is still within the retention period.
-    fn retention_cutoff(&self, now_ms: i64) -> StreamId {
+    pub fn retention_cutoff(&self, now_ms: i64) -> StreamId {
         let age_ms = self.retention.seconds.saturating_mul(1000);
         StreamId::new((now_ms.max(0) as u64).saturating_sub(age_ms), 0)
     }
@@ -180,11 +180,6 @@ impl IdmpState {
             messages -= old;
         }
         (producers, messages)
-    }
-
-    /// Returns the number of producers, including those whose records are all too old.
-    pub fn producers_len(&self) -> usize {
-        self.producers.len()
     }
 
     /// Iterates over the producers. Each producer's records are ordered oldest first.

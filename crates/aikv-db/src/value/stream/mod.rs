@@ -587,6 +587,11 @@ impl Stream {
         self.nodes.iter(StreamId::MIN)
     }
 
+    /// Like [`Stream::nodes`], for a file or a payload, which must not have the data of deleted entries.
+    pub fn nodes_to_save(&self) -> impl Iterator<Item = (StreamId, Cow<'_, [u8]>)> + '_ {
+        self.nodes().map(|(master, lp)| (master, node::without_deleted_data(lp)))
+    }
+
     /// Validates a node from an RDB and appends it. Its IDs must be greater than those of all earlier nodes.
     /// A node without live entries is skipped. The metadata is updated provisionally until
     /// [`Stream::load_meta`] is called.

@@ -7,11 +7,12 @@
 //!   as the header, only the values follow; otherwise the field count and the field-value pairs follow. The
 //!   last element of the entry holds the number of the entry's other elements, which allows backward
 //!   iteration.
-//! - A deleted entry stays in place with a flag set.
+//! - A deleted entry stays in place with a flag set. Its contents are blanked when the node is saved.
 
 use super::id::StreamId;
 use aikv_collections::buffer::Buffer;
 use aikv_collections::listpack::{self, Appender, ListpackValue};
+use std::borrow::Cow;
 
 const DELETED: i64 = 1;
 const SAME_FIELDS: i64 = 2;
@@ -352,6 +353,37 @@ fn record_deletions(lp: &mut impl Buffer, more: u64) -> u64 {
     let live_at = listpack::first(lp.bytes()).expect("a node has a header");
     listpack::set_int(lp, live_at, live as i64);
     live
+}
+
+/// Returns the node with zeros in place of the fields and values that only deleted entries have. The size and
+/// the counts stay, so a server that loads the node starts its next node at the same entry as this one.
+pub(super) fn without_deleted_data(lp: &[u8]) -> Cow<'_, [u8]> {
+    if header(lp).deleted == 0 {
+        return Cow::Borrowed(lp);
+    }
+    let mut cursor = NodeCursor::forward(lp, StreamId::MIN);
+    let (mut runs, mut are_names_used) = (vec![(cursor.header.fields_at, cursor.header.fields)], false);
+    while let Some(item) = cursor.next() {
+        if item.is_deleted() {
+            runs.push((item.data_at, item.data_len()));
+        } else {
+            are_names_used |= item.flags & SAME_FIELDS != 0;
+        }
+    }
+    let mut blanked = lp.to_vec();
+    // Back to front, because an element from another server can have a longer encoding than ours.
+    for (mut at, count) in runs.into_iter().skip(usize::from(are_names_used)).rev() {
+        for _ in 0..count {
+            let len = match listpack::get_with_end_offset(&blanked, at) {
+                (ListpackValue::Str(text), _) => text.len(),
+                // A short string has one byte before its contents, and one after them.
+                (ListpackValue::Int(_), after) => after - at - 2,
+            };
+            listpack::replace(&mut blanked, at, ListpackValue::Str(&vec![0; len]));
+            at = listpack::after(&blanked, at);
+        }
+    }
+    Cow::Owned(blanked)
 }
 
 /// A checked reader for a valid listpack that may not be a valid node.
