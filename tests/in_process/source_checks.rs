@@ -9,7 +9,7 @@ use std::path::Path;
 /// import only from the modules before it. Cargo enforces the order between crates.
 const LAYERS: &[(&str, &str)] = &[
     ("crates/aikv-db/src/", "handle client_id budget resp value keyspace search command stats propagation"),
-    ("crates/aikv-persistence/src/", "history progress_bar rdb aof replication manager"),
+    ("crates/aikv-persistence/src/", "history progress_bar rdb aof contains replication manager"),
     ("crates/aikv-clients/src/", "pattern_index tracking pubsub acl client"),
     ("src/", "scripting memory rejection lifecycle environment cluster server relay net startup testing"),
 ];

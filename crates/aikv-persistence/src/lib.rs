@@ -10,6 +10,7 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods))] // Tests may use `Path::exists`.
 
 pub mod aof;
+pub mod contains;
 pub mod history;
 pub mod manager;
 pub mod progress_bar;

@@ -9,6 +9,8 @@ use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 
+mod contains;
+
 /// The share of the table of keys, which only MEMORY USAGE counts.
 const TABLE_BYTES_PER_KEY: u64 = 11;
 const LENGTH_COMMANDS: [(&str, &str); 8] = [

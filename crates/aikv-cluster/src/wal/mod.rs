@@ -59,6 +59,7 @@ pub use log_ends::{LogEndRecorder, record_clean_stop};
 pub(crate) use node_dir::list_member_dirs;
 pub use node_dir::{create_members, remove_member_files, reset_cluster_state};
 pub use opened::{OpenedMember, is_sharded_node, member_kind};
+pub use record::read_payloads;
 
 use crate::ids::{GroupId, LogIndex, MemberId, Term};
 use crate::raft_group::storage::LogId;

@@ -135,6 +135,24 @@ pub(super) fn fetch_record(input: &mut impl BufRead, bytes: &mut Vec<u8>) -> io:
     input.take(length as u64).read_to_end(bytes).map(drop)
 }
 
+/// Passes the payload of each record of a segment to `consume`, including the entries that were overwritten.
+///
+/// # Errors
+/// Fails at an incomplete or damaged record, or if `consume` fails.
+pub fn read_payloads(
+    mut input: &mut dyn BufRead,
+    consume: &mut dyn FnMut(&[u8]) -> io::Result<()>,
+) -> io::Result<()> {
+    let mut bytes = Vec::new();
+    while !input.fill_buf()?.is_empty() {
+        fetch_record(&mut input, &mut bytes)?;
+        let record =
+            read_record(&bytes).map_err(|_| io::Error::other("a record is incomplete or damaged"))?;
+        consume(record.payload)?;
+    }
+    Ok(())
+}
+
 /// Returns the valid records that start anywhere in `bytes`. Damaged bytes between the records are skipped.
 pub(super) fn scan_records(bytes: &[u8]) -> impl Iterator<Item = Record<'_>> {
     let starts = (0..bytes.len()).filter(|start| bytes[*start..].starts_with(PREFIX.as_bytes()));

@@ -71,7 +71,8 @@ pub(super) fn skip_elements<R: Read>(input: &mut RdbInput<R>, count: u64) -> Rdb
     (0..count).try_for_each(|_| {
         read_index(input)?;
         match input.length()? {
-            tag::INTEGER | tag::DOUBLE => input.fixed64().map(drop),
+            tag::INTEGER => input.fixed64().map(|bits| input.probe_number(bits as i64)),
+            tag::DOUBLE => input.fixed64().map(|bits| input.probe_number(f64::from_bits(bits))),
             _ => input.skip_string(),
         }
     })

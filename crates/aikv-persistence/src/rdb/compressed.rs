@@ -68,7 +68,8 @@ impl<R: Read> Input<R> {
             return Err(self.error(RdbErrorKind::Rejected(UNKNOWN_ENVELOPE.to_owned())));
         };
         let has_checksum = self.peek(FLAGS_OFFSET + 1)?[FLAGS_OFFSET] & HAS_CHECKSUM != 0;
-        let file = mem::replace(self, RdbInput::new(Source::Moved).without_checksum());
+        let mut file = mem::replace(self, RdbInput::new(Source::Moved).without_checksum());
+        self.probe = file.probe.take();
         let file = FrameInput(file.without_checksum());
         self.source = if codec == 1 {
             Source::Lz4(Box::new(FrameDecoder::new(file)))

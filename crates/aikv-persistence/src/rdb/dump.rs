@@ -16,7 +16,7 @@ use aikv_sys::util::checksum::crc64;
 use std::io::{self, Read, Write};
 
 /// Size of the version and the checksum, in bytes.
-const FOOTER_BYTES: usize = 10;
+pub(super) const FOOTER_BYTES: usize = 10;
 /// A payload of up to this size needs no read buffer, and cannot expand beyond the guaranteed memory.
 const UNCHARGED_BYTES: usize = 8 << 10;
 /// Whether the checksum of a `DUMP` payload is verified.
@@ -113,7 +113,7 @@ pub fn verify(payload: &[u8], checksum: PayloadChecksum) -> bool {
     payload.len() >= FOOTER_BYTES && (checksum == PayloadChecksum::Skip || sum == 0 || sum == crc64(body))
 }
 
-fn format_of(payload: &[u8]) -> RdbFormat {
+pub(super) fn format_of(payload: &[u8]) -> RdbFormat {
     let version = payload.len().checked_sub(FOOTER_BYTES).and_then(|at| payload[at..].first_chunk());
     RdbFormat::from_payload_version(version.map_or(VERSION_DEFAULT, |version| u16::from_le_bytes(*version)))
 }

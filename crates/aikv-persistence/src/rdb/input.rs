@@ -4,6 +4,7 @@
 //! produce from the compressed bytes.
 
 use super::format::{length, special};
+use super::probe::Probe;
 use super::{RdbError, RdbErrorKind};
 use aikv_collections::blob::Blob;
 use aikv_sys::util::checksum::Crc64;
@@ -30,6 +31,8 @@ pub(super) struct RdbInput<R: Read> {
     buffer_offset: u64,
     checksum: Option<Crc64>,
     decompressed: Vec<u8>,
+    /// Sees each string that is read or skipped, except for a blob.
+    pub(super) probe: Option<Probe>,
 }
 
 /// A decoded RDB string, which may have been stored in an integer encoding.
@@ -77,6 +80,7 @@ impl<R: Read> RdbInput<R> {
             buffer_offset: 0,
             checksum: Some(Crc64::new()),
             decompressed: Vec::new(),
+            probe: None,
         }
     }
 
@@ -144,6 +148,24 @@ impl<R: Read> RdbInput<R> {
         Ok(&self.buffer[self.pos - n..self.pos])
     }
 
+    #[inline]
+    fn take_string(&mut self, n: usize) -> RdbResult<&[u8]> {
+        self.take(n)?;
+        let bytes = &self.buffer[self.pos - n..self.pos];
+        if let Some(probe) = &mut self.probe {
+            probe.search_string(bytes);
+        }
+        Ok(bytes)
+    }
+
+    /// Shows the probe a number that clients see as text.
+    #[inline]
+    pub(super) fn probe_number(&mut self, number: impl std::fmt::Display) {
+        if let Some(probe) = &mut self.probe {
+            probe.search_number(number);
+        }
+    }
+
     /// Returns the next `n` bytes without consuming them.
     pub(super) fn peek(&mut self, n: usize) -> RdbResult<&[u8]> {
         self.take(n)?;
@@ -197,7 +219,7 @@ impl<R: Read> RdbInput<R> {
         match self.length_or_special()? {
             Length::Plain(n) => {
                 let n = usize::try_from(n).map_err(|_| self.error(RdbErrorKind::UnexpectedEof))?;
-                Ok(RdbString::Bytes(self.take(n)?))
+                Ok(RdbString::Bytes(self.take_string(n)?))
             }
             Length::Special(encoding) => self.special_string(encoding),
         }
@@ -210,7 +232,7 @@ impl<R: Read> RdbInput<R> {
         match self.length_or_special()? {
             Length::Plain(n) => {
                 let n = usize::try_from(n).map_err(|_| self.error(RdbErrorKind::UnexpectedEof))?;
-                out.extend_from_slice(self.take(n)?);
+                out.extend_from_slice(self.take_string(n)?);
             }
             Length::Special(special::LZF) => {
                 let lengths = self.compressed_lengths()?;
@@ -250,6 +272,9 @@ impl<R: Read> RdbInput<R> {
     }
 
     pub(crate) fn skip_string(&mut self) -> RdbResult<()> {
+        if self.probe.is_some() {
+            return self.string().map(drop);
+        }
         let mut remaining = match self.length_or_special()? {
             Length::Plain(len) => len,
             Length::Special(special::LZF) => {
@@ -266,16 +291,18 @@ impl<R: Read> RdbInput<R> {
     }
 
     fn special_string(&mut self, encoding: u8) -> RdbResult<RdbString<'_>> {
-        Ok(match encoding {
-            special::INT8 => RdbString::Integer(i64::from(i8::from_le_bytes(self.array()?))),
-            special::INT16 => RdbString::Integer(i64::from(i16::from_le_bytes(self.array()?))),
-            special::INT32 => RdbString::Integer(i64::from(i32::from_le_bytes(self.array()?))),
+        let number = match encoding {
+            special::INT8 => i64::from(i8::from_le_bytes(self.array()?)),
+            special::INT16 => i64::from(i16::from_le_bytes(self.array()?)),
+            special::INT32 => i64::from(i32::from_le_bytes(self.array()?)),
             special::LZF => {
                 let lengths = self.compressed_lengths()?;
-                self.compressed_string(lengths)?
+                return self.compressed_string(lengths);
             }
             unknown => return Err(self.error(RdbErrorKind::unknown("string encoding", unknown))),
-        })
+        };
+        self.probe_number(number);
+        Ok(RdbString::Integer(number))
     }
 
     /// Reads the header of an LZF string whose encoding byte has already been consumed.
@@ -295,6 +322,9 @@ impl<R: Read> RdbInput<R> {
 
     fn decompress(&mut self, lengths: CompressedLengths, out: &mut Vec<u8>) -> RdbResult<()> {
         let result = lzf::decompress_into(self.take(lengths.compressed_len)?, lengths.len, out);
+        if let Some(probe) = &mut self.probe {
+            probe.search_string(out);
+        }
         result.ok_or_else(|| self.corrupt(INVALID_LZF))
     }
 

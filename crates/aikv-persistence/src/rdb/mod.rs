@@ -7,6 +7,7 @@
 //!   module types. `legacy`: ziplists and zipmaps. `search_data`: the definitions of search indexes.
 //! - `write`, `read`: complete RDB files. `streaming_loader`: an RDB that arrives in chunks.
 //! - `items`: the contents of an RDB for code that does not load it into a keyspace.
+//! - `probe`: searches the decoded strings for a text.
 //! - `dump`: `DUMP` and `RESTORE` payloads. `check`: the `aikv check rdb` report.
 //! - `template`: the hash templates of Redis 8.10. `bitmap`: the Roaring bitmaps of Redis 8.12. `compressed`:
 //!   the compressed files of Valkey 9.2. `unsupported`: the messages for features of other servers.
@@ -24,6 +25,7 @@ pub mod items;
 mod legacy;
 mod module_value;
 mod output;
+pub mod probe;
 pub mod read;
 mod search_data;
 pub mod skim;

@@ -160,9 +160,9 @@ pub(super) fn skip<R: Read>(input: &mut RdbInput<R>) -> RdbResult<()> {
     loop {
         match input.length()? {
             module::END => return Ok(()),
-            module::SIGNED | module::UNSIGNED => drop(input.length()?),
+            module::SIGNED | module::UNSIGNED => input.length().map(|n| input.probe_number(n as i64))?,
             module::FLOAT => drop(input.take(4)?),
-            module::DOUBLE => drop(input.take(8)?),
+            module::DOUBLE => input.fixed64().map(|bits| input.probe_number(f64::from_bits(bits)))?,
             module::STRING => input.skip_string()?,
             unknown => return Err(input.error(RdbErrorKind::unknown("module opcode", unknown))),
         }

@@ -145,7 +145,7 @@ pub enum ChecksumMode {
 
 /// An incremental, pull-style RDB loader. Redis: `rdbLoadRio`.
 pub struct RdbLoader<R: Read> {
-    input: Input<R>,
+    pub(super) input: Input<R>,
     limits: EncodingLimits,
     /// `None` until the header has been read.
     format: Option<RdbFormat>,
@@ -400,8 +400,14 @@ impl<R: Read> RdbLoader<R> {
         Ok(())
     }
 
+    /// Skips zeros, with which some storage fills the last block of a file.
     pub(super) fn is_at_end(&mut self) -> RdbResult<bool> {
-        self.input.is_at_end()
+        while self.input.buffered() > 0 || !self.input.is_at_end()? {
+            if self.input.byte()? != 0 {
+                return Ok(false);
+            }
+        }
+        Ok(true)
     }
 
     pub(super) fn expect_end(&mut self) -> RdbResult<()> {

@@ -17,6 +17,8 @@ pub struct RdbSummary {
     pub version: String,
     /// The number of keys, including expired ones.
     pub keys: u64,
+    /// The size of the RDB, without the zeros that may pad its file.
+    pub bytes: u64,
 }
 
 /// Reads `source` to its end, and passes the name of each key to `on_key`.
@@ -28,12 +30,13 @@ pub fn skim(source: &mut dyn Read, on_key: &mut dyn FnMut(&[u8])) -> RdbResult<R
     let mut loader = RdbLoader::new(source, limits, ChecksumMode::Verify);
     let mut visitor = Skimmer { summary: RdbSummary::default(), on_key };
     while loader.step(&mut visitor, u64::MAX)? == RdbLoadStatus::More {}
+    visitor.summary.bytes = loader.position();
     loader.expect_end().map(|()| visitor.summary)
 }
 
-struct Skimmer<'a> {
-    summary: RdbSummary,
-    on_key: &'a mut dyn FnMut(&[u8]),
+pub(super) struct Skimmer<'a> {
+    pub(super) summary: RdbSummary,
+    pub(super) on_key: &'a mut dyn FnMut(&[u8]),
 }
 
 impl RdbVisitor for Skimmer<'_> {
@@ -108,8 +111,9 @@ fn skip_element<R: Read>(input: &mut RdbInput<R>, layout: ElementLayout) -> RdbR
         input.skip_string()?;
     }
     match layout {
-        ElementLayout::TextScores => read_text_score(input).map(drop),
-        ElementLayout::BinaryScores | ElementLayout::ValkeyExpiringFields => input.fixed64().map(drop),
+        ElementLayout::TextScores => read_text_score(input).map(|score| input.probe_number(score)),
+        ElementLayout::BinaryScores => input.fixed64().map(|bits| input.probe_number(f64::from_bits(bits))),
+        ElementLayout::ValkeyExpiringFields => input.fixed64().map(drop),
         _ => Ok(()),
     }
 }

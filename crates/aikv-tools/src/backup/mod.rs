@@ -19,7 +19,7 @@ pub(super) mod list;
 mod manifest;
 mod s3;
 pub(super) mod settings;
-mod store;
+pub(super) mod store;
 
 use super::command_line::{self, Endpoint, SERVER_HELP, flag, option, server_arg, text};
 use super::{CommandResult, Failure, ToolResult, report};

@@ -12,7 +12,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 /// A place to which backups are written.
-pub(super) trait Sink {
+pub(crate) trait Sink {
     /// Returns the full name of `path`, for messages.
     fn describe(&self, path: &str) -> String;
 
@@ -27,10 +27,10 @@ pub(super) trait Sink {
 }
 
 /// Receives the size of each piece of a large part as it is sent.
-pub(super) type OnSent<'a> = &'a mut dyn FnMut(usize);
+pub(crate) type OnSent<'a> = &'a mut dyn FnMut(usize);
 
 /// A file that appears under its name only when it is finished.
-pub(super) trait Upload {
+pub(crate) trait Upload {
     /// Returns the size of all parts except the last.
     fn part_bytes(&self) -> usize;
 
@@ -41,13 +41,13 @@ pub(super) trait Upload {
 }
 
 /// A file or a directory in a store.
-pub(super) struct Listed {
+pub(crate) struct Listed {
     pub name: String,
     /// `None` for anything but a regular file.
     pub bytes: Option<u64>,
 }
 
-pub(super) trait Store: Sink + Send + Sync {
+pub(crate) trait Store: Sink + Send + Sync {
     /// Returns the files and directories directly in `dir`.
     fn list(&self, dir: &str) -> io::Result<Vec<Listed>>;
 
@@ -64,7 +64,7 @@ pub(crate) fn is_remote(location: &str) -> bool {
     location.contains("://")
 }
 
-pub(super) fn open(location: &str) -> ToolResult<Arc<dyn Store>> {
+pub(crate) fn open(location: &str) -> ToolResult<Arc<dyn Store>> {
     // `HOST:PORT` or `HOST:/PATH` must not become a local directory that passes for a remote copy.
     let names_host = location.split('/').next().is_some_and(|first| first.contains(':'));
     match location.strip_prefix("s3://") {
@@ -80,7 +80,7 @@ pub(super) fn open(location: &str) -> ToolResult<Arc<dyn Store>> {
 }
 
 /// Joins two paths, either of which may be empty.
-pub(super) fn join(dir: &str, name: &str) -> String {
+pub(crate) fn join(dir: &str, name: &str) -> String {
     let separator = if dir.is_empty() || name.is_empty() || dir.ends_with('/') { "" } else { "/" };
     [dir, separator, name].concat()
 }

@@ -3,9 +3,11 @@
 //!
 //! - `source`: passes the keys of any source to a `census`, which adds them up. `json_sample`: keeps the
 //!   sizes of JSON documents close to those in a server.
+//! - `contains`: searches all files of a source for a text, instead of counting keys.
 //! - `report`: the result, which `--json` prints as it is. `output`: prints it, and the keys of `--match`.
 
 mod census;
+mod contains;
 mod json_sample;
 mod output;
 mod report;
@@ -15,12 +17,13 @@ use crate::command_line::{flag, option, path, path_arg, path_option};
 use crate::interrupt::Interrupts;
 use crate::server_options::has_option;
 use crate::transfer::selection::Selection;
-use crate::{CommandResult, server_options};
+use crate::{CommandResult, Failure, server_options};
 use census::Census;
 use clap::{Arg, ArgMatches, Command, value_parser};
 use output::{Format, KeyList};
 use report::Report;
 use source::{Reader, Source};
+use std::ffi::OsString;
 use std::path::PathBuf;
 
 const AFTER_HELP: &str = "\
@@ -29,9 +32,13 @@ the source, so they include the keys that have expired since. Bytes are those in
 A dump or a backup needs little more memory than its largest key. A log is replayed from a copy, which needs
 as much memory as the server. The source is never changed, and its server may be running.
 
+--contains searches every file of the source, including old backups, logs and the history. It exits with 0
+if no file has the text, with 3 if one has, and with 1 if any file could not be checked.
+
 Examples:
   aikv inspect /backup/aikv
   aikv inspect dump.rdb --match 'user:42:*'
+  aikv inspect /var/lib/aikv --contains ada@example.com
   aikv inspect /var/lib/aikv --compare /backup/aikv";
 
 pub(crate) fn command() -> Command {
@@ -49,6 +56,12 @@ pub(crate) fn command() -> Command {
                 .value_parser(value_parser!(u16))
                 .default_value("10")
                 .help("The number of keys and of prefixes to show"),
+        )
+        .arg(
+            option("contains", "TEXT")
+                .value_parser(value_parser!(OsString))
+                .conflicts_with_all(["match", "exclude", "db", "compare", "top", "json", "accept-loss"])
+                .help("List the files and keys that have this text in a name or a value"),
         )
         .arg(flag("json").help("Print JSON, with exact sizes"))
         .arg(flag("accept-loss").help("Skip indexes, data of modules and writes that cannot be decoded"))
@@ -76,6 +89,11 @@ pub(crate) fn run(matches: &ArgMatches) -> CommandResult {
     let format = if matches.get_flag("json") { Format::Json } else { Format::Text };
     let _deletes_copies = Interrupts::watch()?;
 
+    match matches.get_one::<OsString>("contains").map(|text| text.as_encoded_bytes()) {
+        Some([]) => return Err(Failure::Usage("--contains needs a text".to_owned())),
+        Some(text) => return contains::run(&reader, &source, text),
+        None => {}
+    }
     let older = older.map(|older| reader.read(&older, Census::new(0, None))).transpose()?;
     let mut list = selection.has_patterns().then(|| KeyList::new(format));
     let newer = reader.read(&source, Census::new(max_rows, list.as_mut()))?;

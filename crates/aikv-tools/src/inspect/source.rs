@@ -25,7 +25,7 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 /// An argument that names data. A local path is absolute, because a replay changes the working directory.
-pub(super) struct Source(PathBuf);
+pub(super) struct Source(pub(super) PathBuf);
 
 impl Source {
     pub(super) fn new(path: &Path) -> ToolResult<Source> {
@@ -111,10 +111,15 @@ impl<'a> Reader<'a> {
         Ok(Inspected { origin, census })
     }
 
-    fn read_archive(&self, path: &Path, census: &mut Census<'_>) -> ToolResult<Origin> {
+    pub(super) fn extract(&self, path: &Path) -> ToolResult<Scratch> {
         let scratch = self.create_scratch(path)?;
         let extract = || datasets::extract_if_archive(path, scratch.path()).map_err(|e| io_error_text(&e));
         scratch.fill(self.config.cluster_disk_reserve, extract)?;
+        Ok(scratch)
+    }
+
+    fn read_archive(&self, path: &Path, census: &mut Census<'_>) -> ToolResult<Origin> {
+        let scratch = self.extract(path)?;
         Ok(Origin { name: path.display().to_string(), ..self.read_in_place(scratch.path(), census)? })
     }
 

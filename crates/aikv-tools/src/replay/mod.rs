@@ -18,6 +18,7 @@ use aikv_persistence::aof::opened::{OpenedAof, OpenedFile};
 use aikv_persistence::manager::aof_dir_in;
 use aikv_persistence::manager::start::{Plan, Purpose, Refusal, Start};
 use aikv_persistence::progress_bar::ProgressBar;
+use aikv_persistence::rdb::skim::skim;
 use aikv_sys::alloc::headroom;
 use aikv_sys::background::Background;
 use aikv_sys::clock::Clock;
@@ -28,6 +29,7 @@ use datasets::Dataset;
 use generation::{Generation, open_with_retries};
 use std::fs;
 use std::io::{self, BufWriter, IsTerminal, Write};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use timeline::{Cut, Timeline};
 
@@ -328,6 +330,7 @@ fn copy_as_aof(dataset: &Dataset, aof_dir: &AofDir, config: &mut Config, loss: L
                 file::rename(path, &aof_dir.file(name))?;
             } else {
                 copy(path, &aof_dir.file(name))?;
+                remove_padding(&aof_dir.file(name))?;
             }
             if fs::metadata(aof_dir.file(name))?.len() == 0 {
                 return Err(io::Error::other("the file is empty"));
@@ -348,6 +351,14 @@ fn copy_as_aof(dataset: &Dataset, aof_dir: &AofDir, config: &mut Config, loss: L
         }
         Dataset::Member(path) => Generation::open(path)?.copy_to(aof_dir, None, config, loss),
     }
+}
+
+/// Zeros may follow a dump, but not the base of an AOF. The load reports a file that is no intact RDB.
+fn remove_padding(copy: &Path) -> io::Result<()> {
+    let (mut file, mut last) = (fs::File::options().read(true).write(true).open(copy)?, [1]);
+    file.read_at(&mut last, file.metadata()?.len().saturating_sub(1))?;
+    let summary = (last == [0]).then(|| skim(&mut file, &mut |_| {}).ok()).flatten();
+    summary.map_or(Ok(()), |rdb| file.set_len(rdb.bytes))
 }
 
 /// Returns the name for the copy of a single file. The loader runs no commands from a `.base.rdb` file.
