@@ -18,6 +18,8 @@ use std::process::ExitCode;
 
 /// The exit status for a wrong command line, as in clap.
 const USAGE_STATUS: u8 = 2;
+/// The exit status of `aikv inspect --contains` if a file has the text.
+const FOUND_STATUS: u8 = 3;
 
 /// A command of `aikv`.
 struct Tool {
@@ -104,6 +106,7 @@ pub fn main(commit: &'static str) -> ExitCode {
         Err(Failure::Usage(text)) => fail(text + "\nFor more information, try '--help'.", USAGE_STATUS),
         Err(Failure::Failed(text)) => fail(text, 1),
         Err(Failure::Reported) => 1,
+        Err(Failure::Found) => FOUND_STATUS,
     })
 }
 

@@ -7,9 +7,10 @@ use crate::consent::{Consent, DRY_RUN_RESULT};
 use crate::layout::Info;
 use crate::status::groups::{self, Group};
 use crate::{CommandResult, ToolResult, count, progress, report, warn};
+use aikv_sys::clock::boot_time_us;
 use clap::{ArgAction, ArgMatches, Command, value_parser};
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const PROGRESS_POLLS: u64 = 25;
@@ -184,14 +185,14 @@ impl Eraser {
     }
 
     fn erase(&mut self) -> ToolResult<()> {
-        let (mut indexes, mut infos, started) = (BTreeMap::<String, u64>::new(), Vec::new(), Instant::now());
+        let (mut indexes, mut infos, start_us) = (BTreeMap::<String, u64>::new(), Vec::new(), boot_time_us());
         for target in &self.targets {
             if !target.info.field("standby_state").is_empty() {
                 self.wait(target, |server| {
                     // The leader of a standby must have the source's writes up to the start.
-                    let (elapsed_ms, info) = (started.elapsed().as_millis(), fetch_info(server)?);
+                    let (elapsed_ms, info) = ((boot_time_us() - start_us) / 1000, fetch_info(server)?);
                     let is_current =
-                        info.field("standby_copy_age_ms").parse().is_ok_and(|ms: u128| ms < elapsed_ms);
+                        info.field("standby_copy_age_ms").parse().is_ok_and(|ms: u64| ms < elapsed_ms);
                     Ok((!is_current).then(catching_up))
                 })?;
             }
@@ -241,10 +242,10 @@ impl Eraser {
         target: &Target,
         poll: impl Fn(&mut Connection) -> ToolResult<Option<String>>,
     ) -> ToolResult<()> {
-        let (mut server, started, mut polls) = (open(&target.endpoint)?, Instant::now(), 0_u64);
+        let (mut server, start_us, mut polls) = (open(&target.endpoint)?, boot_time_us(), 0_u64);
         while let Some(reason) = poll(&mut server)? {
             polls += 1;
-            if started.elapsed() > self.timeout {
+            if Duration::from_micros(boot_time_us() - start_us) > self.timeout {
                 return Err(format!("--timeout has passed, and {} is {reason}", server.address()));
             } else if polls.is_multiple_of(PROGRESS_POLLS) {
                 progress(&format!("Waiting: {} is {reason}", server.address()));

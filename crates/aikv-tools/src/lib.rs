@@ -48,6 +48,8 @@ enum Failure {
     Failed(String),
     /// The command's output has the reason.
     Reported,
+    /// A search has read everything, and has found its text.
+    Found,
 }
 
 impl From<String> for Failure {

@@ -105,7 +105,7 @@ fn sketch_of_redis_8_12_loads_with_the_default_cell_size_and_an_error_names_its_
     let serve = "aikv --port 0 --unixsocket socket --dbfilename new.rdb";
     shell.fails(&format!("{serve} --hide-user-data-from-log no"), "in the key \"visits\"");
     let hidden = shell.run(&format!("! {serve} 2>&1"));
-    assert!(hidden.contains("Invalid value") && !hidden.contains("visits"), "{hidden}");
+    assert!(hidden.contains("CELL_SIZE") && !hidden.contains("visits"), "{hidden}");
     write_sketch(4);
     assert!(shell.run("aikv restore new.rdb --data-dir data").contains("Restored 1 key"));
 }

@@ -17,9 +17,9 @@ const MODULE_PREFIXES: &str = "_ft ft search timeseries ts";
 
 /// The names, own or foreign, that a node of cluster version 6 rejects in a rule.
 const SINCE_VERSION_7: &str = "@pathhash acl|delrole acl|digest acl|getrole acl|roles acl|setrole bitconvert \
-    bitroarop bless config|info phdel phget phgetall phmget phmset phpathcount phpathdel phpathexists \
-    phpathscan phprefixes phscan phset saddex sexpire sexpireat sexpiretime spersist spexpire spexpireat \
-    spexpiretime spttl sttl topk._add_seeded topk._incrby_seeded";
+    bitroarop bless config|info erasure phdel phget phgetall phmget phmset phpathcount phpathdel \
+    phpathexists phpathscan phprefixes phscan phset saddex sexpire sexpireat sexpiretime spersist spexpire \
+    spexpireat spexpiretime spttl sttl topk._add_seeded topk._incrby_seeded";
 
 fn is_in(list: &str, name: &[u8]) -> bool {
     list.split(' ').any(|known| known.as_bytes() == name)

@@ -13,9 +13,6 @@ use std::collections::BTreeMap;
 use std::io::{self, Read};
 use std::path::Path;
 
-/// The exit status if all files were checked, and some have the text.
-const FOUND_STATUS: i32 = 3;
-
 struct Search<'a> {
     reader: &'a Reader<'a>,
     probe: Probe,
@@ -35,7 +32,7 @@ pub(super) fn run(reader: &Reader<'_>, Source(path): &Source, text: &[u8]) -> Co
     match (files, found, unchecked) {
         (0, _, 0) => Err(format!("{} has no files", path.display()).into()),
         (_, 0, 0) => Ok(()),
-        (_, _, 0) => std::process::exit(FOUND_STATUS),
+        (_, _, 0) => Err(Failure::Found),
         _ => Err(Failure::Reported),
     }
 }

@@ -81,7 +81,7 @@ impl Selection {
         &self,
         server: &mut Connection,
         db: u64,
-        visit: &mut dyn FnMut(&mut Connection, Vec<Vec<u8>>) -> ToolResult<()>,
+        visit: &mut impl FnMut(&mut Connection, Vec<Vec<u8>>) -> ToolResult<()>,
     ) -> ToolResult<()> {
         if db != 0 {
             server.call(&[b"SELECT", db.to_string().as_bytes()])?;
