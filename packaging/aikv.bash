@@ -25,6 +25,12 @@ _aikv() {
             aikv,check)
                 cmd="aikv__subcmd__check"
                 ;;
+            aikv,delete)
+                cmd="aikv__subcmd__delete"
+                ;;
+            aikv,erase)
+                cmd="aikv__subcmd__erase"
+                ;;
             aikv,help)
                 cmd="aikv__subcmd__help"
                 ;;
@@ -85,6 +91,12 @@ _aikv() {
             aikv__subcmd__help,check)
                 cmd="aikv__subcmd__help__subcmd__check"
                 ;;
+            aikv__subcmd__help,delete)
+                cmd="aikv__subcmd__help__subcmd__delete"
+                ;;
+            aikv__subcmd__help,erase)
+                cmd="aikv__subcmd__help__subcmd__erase"
+                ;;
             aikv__subcmd__help,help)
                 cmd="aikv__subcmd__help__subcmd__help"
                 ;;
@@ -128,7 +140,7 @@ _aikv() {
 
     case "${cmd}" in
         aikv)
-            opts="-v -h --config --host --port --data-dir --requirepass --maxmemory --metrics-port --tls-port --replicaof --service-port --cluster-seeds --cluster-initial-nodes --version --bind --tcp-backlog --unixsocket --unixsocketperm --unixsocketgroup --bind-source-addr --protected-mode --databases --daemonize --supervised --pidfile --hz --shutdown-timeout --shutdown-on-sigint --shutdown-on-sigterm --availability-zone --set-proc-title --proc-title-template --locale-collate --server-cpulist --aof-rewrite-cpulist --bgsave-cpulist --announce-redis-version --maxclients --maxclients-reserved --priority-subnets --timeout --tcp-keepalive --client-output-buffer-limit --client-query-buffer-limit --maxmemory-clients --proto-max-bulk-len --request-memory-limit --request-work-limit --max-new-connections-per-cycle --max-new-tls-connections-per-cycle --tracking-table-max-keys --engine --storage-engine --dir --save --dbfilename --rdbcompression --rdbchecksum --rdb-version --stop-writes-on-bgsave-error --snapshot-method --snapshot-stall-timeout --rdb-save-incremental-fsync --rdb-del-sync-files --sanitize-dump-payload --appendonly --aof-autodetect --appendfilename --appenddirname --backupdirname --backup-sealed-ttl --appendfsync --fsync-journal --cache-databases --no-appendfsync-on-rewrite --auto-aof-rewrite-percentage --auto-aof-rewrite-min-size --aof-load-truncated --aof-load-corrupt-tail-max-size --aof-use-rdb-preamble --aof-timestamp-enabled --history-max-size --history-max-age --backup-warning-hours --aof-checksum --aof-rewrite-incremental-fsync --loglevel --logfile --log-console --log-format --log-timestamp-format --log-rotate-size --log-rotate-count --syslog-enabled --syslog-ident --syslog-facility --syslog-socket --crash-log-enabled --hide-user-data-from-log --slowlog-log-slower-than --slowlog-max-len --slowlog-entry-max-argc --slowlog-entry-max-string-len --commandlog-request-larger-than --commandlog-large-request-max-len --commandlog-reply-larger-than --commandlog-large-reply-max-len --latency-monitor-threshold --latency-tracking --latency-tracking-info-percentiles --metrics-host --metrics-password --second-password --aclfile --acl-pubsub-default --acl-strict-keys --acllog-max-len --enable-protected-configs --enable-debug-command --maxmemory-policy --maxmemory-exempt-databases --memory-guard --maxmemory-samples --maxmemory-eviction-tenacity --value-compression --cold-after-seconds --tier-max-size --tier-dir --lfu-log-factor --lfu-decay-time --lazyfree-lazy-eviction --lazyfree-lazy-expire --lazyfree-lazy-server-del --lazyfree-lazy-user-del --lazyfree-lazy-user-flush --jemalloc-bg-thread --io-threads --io-uring --disable-thp --oom-score-adj --oom-score-adj-values --activedefrag --active-defrag-ignore-bytes --active-defrag-threshold-lower --active-defrag-threshold-upper --active-defrag-cycle-min --active-defrag-cycle-max --active-defrag-max-scan-fields --hash-max-listpack-entries --hash-max-listpack-value --list-max-listpack-size --list-compress-depth --set-max-intset-entries --set-max-listpack-entries --set-max-listpack-value --zset-max-listpack-entries --zset-max-listpack-value --hll-sparse-max-bytes --bf-error-rate --bf-initial-size --bf-expansion-factor --cf-bucket-size --cf-initial-size --cf-max-iterations --cf-expansion-factor --cf-max-expansions --stream-node-max-bytes --stream-node-max-entries --array-slice-size --array-sparse-kmax --array-sparse-kmin --stream-idmp-duration --stream-idmp-maxsize --ts-retention-policy --ts-duplicate-policy --ts-encoding --ts-chunk-size-bytes --ts-ignore-max-time-diff --ts-ignore-max-val-diff --ts-compaction-policy --search-indexing --search-default-dialect --search-default-scorer --search-timeout --search-on-timeout --search-min-prefix --search-min-stem-len --search-min-phonetic-term-len --search-multi-text-slop --search-bm25std-tanh-factor --search-max-prefix-expansions --search-max-search-results --search-max-aggregate-results --search-max-aggregate-groups --search-max-query-depth --search-max-dimensions --search-index-cursor-limit --search-cursor-max-idle --search-cursor-read-size --notify-keyspace-events --busy-reply-threshold --lua-memory-limit --masteruser --masterauth --import-mode --replica-serve-stale-data --replica-read-only --replica-ignore-maxmemory --replica-lazy-flush --replica-announced --replica-ignore-disk-write-errors --replica-announce-ip --replica-announce-port --replica-priority --repl-timeout --repl-ping-replica-period --repl-backlog-size --repl-backlog-ttl --expected-replicas --repl-disable-tcp-nodelay --repl-diskless-sync --repl-diskless-sync-delay --repl-diskless-sync-max-replicas --repl-diskless-load --replica-full-sync-buffer-limit --min-replicas-to-write --min-replicas-max-lag --propagation-error-behavior --cluster-enabled --cluster-mode --service-tls-port --reader-port --reader-tls-port --sentinel-port --sentinel-tls-port --sentinel-master-name --cluster-wide-settings --cluster-ignore-replicated-acl --cluster-shards --cluster-secret-file --cluster-node-timeout --cluster-election-timeout --cluster-stuck-timeout --cluster-skip-entries --cluster-disk-reserve --cluster-port --cluster-bus-port-protected-mode --cluster-announce-ip --cluster-announce-port --cluster-announce-tls-port --cluster-announce-bus-port --cluster-announce-client-ipv4 --cluster-announce-client-ipv6 --cluster-announce-client-port --cluster-announce-client-tls-port --cluster-announce-hostname --cluster-preferred-endpoint-type --cluster-write-acks --cluster-consistent-reads --cluster-require-full-coverage --cluster-allow-reads-when-down --cluster-allow-pubsubshard-when-down --cluster-allow-replica-migration --cluster-migration-barrier --cluster-replica-no-failover --cluster-manual-failover-timeout --cluster-zone --cluster-slot-stats-enabled --tls-cert-file --tls-key-file --tls-key-file-pass --tls-auto-reload-interval --tls-client-cert-file --tls-client-key-file --tls-client-key-file-pass --tls-ca-cert-file --tls-ca-cert-dir --tls-auth-clients --tls-auth-clients-user --tls-replication --tls-cluster --tls-expected-peer-name --tls-protocols --tls-ciphers --tls-ciphersuites --tls-prefer-server-ciphers --tls-session-caching --tls-session-cache-timeout --mptcp --rdma-bind --rdma-port --rdma-rx-size --rdma-completion-vector --socket-mark-id --dynamic-hz --io-threads-do-reads --events-per-io-thread --prefetch-batch-max-size --extended-redis-compatibility --bio-cpulist --ignore-warnings --lookahead --priority-preemptive-poll-interval-us --rdb-version-check --forkless-infrastructure-enabled --forkless-policy --preload-file --crash-memcheck-enabled --always-show-logo --enable-module-command --active-expire-effort --hash-seed --activerehashing --active-defrag-cycle-us --key-memory-histograms --hotkeys-top-k --hotkeys-sampling-percentage --hotkeys-window-seconds --hash-min-template-entries --hash-max-template-entries --hash-rdb-load-min-template-entries --hash-rdb-load-max-template-entries --hash-rdb-load-template-disassembly-threshold --bitmap-default-roaring --json-auto-create-deep-paths --json-legacy-rdb-depth-limit --stream-stats --ts-num-threads --vset-force-single-threaded-execution --dual-channel-replication-enabled --repl-mptcp --repl-compression --repl-compression-max-latency --repl-throttling-enabled --cluster-replica-priority --cluster-config-file --cluster-announce-human-nodename --cluster-replica-validity-factor --cluster-blacklist-ttl --cluster-compatibility-sample-ratio --cluster-databases --cluster-config-save-behavior --cluster-slot-migration-log-max-len --slot-migration-max-failover-repl-bytes --cluster-link-sendbuf-limit --cluster-slot-migration-handoff-max-lag-bytes --cluster-slot-migration-write-pause-timeout --search-workers --search-min-operation-workers --search-workers-priority-bias-threshold --search-threads --search-io-threads --search-conn-per-shard --search-cursor-reply-threshold --search-topology-validation-timeout --search-bg-index-sleep-gap --search-indexer-yield-every-ops --search-no-gc --search-gc-scan-size --search-fork-gc-clean-threshold --search-fork-gc-run-interval --search-fork-gc-retry-interval --search-fork-gc-sleep-before-exit --search-max-doctablesize --search-no-mem-pools --search-raw-docid-encoding --search-union-iterator-heap --search-vss-max-resize --search-tiered-hnsw-buffer-limit --search-partial-indexed-docs --search-enable-unstable-features --search-on-oom --search-bg-index-sleep-duration-us --search-connect-timeout --search-disk-buffer-percentage --search-monitor-expiration --search-_bg-index-mem-pct-thr --search-_bg-index-oom-pause-time --search-_fallback-to-main-thread-when-block-client-unavailable --search-_free-resource-on-thread --search-_info-on-zero-indexes --search-_min-trim-delay-ms --search-_max-trim-delay-ms --search-_trimming-state-check-delay-ms --search-_numeric-compress --search-_numeric-ranges-parents --search-_print-profile-clock --search-_prioritize-intersect-union-children --search-_simulate-in-flex --search-_max-foreground-timeout-limit --search-ext-load --search-friso-ini --tls-groups --tls-alt-cert-file --tls-alt-key-file --tls-alt-key-file-pass --tls-dh-params-file --tls-session-cache-size --maxmemory-scripts --help status backup backups inspect history restore undo import switchover rebalance check help"
+            opts="-v -h --config --host --port --data-dir --requirepass --maxmemory --metrics-port --tls-port --replicaof --service-port --cluster-seeds --cluster-initial-nodes --version --bind --tcp-backlog --unixsocket --unixsocketperm --unixsocketgroup --bind-source-addr --protected-mode --databases --daemonize --supervised --pidfile --hz --shutdown-timeout --shutdown-on-sigint --shutdown-on-sigterm --availability-zone --set-proc-title --proc-title-template --locale-collate --server-cpulist --aof-rewrite-cpulist --bgsave-cpulist --announce-redis-version --maxclients --maxclients-reserved --priority-subnets --timeout --tcp-keepalive --client-output-buffer-limit --client-query-buffer-limit --maxmemory-clients --proto-max-bulk-len --request-memory-limit --request-work-limit --max-new-connections-per-cycle --max-new-tls-connections-per-cycle --tracking-table-max-keys --engine --storage-engine --dir --save --dbfilename --rdbcompression --rdbchecksum --rdb-version --stop-writes-on-bgsave-error --snapshot-method --snapshot-stall-timeout --rdb-save-incremental-fsync --rdb-del-sync-files --sanitize-dump-payload --appendonly --aof-autodetect --appendfilename --appenddirname --backupdirname --backup-sealed-ttl --appendfsync --fsync-journal --cache-databases --no-appendfsync-on-rewrite --auto-aof-rewrite-percentage --auto-aof-rewrite-min-size --aof-load-truncated --aof-load-corrupt-tail-max-size --aof-use-rdb-preamble --aof-timestamp-enabled --history-max-size --history-max-age --backup-warning-hours --aof-checksum --aof-rewrite-incremental-fsync --loglevel --logfile --log-console --log-format --log-timestamp-format --log-rotate-size --log-rotate-count --syslog-enabled --syslog-ident --syslog-facility --syslog-socket --crash-log-enabled --hide-user-data-from-log --slowlog-log-slower-than --slowlog-max-len --slowlog-entry-max-argc --slowlog-entry-max-string-len --off-cpu-tracking --commandlog-request-larger-than --commandlog-large-request-max-len --commandlog-reply-larger-than --commandlog-large-reply-max-len --latency-monitor-threshold --latency-tracking --latency-tracking-info-percentiles --metrics-host --metrics-password --second-password --aclfile --acl-pubsub-default --acl-strict-keys --acllog-max-len --enable-protected-configs --enable-debug-command --maxmemory-policy --maxmemory-exempt-databases --memory-guard --maxmemory-samples --maxmemory-eviction-tenacity --value-compression --cold-after-seconds --tier-max-size --tier-dir --lfu-log-factor --lfu-decay-time --lazyfree-lazy-eviction --lazyfree-lazy-expire --lazyfree-lazy-server-del --lazyfree-lazy-user-del --lazyfree-lazy-user-flush --jemalloc-bg-thread --io-threads --io-uring --disable-thp --oom-score-adj --oom-score-adj-values --activedefrag --active-defrag-ignore-bytes --active-defrag-threshold-lower --active-defrag-threshold-upper --active-defrag-cycle-min --active-defrag-cycle-max --active-defrag-max-scan-fields --hash-max-listpack-entries --hash-max-listpack-value --list-max-listpack-size --list-compress-depth --set-max-intset-entries --set-max-listpack-entries --set-max-listpack-value --zset-max-listpack-entries --zset-max-listpack-value --hll-sparse-max-bytes --bf-error-rate --bf-initial-size --bf-expansion-factor --cf-bucket-size --cf-initial-size --cf-max-iterations --cf-expansion-factor --cf-max-expansions --stream-node-max-bytes --stream-node-max-entries --array-slice-size --array-sparse-kmax --array-sparse-kmin --stream-idmp-duration --stream-idmp-maxsize --ts-retention-policy --ts-duplicate-policy --ts-encoding --ts-chunk-size-bytes --ts-ignore-max-time-diff --ts-ignore-max-val-diff --ts-compaction-policy --search-indexing --search-default-dialect --search-default-scorer --search-timeout --search-on-timeout --search-min-prefix --search-min-stem-len --search-min-phonetic-term-len --search-multi-text-slop --search-bm25std-tanh-factor --search-max-prefix-expansions --search-max-search-results --search-max-aggregate-results --search-max-aggregate-groups --search-max-query-depth --search-max-dimensions --search-index-cursor-limit --search-cursor-max-idle --search-cursor-read-size --notify-keyspace-events --busy-reply-threshold --lua-memory-limit --masteruser --masterauth --import-mode --replica-serve-stale-data --replica-read-only --replica-ignore-maxmemory --replica-lazy-flush --replica-announced --replica-ignore-disk-write-errors --replica-announce-ip --replica-announce-port --replica-priority --repl-timeout --repl-ping-replica-period --repl-backlog-size --repl-backlog-ttl --expected-replicas --repl-disable-tcp-nodelay --repl-diskless-sync --repl-diskless-sync-delay --repl-diskless-sync-max-replicas --repl-diskless-load --replica-full-sync-buffer-limit --min-replicas-to-write --min-replicas-max-lag --propagation-error-behavior --cluster-enabled --cluster-mode --service-tls-port --reader-port --reader-tls-port --sentinel-port --sentinel-tls-port --sentinel-master-name --cluster-wide-settings --cluster-ignore-replicated-acl --cluster-shards --cluster-secret-file --cluster-node-timeout --cluster-election-timeout --cluster-stuck-timeout --cluster-skip-entries --cluster-disk-reserve --cluster-port --cluster-bus-port-protected-mode --cluster-announce-ip --cluster-announce-port --cluster-announce-tls-port --cluster-announce-bus-port --cluster-announce-client-ipv4 --cluster-announce-client-ipv6 --cluster-announce-client-port --cluster-announce-client-tls-port --cluster-announce-hostname --cluster-preferred-endpoint-type --cluster-write-acks --cluster-consistent-reads --cluster-require-full-coverage --cluster-allow-reads-when-down --cluster-allow-pubsubshard-when-down --cluster-allow-replica-migration --cluster-migration-barrier --cluster-replica-no-failover --cluster-manual-failover-timeout --cluster-zone --cluster-slot-stats-enabled --tls-cert-file --tls-key-file --tls-key-file-pass --tls-auto-reload-interval --tls-client-cert-file --tls-client-key-file --tls-client-key-file-pass --tls-ca-cert-file --tls-ca-cert-dir --tls-auth-clients --tls-auth-clients-user --tls-replication --tls-cluster --tls-expected-peer-name --tls-protocols --tls-ciphers --tls-ciphersuites --tls-prefer-server-ciphers --tls-session-caching --tls-session-cache-timeout --mptcp --rdma-bind --rdma-port --rdma-rx-size --rdma-completion-vector --socket-mark-id --dynamic-hz --io-threads-do-reads --events-per-io-thread --prefetch-batch-max-size --extended-redis-compatibility --bio-cpulist --ignore-warnings --lookahead --priority-preemptive-poll-interval-us --io-threads-client-types --rdb-version-check --forkless-infrastructure-enabled --forkless-policy --aof-integrity-check --aof-replication-offset --bio-aof-offload-enabled --aof-offload-write-timeout --preload-file --crash-memcheck-enabled --always-show-logo --enable-module-command --active-expire-effort --hash-seed --activerehashing --active-defrag-cycle-us --key-memory-histograms --hotkeys-top-k --hotkeys-sampling-percentage --hotkeys-window-seconds --hash-min-template-entries --hash-max-template-entries --hash-rdb-load-min-template-entries --hash-rdb-load-max-template-entries --hash-rdb-load-template-disassembly-threshold --bitmap-default-roaring --json-auto-create-deep-paths --json-legacy-rdb-depth-limit --stream-stats --ts-num-threads --vset-force-single-threaded-execution --ts-libmr-protocol --ts-topology-events --dual-channel-replication-enabled --repl-mptcp --repl-compression --repl-compression-max-latency --repl-throttling-enabled --cluster-replica-priority --cluster-config-file --cluster-announce-human-nodename --cluster-replica-validity-factor --cluster-blacklist-ttl --cluster-compatibility-sample-ratio --cluster-databases --cluster-config-save-behavior --cluster-slot-migration-log-max-len --slot-migration-max-failover-repl-bytes --cluster-link-sendbuf-limit --cluster-slot-migration-handoff-max-lag-bytes --cluster-slot-migration-write-pause-timeout --search-workers --search-min-operation-workers --search-workers-priority-bias-threshold --search-threads --search-io-threads --search-conn-per-shard --search-cursor-reply-threshold --search-topology-validation-timeout --search-bg-index-sleep-gap --search-indexer-yield-every-ops --search-no-gc --search-gc-scan-size --search-fork-gc-clean-threshold --search-fork-gc-run-interval --search-fork-gc-retry-interval --search-fork-gc-sleep-before-exit --search-max-doctablesize --search-no-mem-pools --search-raw-docid-encoding --search-union-iterator-heap --search-vss-max-resize --search-tiered-hnsw-buffer-limit --search-partial-indexed-docs --search-enable-unstable-features --search-on-oom --search-bg-index-sleep-duration-us --search-connect-timeout --search-disk-buffer-percentage --search-monitor-expiration --search-_bg-index-mem-pct-thr --search-_bg-index-oom-pause-time --search-_fallback-to-main-thread-when-block-client-unavailable --search-_free-resource-on-thread --search-_info-on-zero-indexes --search-_min-trim-delay-ms --search-_max-trim-delay-ms --search-_trimming-state-check-delay-ms --search-_numeric-compress --search-_numeric-ranges-parents --search-_print-profile-clock --search-_prioritize-intersect-union-children --search-_simulate-in-flex --search-_max-foreground-timeout-limit --search-ext-load --search-friso-ini --search-min-maintenance-workers --search-internal-resp-schema --search-optimize-partial-update --search-_disk-async-read-pool-size --search-_disk-async-read-queue-factor --search-disk-drop-read-cache --search-disk-use-direct-reads --tls-groups --tls-alt-cert-file --tls-alt-key-file --tls-alt-key-file-pass --tls-dh-params-file --tls-session-cache-size --maxmemory-scripts --help status backup backups inspect history restore undo delete erase import switchover rebalance check help"
             if [[ ${cur} == -* || ${COMP_CWORD} -eq 1 ]] ; then
                 COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
                 return 0
@@ -536,6 +548,10 @@ _aikv() {
                     ;;
                 --slowlog-entry-max-string-len)
                     COMPREPLY=($(compgen -f "${cur}"))
+                    return 0
+                    ;;
+                --off-cpu-tracking)
+                    COMPREPLY=($(compgen -W "yes no" -- "${cur}"))
                     return 0
                     ;;
                 --commandlog-request-larger-than)
@@ -1338,6 +1354,10 @@ _aikv() {
                     COMPREPLY=($(compgen -f "${cur}"))
                     return 0
                     ;;
+                --io-threads-client-types)
+                    COMPREPLY=($(compgen -f "${cur}"))
+                    return 0
+                    ;;
                 --rdb-version-check)
                     COMPREPLY=($(compgen -f "${cur}"))
                     return 0
@@ -1347,6 +1367,22 @@ _aikv() {
                     return 0
                     ;;
                 --forkless-policy)
+                    COMPREPLY=($(compgen -f "${cur}"))
+                    return 0
+                    ;;
+                --aof-integrity-check)
+                    COMPREPLY=($(compgen -W "yes no" -- "${cur}"))
+                    return 0
+                    ;;
+                --aof-replication-offset)
+                    COMPREPLY=($(compgen -W "yes no" -- "${cur}"))
+                    return 0
+                    ;;
+                --bio-aof-offload-enabled)
+                    COMPREPLY=($(compgen -W "yes no" -- "${cur}"))
+                    return 0
+                    ;;
+                --aof-offload-write-timeout)
                     COMPREPLY=($(compgen -f "${cur}"))
                     return 0
                     ;;
@@ -1439,6 +1475,14 @@ _aikv() {
                     return 0
                     ;;
                 --vset-force-single-threaded-execution)
+                    COMPREPLY=($(compgen -W "yes no" -- "${cur}"))
+                    return 0
+                    ;;
+                --ts-libmr-protocol)
+                    COMPREPLY=($(compgen -f "${cur}"))
+                    return 0
+                    ;;
+                --ts-topology-events)
                     COMPREPLY=($(compgen -W "yes no" -- "${cur}"))
                     return 0
                     ;;
@@ -1694,6 +1738,34 @@ _aikv() {
                     COMPREPLY=($(compgen -f "${cur}"))
                     return 0
                     ;;
+                --search-min-maintenance-workers)
+                    COMPREPLY=($(compgen -f "${cur}"))
+                    return 0
+                    ;;
+                --search-internal-resp-schema)
+                    COMPREPLY=($(compgen -W "yes no" -- "${cur}"))
+                    return 0
+                    ;;
+                --search-optimize-partial-update)
+                    COMPREPLY=($(compgen -W "yes no" -- "${cur}"))
+                    return 0
+                    ;;
+                --search-_disk-async-read-pool-size)
+                    COMPREPLY=($(compgen -f "${cur}"))
+                    return 0
+                    ;;
+                --search-_disk-async-read-queue-factor)
+                    COMPREPLY=($(compgen -f "${cur}"))
+                    return 0
+                    ;;
+                --search-disk-drop-read-cache)
+                    COMPREPLY=($(compgen -W "yes no" -- "${cur}"))
+                    return 0
+                    ;;
+                --search-disk-use-direct-reads)
+                    COMPREPLY=($(compgen -W "yes no" -- "${cur}"))
+                    return 0
+                    ;;
                 --tls-groups)
                     COMPREPLY=($(compgen -f "${cur}"))
                     return 0
@@ -1730,7 +1802,7 @@ _aikv() {
             return 0
             ;;
         aikv__subcmd__backup)
-            opts="-a -h --to --keep --name --timeout --accept-loss --user --pass --cacert --cert --key --client-addresses --tls --insecure --help"
+            opts="-a -h -p --to --keep --name --timeout --accept-loss --quiet --user --pass --cacert --cert --key --client-addresses --tls --insecure --help"
             if [[ ${cur} == -* || ${COMP_CWORD} -eq 2 ]] ; then
                 COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
                 return 0
@@ -1776,6 +1848,14 @@ _aikv() {
                     COMPREPLY=($(compgen -f "${cur}"))
                     return 0
                     ;;
+                -h)
+                    COMPREPLY=($(compgen -f "${cur}"))
+                    return 0
+                    ;;
+                -p)
+                    COMPREPLY=($(compgen -f "${cur}"))
+                    return 0
+                    ;;
                 *)
                     COMPREPLY=()
                     ;;
@@ -1784,7 +1864,7 @@ _aikv() {
             return 0
             ;;
         aikv__subcmd__backups)
-            opts="-h --help"
+            opts="-h --json --help"
             if [[ ${cur} == -* || ${COMP_CWORD} -eq 2 ]] ; then
                 COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
                 return 0
@@ -1931,8 +2011,120 @@ _aikv() {
             COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
             return 0
             ;;
+        aikv__subcmd__delete)
+            opts="-a -h -p --match --exclude --db --dry-run --yes --user --pass --cacert --cert --key --client-addresses --tls --insecure --help"
+            if [[ ${cur} == -* || ${COMP_CWORD} -eq 2 ]] ; then
+                COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
+                return 0
+            fi
+            case "${prev}" in
+                --match)
+                    COMPREPLY=($(compgen -f "${cur}"))
+                    return 0
+                    ;;
+                --exclude)
+                    COMPREPLY=($(compgen -f "${cur}"))
+                    return 0
+                    ;;
+                --db)
+                    COMPREPLY=($(compgen -f "${cur}"))
+                    return 0
+                    ;;
+                --user)
+                    COMPREPLY=($(compgen -f "${cur}"))
+                    return 0
+                    ;;
+                --pass)
+                    COMPREPLY=($(compgen -f "${cur}"))
+                    return 0
+                    ;;
+                -a)
+                    COMPREPLY=($(compgen -f "${cur}"))
+                    return 0
+                    ;;
+                --cacert)
+                    COMPREPLY=($(compgen -f "${cur}"))
+                    return 0
+                    ;;
+                --cert)
+                    COMPREPLY=($(compgen -f "${cur}"))
+                    return 0
+                    ;;
+                --key)
+                    COMPREPLY=($(compgen -f "${cur}"))
+                    return 0
+                    ;;
+                -h)
+                    COMPREPLY=($(compgen -f "${cur}"))
+                    return 0
+                    ;;
+                -p)
+                    COMPREPLY=($(compgen -f "${cur}"))
+                    return 0
+                    ;;
+                *)
+                    COMPREPLY=()
+                    ;;
+            esac
+            COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
+            return 0
+            ;;
+        aikv__subcmd__erase)
+            opts="-a -h -p --standby --timeout --yes --dry-run --user --pass --cacert --cert --key --client-addresses --tls --insecure --help"
+            if [[ ${cur} == -* || ${COMP_CWORD} -eq 2 ]] ; then
+                COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
+                return 0
+            fi
+            case "${prev}" in
+                --standby)
+                    COMPREPLY=($(compgen -f "${cur}"))
+                    return 0
+                    ;;
+                --timeout)
+                    COMPREPLY=($(compgen -f "${cur}"))
+                    return 0
+                    ;;
+                --user)
+                    COMPREPLY=($(compgen -f "${cur}"))
+                    return 0
+                    ;;
+                --pass)
+                    COMPREPLY=($(compgen -f "${cur}"))
+                    return 0
+                    ;;
+                -a)
+                    COMPREPLY=($(compgen -f "${cur}"))
+                    return 0
+                    ;;
+                --cacert)
+                    COMPREPLY=($(compgen -f "${cur}"))
+                    return 0
+                    ;;
+                --cert)
+                    COMPREPLY=($(compgen -f "${cur}"))
+                    return 0
+                    ;;
+                --key)
+                    COMPREPLY=($(compgen -f "${cur}"))
+                    return 0
+                    ;;
+                -h)
+                    COMPREPLY=($(compgen -f "${cur}"))
+                    return 0
+                    ;;
+                -p)
+                    COMPREPLY=($(compgen -f "${cur}"))
+                    return 0
+                    ;;
+                *)
+                    COMPREPLY=()
+                    ;;
+            esac
+            COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
+            return 0
+            ;;
         aikv__subcmd__help)
-            opts="status backup backups inspect history restore undo import switchover rebalance check help"
+            opts="status backup backups inspect history restore undo delete erase import switchover rebalance check help"
             if [[ ${cur} == -* || ${COMP_CWORD} -eq 2 ]] ; then
                 COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
                 return 0
@@ -2018,6 +2210,34 @@ _aikv() {
         aikv__subcmd__help__subcmd__check__subcmd__rdb)
             opts=""
             if [[ ${cur} == -* || ${COMP_CWORD} -eq 4 ]] ; then
+                COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
+                return 0
+            fi
+            case "${prev}" in
+                *)
+                    COMPREPLY=()
+                    ;;
+            esac
+            COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
+            return 0
+            ;;
+        aikv__subcmd__help__subcmd__delete)
+            opts=""
+            if [[ ${cur} == -* || ${COMP_CWORD} -eq 3 ]] ; then
+                COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
+                return 0
+            fi
+            case "${prev}" in
+                *)
+                    COMPREPLY=()
+                    ;;
+            esac
+            COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
+            return 0
+            ;;
+        aikv__subcmd__help__subcmd__erase)
+            opts=""
+            if [[ ${cur} == -* || ${COMP_CWORD} -eq 3 ]] ; then
                 COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
                 return 0
             fi
@@ -2170,7 +2390,7 @@ _aikv() {
             return 0
             ;;
         aikv__subcmd__import)
-            opts="-a -h --to --follow --cutover --yes --allow-cross-slot --replace --skip-existing --db --match --exclude --to-db --prefix --accept-loss --allow-eviction --allow-live-source --parts --passwords --user --pass --cacert --cert --key --client-addresses --tls --insecure --from-user --from-password --from-cacert --from-cert --from-key --from-client-addresses --to-user --to-password --to-cacert --to-cert --to-key --to-client-addresses --help"
+            opts="-a -h -p --to --follow --cutover --yes --allow-cross-slot --dry-run --replace --skip-existing --db --match --exclude --to-db --prefix --accept-loss --allow-eviction --allow-live-source --parts --passwords --user --pass --cacert --cert --key --client-addresses --tls --insecure --from-user --from-password --from-cacert --from-cert --from-key --from-client-addresses --to-user --to-password --to-cacert --to-cert --to-key --to-client-addresses --help"
             if [[ ${cur} == -* || ${COMP_CWORD} -eq 2 ]] ; then
                 COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
                 return 0
@@ -2272,6 +2492,14 @@ _aikv() {
                     COMPREPLY=($(compgen -f "${cur}"))
                     return 0
                     ;;
+                -h)
+                    COMPREPLY=($(compgen -f "${cur}"))
+                    return 0
+                    ;;
+                -p)
+                    COMPREPLY=($(compgen -f "${cur}"))
+                    return 0
+                    ;;
                 *)
                     COMPREPLY=()
                     ;;
@@ -2280,7 +2508,7 @@ _aikv() {
             return 0
             ;;
         aikv__subcmd__inspect)
-            opts="-h --exclude --match --db --compare --top --json --accept-loss --work-dir --config --data-dir --help"
+            opts="-h --exclude --match --db --compare --top --contains --json --accept-loss --work-dir --config --data-dir --help"
             if [[ ${cur} == -* || ${COMP_CWORD} -eq 2 ]] ; then
                 COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
                 return 0
@@ -2306,6 +2534,10 @@ _aikv() {
                     COMPREPLY=($(compgen -f "${cur}"))
                     return 0
                     ;;
+                --contains)
+                    COMPREPLY=($(compgen -f "${cur}"))
+                    return 0
+                    ;;
                 --work-dir)
                     COMPREPLY=($(compgen -f "${cur}"))
                     return 0
@@ -2326,7 +2558,7 @@ _aikv() {
             return 0
             ;;
         aikv__subcmd__rebalance)
-            opts="-a -h --drain --dry-run --allow-different-users --user --pass --cacert --cert --key --client-addresses --tls --insecure --help"
+            opts="-a -h -p --drain --dry-run --allow-different-users --user --pass --cacert --cert --key --client-addresses --tls --insecure --help"
             if [[ ${cur} == -* || ${COMP_CWORD} -eq 2 ]] ; then
                 COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
                 return 0
@@ -2360,6 +2592,14 @@ _aikv() {
                     COMPREPLY=($(compgen -f "${cur}"))
                     return 0
                     ;;
+                -h)
+                    COMPREPLY=($(compgen -f "${cur}"))
+                    return 0
+                    ;;
+                -p)
+                    COMPREPLY=($(compgen -f "${cur}"))
+                    return 0
+                    ;;
                 *)
                     COMPREPLY=()
                     ;;
@@ -2368,7 +2608,7 @@ _aikv() {
             return 0
             ;;
         aikv__subcmd__restore)
-            opts="-a -h --config --data-dir --until --accept-loss --one-shard --to --save-to --no-save --allow-eviction --dry-run --yes --user --pass --cacert --cert --key --client-addresses --tls --insecure --help"
+            opts="-a -h -p --config --data-dir --until --accept-loss --one-shard --to --save-to --no-save --allow-eviction --dry-run --yes --user --pass --cacert --cert --key --client-addresses --tls --insecure --help"
             if [[ ${cur} == -* || ${COMP_CWORD} -eq 2 ]] ; then
                 COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
                 return 0
@@ -2418,6 +2658,14 @@ _aikv() {
                     COMPREPLY=($(compgen -f "${cur}"))
                     return 0
                     ;;
+                -h)
+                    COMPREPLY=($(compgen -f "${cur}"))
+                    return 0
+                    ;;
+                -p)
+                    COMPREPLY=($(compgen -f "${cur}"))
+                    return 0
+                    ;;
                 *)
                     COMPREPLY=()
                     ;;
@@ -2426,7 +2674,7 @@ _aikv() {
             return 0
             ;;
         aikv__subcmd__status)
-            opts="-a -h --wait --wait-standby --json --user --pass --cacert --cert --key --client-addresses --tls --insecure --help"
+            opts="-a -h -p --wait --wait-standby --json --user --pass --cacert --cert --key --client-addresses --tls --insecure --help"
             if [[ ${cur} == -* || ${COMP_CWORD} -eq 2 ]] ; then
                 COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
                 return 0
@@ -2464,6 +2712,14 @@ _aikv() {
                     COMPREPLY=($(compgen -f "${cur}"))
                     return 0
                     ;;
+                -h)
+                    COMPREPLY=($(compgen -f "${cur}"))
+                    return 0
+                    ;;
+                -p)
+                    COMPREPLY=($(compgen -f "${cur}"))
+                    return 0
+                    ;;
                 *)
                     COMPREPLY=()
                     ;;
@@ -2472,7 +2728,7 @@ _aikv() {
             return 0
             ;;
         aikv__subcmd__switchover)
-            opts="-a -h --to --yes --allow-different-users --allow-eviction --user --pass --cacert --cert --key --client-addresses --tls --insecure --help"
+            opts="-a -h -p --to --yes --allow-different-users --allow-eviction --user --pass --cacert --cert --key --client-addresses --tls --insecure --help"
             if [[ ${cur} == -* || ${COMP_CWORD} -eq 2 ]] ; then
                 COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
                 return 0
@@ -2506,6 +2762,14 @@ _aikv() {
                     COMPREPLY=($(compgen -f "${cur}"))
                     return 0
                     ;;
+                -h)
+                    COMPREPLY=($(compgen -f "${cur}"))
+                    return 0
+                    ;;
+                -p)
+                    COMPREPLY=($(compgen -f "${cur}"))
+                    return 0
+                    ;;
                 *)
                     COMPREPLY=()
                     ;;
@@ -2514,13 +2778,17 @@ _aikv() {
             return 0
             ;;
         aikv__subcmd__undo)
-            opts="-a -h --until --match --exclude --skip-existing --replace --allow-eviction --one-shard --dry-run --yes --data-dir --config --work-dir --accept-loss --user --pass --cacert --cert --key --client-addresses --tls --insecure --help"
+            opts="-a -h -p --until --db --match --exclude --skip-existing --replace --allow-eviction --one-shard --dry-run --yes --data-dir --config --work-dir --accept-loss --user --pass --cacert --cert --key --client-addresses --tls --insecure --help"
             if [[ ${cur} == -* || ${COMP_CWORD} -eq 2 ]] ; then
                 COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
                 return 0
             fi
             case "${prev}" in
                 --until)
+                    COMPREPLY=($(compgen -f "${cur}"))
+                    return 0
+                    ;;
+                --db)
                     COMPREPLY=($(compgen -f "${cur}"))
                     return 0
                     ;;
@@ -2565,6 +2833,14 @@ _aikv() {
                     return 0
                     ;;
                 --key)
+                    COMPREPLY=($(compgen -f "${cur}"))
+                    return 0
+                    ;;
+                -h)
+                    COMPREPLY=($(compgen -f "${cur}"))
+                    return 0
+                    ;;
+                -p)
                     COMPREPLY=($(compgen -f "${cur}"))
                     return 0
                     ;;
