@@ -57,7 +57,8 @@ fn memory_and_cache_guides_set_up_a_cache_whose_user_cannot_flush_all() {
     let server = start("");
     check_example(&server, MEMORY, "redis-cli CONFIG SET maxmemory 75%");
     for example in [&examples(MEMORY, "redis-cli")[1..], &examples(CACHE_AND_QUEUES, "redis-cli")].concat() {
-        assert_eq!(run(&server, example), "OK\n", "{example}");
+        let expected = if example.contains("BLESS") { "OK\n(integer) 1\n" } else { "OK\n" };
+        assert_eq!(run(&server, example), expected, "{example}");
     }
     assert_eq!(run(&server, "redis-cli --user cache --pass 'a long secret' -n 1 SET page html"), "OK\n");
     assert!(run(&server, "redis-cli ACL DRYRUN cache FLUSHALL").contains("no permissions"));
