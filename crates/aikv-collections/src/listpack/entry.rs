@@ -147,8 +147,11 @@ pub(super) fn element_size(lp: &[u8], at: usize) -> usize {
     if byte < STRING_6 {
         return 2;
     }
-    if byte == INT_64 {
-        return 10;
+    if (INT_13..STRING_12).contains(&byte) {
+        return 3;
+    }
+    if (INT_16..=INT_64).contains(&byte) {
+        return 2 + int_width(byte);
     }
     element_size_slow(&lp[at..])
 }
@@ -174,6 +177,7 @@ pub(super) fn read_body_len(entry: &[u8]) -> Option<usize> {
     })
 }
 
+#[inline]
 fn int_width(byte: u8) -> usize {
     match byte {
         INT_16 => 2,
