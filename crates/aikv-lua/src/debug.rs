@@ -8,10 +8,10 @@
 //! calls that cannot raise an error. Code that the user evaluates runs on the fiber, in protected mode, in a
 //! separate Lua coroutine.
 
+use crate::lib_redis;
 use crate::sandbox::source_error;
 use crate::state::{LuaState, bytes_at, c, context, push};
 use crate::vm::{ResumeInput, ScriptStep, Vm, suspend};
-use crate::{lib_redis, sandbox};
 use aikv_sys::util::quote::push_quoted;
 use mlua_sys as ffi;
 use std::ffi::{CStr, c_char, c_int};
@@ -520,15 +520,8 @@ unsafe fn push_keys_or_argv(l: LuaState, name: &[u8]) -> bool {
     if !matches!(name, b"KEYS" | b"ARGV") {
         return false;
     }
-    ffi::lua_pushvalue(l, ffi::LUA_GLOBALSINDEX);
-    if !sandbox::push_proxy_target(l, -1) {
-        ffi::lua_pop(l, 1);
-        return false;
-    }
     push(l, name);
-    ffi::lua_rawget_(l, -2);
-    ffi::lua_insert(l, -3);
-    ffi::lua_pop(l, 2);
+    ffi::lua_rawget_(l, ffi::LUA_GLOBALSINDEX);
     true
 }
 

@@ -13,6 +13,8 @@ pub(super) const STRING: u8 = 4;
 pub(super) const USERDATA: u8 = 7;
 /// `WHITEBITS`: the collector's two white colors, which alternate between cycles.
 pub(super) const WHITES: u8 = 3;
+/// A bit of `Table::marked` that the collector does not use. `lua_user.h` rejects assignments to such tables.
+const READ_ONLY: u8 = 0x80;
 /// `GCSsweepstring`: the collector is sweeping the string table.
 pub(super) const SWEEPING_STRINGS: u8 = 2;
 
@@ -71,10 +73,19 @@ pub(super) struct ThreadState {
 }
 
 /// Lua's `TValue`. `bits` holds a number or a pointer to an object, depending on `kind`.
+#[derive(Clone, Copy)]
 #[repr(C)]
 pub(super) struct TValue {
-    bits: u64,
+    pub(crate) bits: u64,
     pub(crate) kind: c_int,
+}
+
+/// Lua's `Node`: a slot in the hash part of a table.
+#[repr(C)]
+struct Node {
+    value: TValue,
+    key: TValue,
+    next: *mut Node,
 }
 
 /// Lua's `Table`.
@@ -88,9 +99,7 @@ struct Table {
     nodes_log: u8,
     metatable: *mut c_void,
     array: *mut TValue,
-    /// The hash part. The first field of each node is the node's value, so a pointer to a node is also a
-    /// pointer to that value.
-    nodes: *mut TValue,
+    nodes: *mut Node,
     free: *mut c_void,
     list: *mut c_void,
     array_len: c_int,
@@ -125,8 +134,8 @@ pub(super) unsafe fn check(l: LuaState) {
 /// `l` must be live, and its stack must not be empty.
 #[inline]
 pub(super) unsafe fn is_array_on_top(l: LuaState, len: usize) -> bool {
-    // SAFETY: `top` points just past the last value of the stack.
-    let value = unsafe { &*(*l.cast::<ThreadState>()).top.sub(1) };
+    // SAFETY: the stack is not empty.
+    let value = unsafe { top(l) };
     if value.kind != ffi::LUA_TTABLE {
         return false;
     }
@@ -134,7 +143,113 @@ pub(super) unsafe fn is_array_on_top(l: LuaState, len: usize) -> bool {
     let table = unsafe { &*(value.bits as *const Table) };
     let is_plain = table.metatable.is_null() && table.nodes_log == 0;
     // SAFETY: every table has at least one node. An empty hash part is a shared dummy node.
-    is_plain && unsafe { (*table.nodes).kind } == ffi::LUA_TNIL && table.array_len as usize == len
+    is_plain && unsafe { (*table.nodes).value.kind } == ffi::LUA_TNIL && table.array_len as usize == len
+}
+
+/// # Safety
+/// `l` must be live, and its stack must not be empty.
+#[inline]
+pub(super) unsafe fn top(l: LuaState) -> TValue {
+    // SAFETY: `top` points just past the last value of the stack.
+    unsafe { *(*l.cast::<ThreadState>()).top.sub(1) }
+}
+
+/// # Safety
+/// `l` must be live, and the frame of the running function must not be empty.
+#[inline]
+pub(super) unsafe fn pop_value(l: LuaState) -> TValue {
+    let thread: *mut ThreadState = l.cast();
+    // SAFETY: `top` points just past the last value of the frame.
+    unsafe {
+        (*thread).top = (*thread).top.sub(1);
+        *(*thread).top
+    }
+}
+
+/// # Safety
+/// `l` must be live and have a free stack slot. The collector must not have run since `value` was read.
+#[inline]
+pub(super) unsafe fn push_value(l: LuaState, value: TValue) {
+    let thread: *mut ThreadState = l.cast();
+    // SAFETY: `top` points to the free slot. A stack needs no barrier.
+    unsafe {
+        (*thread).top.write(value);
+        (*thread).top = (*thread).top.add(1);
+    }
+}
+
+/// Returns the keys and values of the table on top of the stack, in the order of `next`. Unlike `next`, does
+/// not look up the previous key in each step.
+///
+/// # Safety
+/// `l` must be live, with a table on top of its stack. While the iterator is in use, that table must stay on
+/// the stack, and no script code may run. The collector may run between the steps, because it moves nothing.
+#[inline]
+pub(super) unsafe fn entries(l: LuaState) -> impl Iterator<Item = (TValue, TValue)> {
+    // SAFETY: the value is a table, which the stack keeps alive.
+    let &Table { array, array_len, nodes, nodes_log, .. } = unsafe { &*(top(l).bits as *const Table) };
+    let key = |index: c_int| TValue { bits: f64::from(index + 1).to_bits(), kind: NUMBER };
+    // SAFETY: the array part has `array_len` values.
+    let elements = (0..array_len).map(move |index| (key(index), unsafe { *array.add(index as usize) }));
+    // SAFETY: the hash part has this many nodes.
+    let fields = (0..1 << nodes_log).map(move |at| unsafe { ((*nodes.add(at)).key, (*nodes.add(at)).value) });
+    elements.chain(fields).filter(|(_, value)| value.kind != ffi::LUA_TNIL)
+}
+
+/// Returns the number of keys and the highest one, if all keys of the table on top of the stack are positive
+/// integers.
+///
+/// # Safety
+/// `l` must be live, with a table on top of its stack.
+pub(super) unsafe fn count_indexes(l: LuaState) -> Option<(c_int, c_int)> {
+    // SAFETY: Lua does not run during this loop.
+    unsafe { entries(l) }.try_fold((0, 0), |(count, max), (key, _)| {
+        let index = key.number() as c_int;
+        let is_index = key.kind == NUMBER && index >= 1 && f64::from(index) == key.number();
+        is_index.then_some((count + 1, index.max(max)))
+    })
+}
+
+/// Makes the table on top of the stack read-only for assignments. Raw writes of the C API still succeed.
+///
+/// # Safety
+/// `l` must be live, with a table on top of its stack.
+pub(super) unsafe fn protect(l: LuaState) {
+    // SAFETY: the pointer of a table is its header, which the stack keeps alive.
+    unsafe { (*ffi::lua_topointer(l, -1).cast::<Table>().cast_mut()).marked |= READ_ONLY };
+}
+
+/// Returns argument 1 of the running function if it is a table.
+///
+/// # Safety
+/// `l` must be live, and Lua must not run during `'a`.
+#[inline]
+unsafe fn table_argument<'a>(l: LuaState) -> Option<&'a Table> {
+    // SAFETY: the stack does not change, and keeps the table alive.
+    unsafe { values(l).first().filter(|it| it.kind == ffi::LUA_TTABLE).map(|it| &*(it.bits as *const Table)) }
+}
+
+/// Returns true if argument 1 is a table that has been passed to [`protect`].
+///
+/// # Safety
+/// `l` must be live.
+#[inline]
+pub(super) unsafe fn is_read_only_argument(l: LuaState) -> bool {
+    // SAFETY: the reference ends here.
+    unsafe { table_argument(l) }.is_some_and(|table| table.marked & READ_ONLY != 0)
+}
+
+/// Returns the elements 1 to `len` of argument 1, if it is a table that has them in its array part.
+///
+/// # Safety
+/// `l` must be live, and Lua must not run during `'a`. The caller may only reorder the values, because a new
+/// one would need the collector's barrier.
+pub(super) unsafe fn array_argument<'a>(l: LuaState, len: usize) -> Option<&'a mut [TValue]> {
+    // SAFETY: an array part that is not empty is an allocation of `array_len` initialized values.
+    unsafe {
+        let table = table_argument(l).filter(|table| (1..=table.array_len as usize).contains(&len))?;
+        Some(std::slice::from_raw_parts_mut(table.array, len))
+    }
 }
 
 /// # Safety
@@ -178,10 +293,16 @@ impl TValue {
         f64::from_bits(self.bits)
     }
 
+    /// Returns the value as a boolean, which fills only the bytes of an `int`.
+    #[inline]
+    pub(super) fn boolean(&self) -> bool {
+        self.bits.to_ne_bytes()[..size_of::<c_int>()] != [0; size_of::<c_int>()]
+    }
+
     /// Returns the bytes of the value.
     ///
     /// # Safety
-    /// The value must be a string on a live stack.
+    /// The value must be a string on a live stack or in a live table.
     #[inline]
     pub(super) unsafe fn bytes(&self) -> &[u8] {
         // SAFETY: `bits` points to a string, which this value keeps alive.

@@ -35,6 +35,7 @@ mod lib_cmsgpack;
 mod lib_redis;
 #[expect(unsafe_op_in_unsafe_fn)]
 mod lib_struct;
+mod number;
 #[expect(unsafe_op_in_unsafe_fn)]
 mod pattern;
 mod pool;

@@ -1,16 +1,17 @@
 //! Replacements for some functions of the Lua standard library. The originals would bypass the sandbox's
-//! read-only proxy tables, accept bytecode, reconfigure the shared garbage collector, or run without limits.
+//! read-only tables, accept bytecode, reconfigure the shared garbage collector, run without limits, or be
+//! slow.
 
+use crate::layout::{self, TValue};
 use crate::sandbox::{
-    MAX_SOURCE_BYTES, SOURCE_TOO_LONG, check_writable, is_proxy, push_proxy_target, remember as remember_one,
-    source_error,
+    MAX_SOURCE_BYTES, SOURCE_TOO_LONG, check_writable, remember as remember_one, source_error,
 };
 use crate::state::{
     CFunction, LuaState, OriginalFn, argument_error, buffer, bytes_at, c, charge, check_buffer, check_bytes,
-    clear_buffer, context, error, set_function, trim_buffer,
+    clear_buffer, context, error, push_buffer, set_function, trim_buffer,
 };
 use crate::{lib_redis, pattern};
-use aikv_sys::util::num::parse_f64;
+use aikv_sys::util::num::{parse_f64, push_i64};
 use mlua_sys as ffi;
 use std::ffi::{c_char, c_int, c_void};
 
@@ -28,8 +29,7 @@ const SAVED_FUNCTIONS: &[SavedFunction] = &[
     (Some(b"table"), b"sort", OriginalFn::Sort),
     (Some(b"table"), b"concat", OriginalFn::Concat),
     (Some(b"table"), b"maxn", OriginalFn::Maxn),
-    (Some(b"table"), b"foreach", OriginalFn::Foreach),
-    (None, b"next", OriginalFn::Next),
+    (Some(b"string"), b"format", OriginalFn::Format),
     (None, b"setfenv", OriginalFn::Setfenv),
     (None, b"collectgarbage", OriginalFn::Collectgarbage),
     (None, b"tonumber", OriginalFn::Tonumber),
@@ -39,10 +39,7 @@ const BASE: &[(&[u8], CFunction)] = &[
     (b"collectgarbage", collect_garbage),
     (b"load", load),
     (b"loadstring", loadstring),
-    (b"next", next),
-    (b"pairs", pairs),
     (b"pcall", lib_redis::protected_call),
-    (b"rawget", rawget),
     (b"rawset", rawset),
     (b"setfenv", setfenv),
     (b"setmetatable", setmetatable),
@@ -54,20 +51,15 @@ const BASE: &[(&[u8], CFunction)] = &[
 
 const STRING: &[(&[u8], CFunction)] = &[
     (b"find", pattern::find),
+    (b"format", format),
     (b"gfind", pattern::gmatch),
     (b"gmatch", pattern::gmatch),
     (b"gsub", pattern::gsub),
     (b"match", pattern::matches),
     (b"rep", rep),
 ];
-const TABLE: &[(&[u8], CFunction)] = &[
-    (b"concat", concat),
-    (b"foreach", foreach),
-    (b"insert", insert),
-    (b"maxn", maxn),
-    (b"remove", remove),
-    (b"sort", sort),
-];
+const TABLE: &[(&[u8], CFunction)] =
+    &[(b"concat", concat), (b"insert", insert), (b"maxn", maxn), (b"remove", remove), (b"sort", sort)];
 const MATH: &[(&[u8], CFunction)] = &[(b"random", random), (b"randomseed", randomseed)];
 
 /// Unlike the original, reveals no address of the process.
@@ -110,37 +102,6 @@ pub(super) unsafe fn add_to(l: LuaState, library: &[u8]) {
 }
 
 // ---- Tables ----
-
-/// If argument 1 is a proxy table, replaces it with the underlying table.
-unsafe fn unwrap_proxy_arg(l: LuaState) {
-    if push_proxy_target(l, 1) {
-        ffi::lua_replace(l, 1);
-    }
-}
-
-unsafe extern "C-unwind" fn next(l: LuaState) -> c_int {
-    unwrap_proxy_arg(l);
-    OriginalFn::Next.call(l)
-}
-
-/// Implements `pairs`. Returns the proxy-aware `next` function together with the table that was passed in. A
-/// proxy is not unwrapped, so its underlying table never reaches the script.
-unsafe extern "C-unwind" fn pairs(l: LuaState) -> c_int {
-    ffi::luaL_checktype(l, 1, ffi::LUA_TTABLE);
-    ffi::lua_pushcclosure(l, next, 0);
-    ffi::lua_pushvalue(l, 1);
-    ffi::lua_pushnil(l);
-    3
-}
-
-unsafe extern "C-unwind" fn rawget(l: LuaState) -> c_int {
-    ffi::luaL_checktype(l, 1, ffi::LUA_TTABLE);
-    ffi::luaL_checkany(l, 2);
-    ffi::lua_settop(l, 2);
-    unwrap_proxy_arg(l);
-    ffi::lua_rawget_(l, 1);
-    1
-}
 
 unsafe extern "C-unwind" fn rawset(l: LuaState) -> c_int {
     ffi::luaL_checktype(l, 1, ffi::LUA_TTABLE);
@@ -212,15 +173,24 @@ unsafe extern "C-unwind" fn remove(l: LuaState) -> c_int {
 
 unsafe extern "C-unwind" fn sort(l: LuaState) -> c_int {
     check_writable(l);
-    let results = OriginalFn::Sort.call(l);
+    ffi::luaL_checktype(l, 1, ffi::LUA_TTABLE);
     let count = ffi::lua_objlen(l, 1);
+    // Equal strings or numbers cannot be told apart, so any algorithm gives the order of the original. NaN
+    // and -0 are the exceptions.
+    let is_plain_number = |it: &TValue| {
+        it.kind == layout::NUMBER && !it.number().is_nan() && it.number().to_bits() != (-0f64).to_bits()
+    };
+    match layout::array_argument(l, count).filter(|_| layout::values(l).len() == 1) {
+        Some(all) if all.iter().all(TValue::is_string) => {
+            all.sort_unstable_by(|a, b| a.bytes().cmp(b.bytes()))
+        }
+        Some(all) if all.iter().all(is_plain_number) => {
+            all.sort_unstable_by(|a, b| a.number().total_cmp(&b.number()));
+        }
+        _ => _ = OriginalFn::Sort.call(l),
+    }
     charge(l, count * (count.max(1).ilog2() as usize));
-    results
-}
-
-unsafe extern "C-unwind" fn foreach(l: LuaState) -> c_int {
-    unwrap_proxy_arg(l);
-    OriginalFn::Foreach.call(l)
+    0
 }
 
 /// Implements `unpack`. Unlike in Lua 5.1, the element count cannot overflow.
@@ -251,9 +221,6 @@ unsafe extern "C-unwind" fn setfenv(l: LuaState) -> c_int {
     // Reject level 0, which would replace the globals of the whole Lua state.
     if ffi::lua_type(l, 1) != ffi::LUA_TFUNCTION && ffi::lua_tonumber(l, 1) as i64 == 0 {
         error(l, c"'setfenv' cannot change environment of given object");
-    }
-    if is_proxy(l, 1) {
-        argument_error(l, 1, c"number expected, got table");
     }
     OriginalFn::Setfenv.call(l)
 }
@@ -367,6 +334,32 @@ unsafe extern "C-unwind" fn tonumber(l: LuaState) -> c_int {
     };
     let Some(number) = number else { return OriginalFn::Tonumber.call(l) };
     ffi::lua_pushnumber(l, number);
+    1
+}
+
+/// Replaced for speed: the original calls `sprintf` for each argument. Only `%s` and `%d` are handled here.
+unsafe extern "C-unwind" fn format(l: LuaState) -> c_int {
+    let mut parts = check_bytes(l, 1).split(|byte| *byte == b'%');
+    let append = |text: &[u8]| {
+        check_buffer(l, text.len());
+        buffer(l).extend_from_slice(text);
+    };
+    clear_buffer(l);
+    append(parts.next().unwrap_or_default());
+    for (index, part) in (2..).zip(parts) {
+        match (part.first(), ffi::lua_type(l, index)) {
+            // The original can cut a string at a NUL.
+            (Some(b's'), ffi::LUA_TSTRING | ffi::LUA_TNUMBER) if !bytes_at(l, index).contains(&0) => {
+                append(bytes_at(l, index));
+            }
+            (Some(b'd'), ffi::LUA_TNUMBER) if ffi::lua_tonumber(l, index).abs() < i64::MAX as f64 => {
+                push_i64(buffer(l), ffi::lua_tonumber(l, index) as i64);
+            }
+            _ => return OriginalFn::Format.call(l),
+        }
+        append(&part[1..]);
+    }
+    push_buffer(l);
     1
 }
 

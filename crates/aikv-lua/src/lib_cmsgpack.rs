@@ -1,9 +1,10 @@
 //! The `cmsgpack` library: encodes and decodes MessagePack.
 
+use crate::layout::{self, TValue};
 use crate::sandbox::set_module_info;
 use crate::state::{
-    CFunction, LuaState, argument_error, buffer, bytes_at, charge, check_buffer, check_bytes, clear_buffer,
-    error, push, push_buffer, set_function, set_string,
+    CFunction, LuaState, argument_error, buffer, charge, check_buffer, check_bytes, clear_buffer, error,
+    push, push_buffer, set_function, set_string,
 };
 use mlua_sys as ffi;
 use std::ffi::c_int;
@@ -32,31 +33,30 @@ unsafe extern "C-unwind" fn pack(l: LuaState) -> c_int {
         argument_error(l, 0, c"MessagePack pack needs input.");
     }
     clear_buffer(l);
-    for i in 1..=count {
-        ffi::lua_pushvalue(l, i);
-        write(l, 0);
+    for i in 0..count as usize {
+        write(l, layout::values(l)[i], 0);
     }
     push_buffer(l);
     1
 }
 
-/// Encodes and pops the value on top of the stack.
-unsafe fn write(l: LuaState, level: u32) {
+unsafe fn write(l: LuaState, value: TValue, level: u32) {
     charge(l, 1);
     check_buffer(l, 16);
-    match ffi::lua_type(l, -1) {
-        ffi::LUA_TSTRING => write_string(l, bytes_at(l, -1)),
-        ffi::LUA_TBOOLEAN => buffer(l).push(if ffi::lua_toboolean(l, -1) != 0 { 0xc3 } else { 0xc2 }),
-        ffi::LUA_TNUMBER => write_number(buffer(l), ffi::lua_tonumber(l, -1)),
+    match value.kind {
+        ffi::LUA_TSTRING => write_string(l, value.bytes()),
+        ffi::LUA_TBOOLEAN => buffer(l).push(if value.boolean() { 0xc3 } else { 0xc2 }),
+        ffi::LUA_TNUMBER => write_number(buffer(l), value.number()),
         ffi::LUA_TTABLE if level < NESTING_MAX => {
             if ffi::lua_checkstack(l, 6) == 0 {
                 error(l, c"stack overflow (in function mp_encode_lua_table)");
             }
+            layout::push_value(l, value);
             write_table(l, level);
+            ffi::lua_pop(l, 1);
         }
         _ => buffer(l).push(0xc0),
     }
-    ffi::lua_pop(l, 1);
 }
 
 unsafe fn write_string(l: LuaState, text: &[u8]) {
@@ -87,7 +87,7 @@ fn write_len(out: &mut Vec<u8>, short: u8, long: u8, len: usize) {
 
 fn write_number(out: &mut Vec<u8>, number: f64) {
     const LIMIT: f64 = 9_223_372_036_854_775_808.0;
-    if number.trunc() == number && (-LIMIT..LIMIT).contains(&number) {
+    if number as i64 as f64 == number && (-LIMIT..LIMIT).contains(&number) {
         return write_integer(out, number as i64);
     }
     let short = number as f32;
@@ -125,45 +125,27 @@ unsafe fn write_table(l: LuaState, level: u32) {
     }
     for i in 1..=count {
         ffi::lua_rawgeti_(l, -1, i);
-        write(l, level + 1);
+        write(l, layout::pop_value(l), level + 1);
     }
 }
 
 unsafe fn write_map(l: LuaState, level: u32) {
-    let mut pairs: usize = 0;
-    ffi::lua_pushnil(l);
-    while ffi::lua_next(l, -2) != 0 {
-        ffi::lua_pop(l, 1);
-        pairs += 1;
-    }
+    let pairs = layout::entries(l).count();
     match pairs {
         0..=15 => buffer(l).push(0x80 | pairs as u8),
         _ => write_len(buffer(l), 0xde, 0xdf, pairs),
     }
-    ffi::lua_pushnil(l);
-    while ffi::lua_next(l, -2) != 0 {
-        ffi::lua_pushvalue(l, -2);
-        write(l, level + 1);
-        write(l, level + 1);
+    for (key, value) in layout::entries(l) {
+        write(l, key, level + 1);
+        write(l, value, level + 1);
     }
 }
 
 /// Returns the length of the table on top of the stack if its keys are exactly 1 to n.
 unsafe fn array_len(l: LuaState) -> Option<c_int> {
-    let (mut count, mut max) = (0, 0.0);
-    ffi::lua_pushnil(l);
-    while ffi::lua_next(l, -2) != 0 {
-        ffi::lua_pop(l, 1);
-        let index = if ffi::lua_type(l, -1) == ffi::LUA_TNUMBER { ffi::lua_tonumber(l, -1) } else { 0.0 };
-        if index < 1.0 || index.trunc() != index || index > f64::from(c_int::MAX) {
-            ffi::lua_pop(l, 1);
-            return None;
-        }
-        max = index.max(max);
-        count += 1;
-    }
+    let (count, max) = layout::count_indexes(l)?;
     charge(l, count as usize / 4);
-    (max == f64::from(count)).then_some(count)
+    (max == count).then_some(count)
 }
 
 // ---- Decoding ----

@@ -301,7 +301,7 @@ unsafe extern "C-unwind" fn replicate_commands(l: LuaState) -> c_int {
 /// a C function raised the error, the location of its caller is used.
 pub(super) unsafe extern "C-unwind" fn on_error(l: LuaState) -> c_int {
     ffi::lua_settop(l, 1);
-    if ffi::lua_type(l, 1) != ffi::LUA_TTABLE || crate::sandbox::is_proxy(l, 1) {
+    if ffi::lua_type(l, 1) != ffi::LUA_TTABLE || layout::is_read_only_argument(l) {
         ffi::lua_createtable(l, 0, 4);
         push(l, b"ERR ");
         push_as_string(l, 1);

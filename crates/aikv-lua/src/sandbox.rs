@@ -1,26 +1,23 @@
 //! The script sandbox: the allowed globals and the read-only tables.
 //!
-//! Lua 5.1 has no read-only tables. A protected table is therefore an empty proxy, whose metatable reads from
-//! the underlying table and rejects writes. `getmetatable` on a proxy returns a read-only placeholder instead
-//! of that metatable. Scripts never obtain an underlying table: the standard functions that bypass metatables
-//! (`rawset`, `next`, `table.insert` and others) are replaced by proxy-aware versions in `lib_base`.
+//! Lua 5.1 has no read-only tables, so `lua_user.h` makes the interpreter reject assignments to a table that
+//! [`protect`] has marked. The standard functions that write without an assignment (`rawset`, `table.insert`
+//! and others) are replaced in `lib_base` by versions that call [`check_writable`].
 
+use crate::layout::{is_read_only_argument, protect};
 use crate::state::{LuaState, OriginalFn, bytes_at, error, push, set_field, set_function, set_string};
 use crate::vm::{VmRole, base_slot};
 use crate::{lib_base, lib_bit, lib_cjson, lib_cmsgpack, lib_redis, lib_struct, register};
 use mlua_sys as ffi;
-use std::ffi::{CStr, c_int, c_void};
-
-/// The address of this static is the key under which a proxy's metatable stores the underlying table.
-static TARGET_KEY: u8 = 0;
+use std::ffi::{CStr, c_int};
 
 /// A library name and the function that pushes its table.
 type Library = (&'static [u8], unsafe fn(LuaState));
 
 /// Members of the standard libraries that are exposed unchanged.
 const ALLOWED: &[(&[u8], &[&[u8]])] = &[
-    (b"string", &[b"byte", b"char", b"dump", b"format", b"len", b"lower", b"reverse", b"sub", b"upper"]),
-    (b"table", &[b"foreachi", b"getn", b"setn"]),
+    (b"string", &[b"byte", b"char", b"dump", b"len", b"lower", b"reverse", b"sub", b"upper"]),
+    (b"table", &[b"foreach", b"foreachi", b"getn", b"setn"]),
     (b"os", &[b"clock"]),
     (b"coroutine", &[b"create", b"resume", b"running", b"status", b"wrap", b"yield"]),
     (
@@ -42,7 +39,10 @@ const ALLOWED_BASE: &[&[u8]] = &[
     b"getfenv",
     b"getmetatable",
     b"ipairs",
+    b"next",
+    b"pairs",
     b"rawequal",
+    b"rawget",
     b"select",
     b"type",
     b"xpcall",
@@ -71,10 +71,6 @@ unsafe extern "C-unwind" fn on_panic(l: LuaState) -> c_int {
     panic!("unprotected Lua error: {}", message.escape_ascii())
 }
 
-fn target_key() -> *mut c_void {
-    (&raw const TARGET_KEY).cast_mut().cast()
-}
-
 /// Builds the sandbox in a new Lua state.
 pub(super) unsafe fn set_up(l: LuaState, role: VmRole) {
     ffi::lua_atpanic(l, on_panic);
@@ -96,7 +92,7 @@ pub(super) unsafe fn set_up(l: LuaState, role: VmRole) {
     let original = ffi::luaL_ref(l, ffi::LUA_REGISTRYINDEX);
     ffi::lua_pushcclosure(l, lib_redis::on_error, 0);
     push_globals(l, role);
-    push_scripts_globals(l);
+    install_globals(l, role);
     push_load_globals(l, role);
     push(l, b"KEYS");
     push(l, b"ARGV");
@@ -127,7 +123,7 @@ unsafe fn release_standard_libraries(l: LuaState, globals: c_int) {
     ffi::luaL_unref(l, ffi::LUA_REGISTRYINDEX, globals);
 }
 
-/// Pushes the underlying globals table, with the allowed standard functions and AiKv's libraries.
+/// Pushes the globals table, with the allowed standard functions and AiKv's libraries.
 unsafe fn push_globals(l: LuaState, role: VmRole) {
     ffi::lua_createtable(l, 0, 64);
     for name in ALLOWED_BASE {
@@ -171,22 +167,29 @@ unsafe fn push_globals(l: LuaState, role: VmRole) {
         ffi::lua_pushcclosure(l, lib_redis::on_error, 0);
         set_field(l, b"__redis__err__handler");
     }
+    ffi::lua_pushvalue(l, -1);
+    set_field(l, b"_G");
     reject_undefined_fields(l);
+    protect(l);
 }
 
-/// Installs a proxy as the globals table and pushes its metatable.
-unsafe fn push_scripts_globals(l: LuaState) {
-    ffi::lua_createtable(l, 0, 0);
-    ffi::lua_pushvalue(l, base_slot::GLOBALS);
-    make_proxy(l, -2);
-    // The metatable stays on the stack so that `set_globals` can change its `__index`.
-    ffi::lua_getmetatable(l, -1);
-    ffi::lua_insert(l, -2);
-    ffi::lua_pushvalue(l, -1);
+/// Sets the environment of all code. A function keeps the environment of its FUNCTION LOAD, but needs other
+/// globals later. That environment is therefore an empty table, whose metatable this function pushes for
+/// [`set_globals`]. In the EVAL VM, pushes nil instead.
+unsafe fn install_globals(l: LuaState, role: VmRole) {
+    if role == VmRole::Scripts {
+        ffi::lua_pushnil(l);
+        ffi::lua_pushvalue(l, base_slot::GLOBALS);
+    } else {
+        ffi::lua_createtable(l, 0, 1);
+        protect(l);
+        set_globals(l, base_slot::GLOBALS);
+        ffi::lua_createtable(l, 0, 0);
+        protect(l);
+        ffi::lua_pushvalue(l, base_slot::GLOBALS_META);
+        ffi::lua_setmetatable(l, -2);
+    }
     ffi::lua_replace(l, ffi::LUA_GLOBALSINDEX);
-    push(l, b"_G");
-    ffi::lua_insert(l, -2);
-    ffi::lua_rawset(l, base_slot::GLOBALS);
 }
 
 /// Pushes the globals table for FUNCTION LOAD. With those globals, a library can do little more than register
@@ -204,6 +207,7 @@ unsafe fn push_load_globals(l: LuaState, role: VmRole) {
     set_field(l, b"redis");
     add_server_alias(l);
     reject_undefined_fields(l);
+    protect(l);
 }
 
 /// Adds Valkey's alias `server` for `redis` to the table on top of the stack.
@@ -218,119 +222,32 @@ unsafe fn add_server_alias(l: LuaState) {
 unsafe fn reject_undefined_fields(l: LuaState) {
     ffi::lua_createtable(l, 0, 1);
     set_function(l, b"__index", lib_redis::no_such_global);
+    protect(l);
     ffi::lua_setmetatable(l, -2);
 }
 
-/// Redirects the globals proxy to the table at stack index `from`.
+/// Redirects the environment of functions to the table at stack index `from`.
 pub(super) unsafe fn set_globals(l: LuaState, from: c_int) {
-    for key in [true, false] {
-        if key {
-            push(l, b"__index")
-        } else {
-            ffi::lua_pushlightuserdata(l, target_key())
-        }
-        ffi::lua_pushvalue(l, from);
-        ffi::lua_rawset(l, base_slot::GLOBALS_META);
-    }
+    push(l, b"__index");
+    ffi::lua_pushvalue(l, from);
+    ffi::lua_rawset(l, base_slot::GLOBALS_META);
 }
 
-/// Replaces the table on top of the stack with a read-only proxy for it.
-pub(super) unsafe fn protect(l: LuaState) {
-    ffi::lua_createtable(l, 0, 0);
-    ffi::lua_insert(l, -2);
-    make_proxy(l, -2);
-}
-
-/// Turns the empty table at `index` into a proxy for the table on top of the stack, and pops the top table.
-unsafe fn make_proxy(l: LuaState, index: c_int) {
-    ffi::lua_createtable(l, 0, 4);
-    // Stack: ..., proxy, underlying table, metatable
-    ffi::lua_pushvalue(l, -2);
-    set_field(l, b"__index");
-    set_function(l, b"__newindex", reject_write);
-    push_hidden_metatable(l);
-    set_field(l, b"__metatable");
-    ffi::lua_pushlightuserdata(l, target_key());
-    ffi::lua_pushvalue(l, -3);
-    ffi::lua_rawset(l, -3);
-    ffi::lua_remove(l, -2);
-    ffi::lua_setmetatable(l, index);
-}
-
-/// Pushes the result of `getmetatable` for a proxy: an empty read-only table shared by all proxies.
-unsafe fn push_hidden_metatable(l: LuaState) {
-    ffi::lua_pushlightuserdata(l, target_key());
-    ffi::lua_rawget_(l, ffi::LUA_REGISTRYINDEX);
-    if ffi::lua_type(l, -1) == ffi::LUA_TTABLE {
-        return;
-    }
-    ffi::lua_pop(l, 1);
-    ffi::lua_createtable(l, 0, 0);
-    ffi::lua_createtable(l, 0, 3);
-    set_function(l, b"__newindex", reject_write);
-    ffi::lua_pushboolean(l, 0);
-    set_field(l, b"__metatable");
-    ffi::lua_pushlightuserdata(l, target_key());
-    ffi::lua_createtable(l, 0, 0);
-    ffi::lua_rawset(l, -3);
-    ffi::lua_setmetatable(l, -2);
-    ffi::lua_pushlightuserdata(l, target_key());
-    ffi::lua_pushvalue(l, -2);
-    ffi::lua_rawset(l, ffi::LUA_REGISTRYINDEX);
-}
-
-/// Hides the metatable shared by all strings and points its `__index` at the protected `string` library.
+/// Protects the metatable shared by all strings, and points its `__index` at the sandbox's `string` library.
 unsafe fn protect_strings(l: LuaState) {
     push(l, b"");
     ffi::lua_getmetatable(l, -1);
     push(l, b"string");
     ffi::lua_rawget_(l, base_slot::GLOBALS);
-    ffi::lua_pushvalue(l, -1);
-    ffi::lua_insert(l, -3);
-    set_field(l, b"__index");
-    // Stack: ..., library, metatable
-    ffi::lua_createtable(l, 0, 1);
-    ffi::lua_pushvalue(l, -3);
     set_field(l, b"__index");
     protect(l);
-    set_field(l, b"__metatable");
     ffi::lua_settop(l, base_slot::TOP);
 }
 
-/// Pushes the underlying table of the proxy at `index`. Returns false and pushes nothing if the value is not
-/// a proxy.
-pub(super) unsafe fn push_proxy_target(l: LuaState, index: c_int) -> bool {
-    if ffi::lua_type(l, index) != ffi::LUA_TTABLE || ffi::lua_getmetatable(l, index) == 0 {
-        return false;
-    }
-    ffi::lua_pushlightuserdata(l, target_key());
-    ffi::lua_rawget_(l, -2);
-    ffi::lua_remove(l, -2);
-    if ffi::lua_type(l, -1) == ffi::LUA_TTABLE {
-        return true;
-    }
-    ffi::lua_pop(l, 1);
-    false
-}
-
-/// Returns true if the value at `index` is a proxy table.
-pub(super) unsafe fn is_proxy(l: LuaState, index: c_int) -> bool {
-    let found = push_proxy_target(l, index);
-    if found {
-        ffi::lua_pop(l, 1);
-    }
-    found
-}
-
-/// Raises the error for a write to a read-only table.
-pub(super) unsafe extern "C-unwind" fn reject_write(l: LuaState) -> c_int {
-    error(l, c"Attempt to modify a readonly table")
-}
-
-/// Raises the read-only error if argument 1 is a proxy table.
+/// Raises an error if argument 1 is a read-only table.
 pub(super) unsafe fn check_writable(l: LuaState) {
-    if is_proxy(l, 1) {
-        reject_write(l);
+    if is_read_only_argument(l) {
+        error(l, c"Attempt to modify a readonly table");
     }
 }
 

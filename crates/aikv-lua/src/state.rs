@@ -37,15 +37,14 @@ pub(super) enum OriginalFn {
     Sort,
     Concat,
     Maxn,
-    Foreach,
-    Next,
+    Format,
     Setfenv,
     Collectgarbage,
     Tonumber,
 }
 
 /// Number of [`OriginalFn`] variants.
-const ORIGINALS: usize = 10;
+const ORIGINALS: usize = 9;
 
 /// The Rust-side state of a VM, which C functions reach through the allocator's user data pointer. Because
 /// Lua may call back at any time, access it only through a raw pointer, one field at a time.

@@ -1,5 +1,5 @@
-//! A replacement for Lua's string interning (`lstring.c`). The functions here have the same symbol names, so
-//! the linker uses them and omits `lstring.c`. The replacement is needed because Lua 5.1 hashes at most 32
+//! A replacement for Lua's string interning (`lstring.c`). The functions here take the symbol names of the
+//! originals, which `lua_user.h` renames. The replacement is needed because Lua 5.1 hashes at most 32
 //! bytes of a long string. Strings that differ only in the other bytes all collide. With the original code, a
 //! reply with many such strings took seconds to convert.
 //!

@@ -297,7 +297,12 @@ fn shared_tables_are_read_only() {
         "cjson.encode = 1",
         "rawset(_G, 'x', 1)",
         "rawset(redis, 'call', 1)",
-        "rawset(getmetatable(redis), '__index', {})",
+        "rawset(getmetatable(_G), '__index', {})",
+        "setmetatable({}, {__newindex = redis}).call = 1",
+        "setfenv(1, redis) call = 1",
+        "collectgarbage() collectgarbage() math.floor = nil",
+        "math[1] = 1",
+        "cjson.decode_array_with_array_mt(true) getmetatable(cjson.decode('[]')).__index = 1",
         "table.insert(_G, 1)",
         "table.insert(redis, 1, 2)",
         "table.sort(_G)",
@@ -320,13 +325,72 @@ fn shared_tables_are_read_only() {
     for code in attempts {
         let result = harness.run(code);
         let rejected = result.contains(readonly) || result.contains("cannot change environment");
-        assert!(rejected || result.contains("a boolean value"), "{code} returned {result}");
+        assert!(rejected, "{code} returned {result}");
     }
     assert_eq!(harness.run("return redis.call('x')"), "+OK");
     assert_eq!(harness.run("return {rawget(_G, 'x'), (next({})), ('a'):rep(2), #'ab'}"), "*0");
     assert_eq!(harness.run("return {type(rawget(redis, 'call')), ('a'):rep(2)}"), "*2 'function' 'aa'");
     // `setfenv` affects only the calling script, and only for that run.
     assert_eq!(harness.run("setfenv(1, {}) x = 1 return x"), "1");
+}
+
+#[test]
+fn no_table_that_scripts_share_is_writable() {
+    let code = "local seen, bad = {}, {}
+        local function visit(name, t)
+            if type(t) == 'function' then return visit(name, getfenv(t)) end
+            if type(t) ~= 'table' or seen[t] then return end
+            seen[t] = true
+            for key, value in pairs(t) do if key ~= 'KEYS' and key ~= 'ARGV' then visit(key, value) end end
+            visit(name, getmetatable(t))
+            if pcall(rawset, t, 1, 1) or pcall(function() t[1] = 1 end) then table.insert(bad, name) end
+        end
+        visit('environment', getfenv(1)) visit('strings', getmetatable(''))
+        return {seen[_G], seen[cjson], bad}";
+    for role in [VmRole::Scripts, VmRole::Functions] {
+        let mut harness = Harness { vm: Vm::new(role, 0, 1), ..Harness::new() };
+        assert_eq!(harness.run(code), "*3 1 1 *0", "{role:?}");
+    }
+}
+
+#[test]
+fn fast_paths_agree_with_the_original_functions() {
+    // A comparison function selects the original `sort`.
+    let sort = "for round = 1, 300 do
+            local a, b = {}, {}
+            for i = 1, round % 40 do
+                local n = math.random(-9, 9)
+                a[i] = ({n / 4, ('a\\0\\200'):rep(2):sub(n, math.random(6)), n * 0})[round % 3 + 1]
+                b[i] = a[i]
+            end
+            table.sort(a) table.sort(b, function(x, y) return x < y end)
+            if table.concat(a, ',') ~= table.concat(b, ',') then return {a, b} end
+        end";
+    let entries = r#"for round = 1, 300 do
+            local t, fields, packed = {1, 2, 3, x = false}, {}, ''
+            for i = 1, round % 12 do
+                t[math.random(9)] = nil t['k' .. math.random(99)] = i % 2 == 0 t[i * 3] = i
+            end
+            for k, v in pairs(t) do
+                fields[#fields + 1] = '"' .. k .. '":' .. tostring(v) packed = packed .. cmsgpack.pack(k, v)
+            end
+            if cjson.encode(t) ~= '{' .. table.concat(fields, ',') .. '}' then return cjson.encode(t) end
+            if cmsgpack.pack(t):sub(-#packed) ~= packed then return round end
+        end"#;
+    check(&[
+        (sort, "nil"),
+        ("return ('%s:%d;%s'):format('a', -7.9, 1 / 4, 'unused')", "'a:-7;0.25'"),
+        ("return {('%s|%s'):format('a\\0b', 'c'), ('%s%%%d%03d'):format(1, '2', 3)}", "*2 'a|c' '1%2003'"),
+        ("return 1 / 3 .. ' ' .. 2^53 .. ' ' .. -12", "'0.33333333333333 9.007199254741e+15 -12'"),
+        ("return cjson.encode(cjson.decode('[-0,1.50,1e2,0x10,1e-999]'))", "'[-0,1.5,100,16,0]'"),
+        (entries, "nil"),
+        ("local t = {1, 2} t[1.5] = 3 t[0] = 4 return {t[1], t[1.5], t[2], t[0], t[0 / 0]}", "*4 1 3 2 4"),
+    ]);
+    check_contains(&[
+        ("table.sort({1, 'a'})", "attempt to compare"),
+        ("return ('%s %d'):format('a')", "bad argument #2 to 'format' (no value)"),
+        ("return cjson.decode('[1.5x]')", "invalid token at character 5"),
+    ]);
 }
 
 #[test]

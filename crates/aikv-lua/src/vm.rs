@@ -34,9 +34,9 @@ pub(super) mod base_slot {
     use std::ffi::c_int;
     /// The message handler that records error locations.
     pub(crate) const ON_ERROR: c_int = 1;
-    /// The underlying globals table.
+    /// The globals table.
     pub(crate) const GLOBALS: c_int = 2;
-    /// The metatable of the globals proxy.
+    /// The metatable of the environment of functions.
     pub(crate) const GLOBALS_META: c_int = 3;
     /// The globals for FUNCTION LOAD.
     pub(crate) const LOAD_GLOBALS: c_int = 4;

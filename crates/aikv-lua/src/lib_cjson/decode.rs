@@ -2,6 +2,7 @@
 
 use super::{CjsonSettings, mark_array, settings};
 use crate::state::{LuaState, argument_error, buffer, c, charge, check_bytes, error, push, raise_top};
+use aikv_sys::util::num::parse_f64;
 use mlua_sys as ffi;
 use std::ffi::{CStr, c_char, c_int};
 
@@ -150,6 +151,13 @@ impl Parser {
     }
 
     unsafe fn number(&mut self) -> Token {
+        // `strtod` is slow, so it gets only the words that are not a number as a whole.
+        let is_in_word = |byte: &&u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b'+');
+        let len = self.rest().iter().take_while(is_in_word).count();
+        if let Some(number) = parse_f64(&self.rest()[..len]) {
+            self.pos += len;
+            return Token::Number(number);
+        }
         // Lua strings are NUL-terminated, so `strtod` cannot read past the end.
         let begin: *const c_char = self.rest().as_ptr().cast();
         let mut end: *mut c_char = std::ptr::null_mut();
@@ -258,8 +266,9 @@ impl Parser {
 
     unsafe fn object(&mut self) {
         self.descend();
-        ffi::lua_createtable(self.l, 0, 0);
         let mut token = self.next();
+        // The first key would cause this size anyway. A larger one would change the order of the fields.
+        ffi::lua_createtable(self.l, 0, c_int::from(token == Token::String));
         while token != Token::ObjectEnd {
             if token != Token::String {
                 self.unexpected(c"object key string", token);

@@ -1,9 +1,9 @@
 //! The JSON encoder of the `cjson` library.
 
-use super::{CjsonSettings, DIGITS, NonFinitePolicy, is_marked_array, settings};
+use super::{CjsonSettings, NonFinitePolicy, is_marked_array, settings};
+use crate::layout::{self, TValue};
 use crate::state::{
-    LuaState, argument_error, buffer, bytes_at, c, charge, check_buffer, clear_buffer, error, push_buffer,
-    raise_top,
+    LuaState, argument_error, buffer, c, charge, check_buffer, clear_buffer, push_buffer, raise_top,
 };
 use aikv_sys::util::digest::hex_digits;
 use mlua_sys as ffi;
@@ -19,34 +19,35 @@ pub(super) unsafe extern "C-unwind" fn encode(l: LuaState) -> c_int {
     }
     let s = *settings(l);
     clear_buffer(l);
-    write(l, &s, 0);
+    write(l, &s, layout::top(l), 0);
     push_buffer(l);
     1
 }
 
-unsafe fn encode_error(l: LuaState, index: c_int, reason: &std::ffi::CStr) -> ! {
-    let kind = ffi::lua_typename(l, ffi::lua_type(l, index));
+unsafe fn encode_error(l: LuaState, kind: c_int, reason: &std::ffi::CStr) -> ! {
+    let kind = ffi::lua_typename(l, kind);
     ffi::lua_pushfstring(l, c(c"Cannot serialise %s: %s"), kind, reason.as_ptr());
     raise_top(l)
 }
 
-/// Encodes the value on top of the stack.
-unsafe fn write(l: LuaState, s: &CjsonSettings, depth: c_int) {
+unsafe fn write(l: LuaState, s: &CjsonSettings, value: TValue, depth: c_int) {
     charge(l, 1);
     // Check the memory limit before each value, even nil. Each hole in a sparse array is written as `null`,
     // so a small table can produce a large output.
     check_buffer(l, VALUE_BYTES);
-    match ffi::lua_type(l, -1) {
-        ffi::LUA_TSTRING => write_string(l, bytes_at(l, -1)),
-        ffi::LUA_TNUMBER => write_number(l, s, -1),
-        ffi::LUA_TBOOLEAN if ffi::lua_toboolean(l, -1) != 0 => buffer(l).extend_from_slice(b"true"),
+    match value.kind {
+        ffi::LUA_TSTRING => write_string(l, value.bytes()),
+        ffi::LUA_TNUMBER => write_number(l, s, value.number()),
+        ffi::LUA_TBOOLEAN if value.boolean() => buffer(l).extend_from_slice(b"true"),
         ffi::LUA_TBOOLEAN => buffer(l).extend_from_slice(b"false"),
-        ffi::LUA_TTABLE => write_table(l, s, depth + 1),
-        ffi::LUA_TNIL => buffer(l).extend_from_slice(b"null"),
-        ffi::LUA_TLIGHTUSERDATA if ffi::lua_touserdata(l, -1).is_null() => {
-            buffer(l).extend_from_slice(b"null");
+        ffi::LUA_TTABLE => {
+            layout::push_value(l, value);
+            write_table(l, s, depth + 1);
+            ffi::lua_pop(l, 1);
         }
-        _ => encode_error(l, -1, c"type not supported"),
+        ffi::LUA_TNIL => buffer(l).extend_from_slice(b"null"),
+        ffi::LUA_TLIGHTUSERDATA if value.bits == 0 => buffer(l).extend_from_slice(b"null"),
+        kind => encode_error(l, kind, c"type not supported"),
     }
 }
 
@@ -64,8 +65,7 @@ unsafe fn write_table(l: LuaState, s: &CjsonSettings, depth: c_int) {
                     buffer(l).push(b',');
                 }
                 ffi::lua_rawgeti_(l, -1, i);
-                write(l, s, depth);
-                ffi::lua_pop(l, 1);
+                write(l, s, layout::pop_value(l), depth);
             }
             buffer(l).push(b']');
         }
@@ -75,24 +75,21 @@ unsafe fn write_table(l: LuaState, s: &CjsonSettings, depth: c_int) {
 
 unsafe fn write_object(l: LuaState, s: &CjsonSettings, depth: c_int) {
     buffer(l).push(b'{');
-    let mut first = true;
-    ffi::lua_pushnil(l);
-    while ffi::lua_next(l, -2) != 0 {
-        if !std::mem::take(&mut first) {
+    for (i, (key, value)) in layout::entries(l).enumerate() {
+        if i > 0 {
             buffer(l).push(b',');
         }
-        match ffi::lua_type(l, -2) {
+        match key.kind {
             ffi::LUA_TNUMBER => {
                 buffer(l).push(b'"');
-                write_number(l, s, -2);
+                write_number(l, s, key.number());
                 buffer(l).push(b'"');
             }
-            ffi::LUA_TSTRING => write_string(l, bytes_at(l, -2)),
-            _ => encode_error(l, -2, c"table key must be a number or string"),
+            ffi::LUA_TSTRING => write_string(l, key.bytes()),
+            kind => encode_error(l, kind, c"table key must be a number or string"),
         }
         buffer(l).push(b':');
-        write(l, s, depth);
-        ffi::lua_pop(l, 1);
+        write(l, s, value, depth);
     }
     buffer(l).push(b'}');
 }
@@ -102,36 +99,28 @@ unsafe fn array_len(l: LuaState, s: &CjsonSettings) -> Option<c_int> {
     if is_marked_array(l) {
         return Some(c_int::try_from(ffi::lua_objlen(l, -1)).unwrap_or(c_int::MAX));
     }
-    let (mut max, mut items) = (0.0f64, 0);
-    ffi::lua_pushnil(l);
-    while ffi::lua_next(l, -2) != 0 {
-        ffi::lua_pop(l, 1);
-        let index = if ffi::lua_type(l, -1) == ffi::LUA_TNUMBER { ffi::lua_tonumber(l, -1) } else { 0.0 };
-        if index < 1.0 || index.floor() != index || index > f64::from(c_int::MAX) {
-            ffi::lua_pop(l, 1);
-            return None;
-        }
-        max = max.max(index);
-        items += 1;
-    }
+    let (items, max) = layout::count_indexes(l)?;
     charge(l, items as usize / 4);
     let sparse = s.sparse_ratio > 0
-        && max > f64::from(items) * f64::from(s.sparse_ratio)
-        && max > f64::from(s.sparse_safe);
+        && i64::from(max) > i64::from(items) * i64::from(s.sparse_ratio)
+        && max > s.sparse_safe;
     if sparse && !s.sparse_convert {
-        encode_error(l, -1, c"excessively sparse array");
+        encode_error(l, ffi::LUA_TTABLE, c"excessively sparse array");
     }
-    (items > 0 && !sparse).then_some(max as c_int)
+    (items > 0 && !sparse).then_some(max)
 }
 
 unsafe fn write_string(l: LuaState, text: &[u8]) {
+    let is_plain = |byte: &&u8| !matches!(byte, 0..0x20 | b'"' | b'\\' | b'/' | 0x7f);
+    let (plain, rest) = text.split_at(text.iter().take_while(is_plain).count());
     // Escaping expands a control character to at most six bytes, and any other byte to at most two.
-    let controls = text.iter().filter(|byte| byte.is_ascii_control()).count();
-    check_buffer(l, 2 * text.len() + 4 * controls);
+    let controls = rest.iter().filter(|byte| byte.is_ascii_control()).count();
+    check_buffer(l, text.len() + rest.len() + 4 * controls);
     charge(l, text.len() / 16);
     let out = buffer(l);
     out.push(b'"');
-    for byte in text {
+    out.extend_from_slice(plain);
+    for byte in rest {
         match byte {
             b'"' => out.extend_from_slice(b"\\\""),
             b'\\' => out.extend_from_slice(b"\\\\"),
@@ -151,26 +140,14 @@ unsafe fn write_string(l: LuaState, text: &[u8]) {
     out.push(b'"');
 }
 
-unsafe fn write_number(l: LuaState, s: &CjsonSettings, index: c_int) {
-    let number = ffi::lua_tonumber(l, index);
+unsafe fn write_number(l: LuaState, s: &CjsonSettings, number: f64) {
     if !number.is_finite() {
         match s.invalid_numbers {
-            NonFinitePolicy::Reject => encode_error(l, index, c"must not be NaN or Inf"),
+            NonFinitePolicy::Reject => encode_error(l, ffi::LUA_TNUMBER, c"must not be NaN or Inf"),
             NonFinitePolicy::Write if number.is_nan() => return buffer(l).extend_from_slice(b"nan"),
             NonFinitePolicy::Write => {}
             NonFinitePolicy::Null => return buffer(l).extend_from_slice(b"null"),
         }
     }
-    // Fast path for integers that fit the precision. Negative zero needs the general path to keep its sign.
-    let is_integer = number.trunc() == number && number.to_bits() != (-0.0f64).to_bits();
-    if is_integer && s.precision == DIGITS && number.abs() < 1e14 {
-        return aikv_sys::util::num::push_i64(buffer(l), number as i64);
-    }
-    // Large enough for 14 digits, a sign, a decimal point and an exponent.
-    let mut text = [0u8; 40];
-    let len = libc::snprintf(text.as_mut_ptr().cast(), text.len(), c(c"%.*g"), s.precision, number);
-    match usize::try_from(len) {
-        Ok(len) if len < text.len() => buffer(l).extend_from_slice(&text[..len]),
-        _ => error(l, c"number cannot be written"),
-    }
+    buffer(l).extend_from_slice(crate::number::format(number, s.precision, &mut [0; 32]));
 }

@@ -3,7 +3,9 @@
 pub(crate) mod decode;
 mod encode;
 
-use crate::sandbox::{protect, push_proxy_target, set_module_info};
+use crate::layout::protect;
+use crate::number::DIGITS;
+use crate::sandbox::set_module_info;
 use crate::state::{CFunction, LuaState, argument_error, c, context, push, set_field};
 use decode::decode;
 use encode::encode;
@@ -39,9 +41,6 @@ pub(super) struct CjsonSettings {
 /// The metatable field that marks a table as an array. Also the registry key of a read-only metatable with
 /// that field, which all decoded arrays share.
 const ARRAY_MARK: &CStr = c"__is_cjson_array";
-
-/// Default and maximum number of significant digits.
-const DIGITS: c_int = 14;
 
 /// Controls how infinity and NaN are encoded.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -106,7 +105,6 @@ unsafe fn is_marked_array(l: LuaState) -> bool {
     if ffi::lua_getmetatable(l, top) == 0 {
         return false;
     }
-    push_proxy_target(l, -1);
     push(l, ARRAY_MARK.to_bytes());
     ffi::lua_rawget_(l, -2);
     let is_marked = ffi::lua_toboolean(l, -1) != 0;
