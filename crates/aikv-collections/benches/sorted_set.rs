@@ -37,15 +37,7 @@ fn main() {
                 set.insert(hash_bytes(&bytes), &bytes, score(&mut random, i));
             }
         });
-        let members: usize = set.members().iter().map(|member| member.allocated_bytes()).sum();
-        let per = |bytes: usize| bytes as f64 / COUNT as f64;
-        println!(
-            "  bytes per member: {:.1} (allocation {:.1}, table {:.1}, tree {:.1})",
-            per(members + set.memory_bytes()),
-            per(members),
-            per(set.members().memory_bytes()),
-            per(set.memory_bytes() - set.members().memory_bytes())
-        );
+        println!("  bytes per member: {:.1}", set.memory_bytes() as f64 / COUNT as f64);
         let sampled: Vec<_> = (0..COUNT).map(|_| member(random.below(COUNT))).collect();
         time("rank", COUNT, || {
             for bytes in &sampled {

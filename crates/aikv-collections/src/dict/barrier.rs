@@ -8,7 +8,6 @@ use super::segment::{Segment, SegmentMut, slot_address, slot_window, slot_word};
 use super::{Dict, LanePosition};
 use aikv_sys::throttle;
 use std::ptr::{self, NonNull};
-use std::sync::Arc;
 
 impl<E: DictElement + Send + Sync> Dict<E> {
     /// Returns a successor that has the same elements, by copying only the directory. This table becomes a
@@ -18,19 +17,14 @@ impl<E: DictElement + Send + Sync> Dict<E> {
     /// # Panics
     /// Panics if this table is already a read view. Any write to a read view also panics.
     pub fn share(&self) -> Self {
-        self.share_with_link().0
-    }
-
-    /// Also returns the successor's link, through which a sorted set retires the nodes of its tree.
-    pub(crate) fn share_with_link(&self) -> (Self, Arc<Link<E>>) {
         const { assert!(E::SHARING.is_some(), "this type of element cannot be shared") };
         let words = ptr::from_ref(self.directory.as_slice());
         // SAFETY: the barrier rejects every change to a read view, and `drop` ends it before freeing the
         // words.
         let link = unsafe { self.link.add_view(ViewDirectory { words, shift: self.shift, seed: self.seed }) };
         let successor = Dict { directory: self.directory.clone(), link: LinkCell::new(), ..*self };
-        successor.link.set(Arc::clone(&link));
-        (successor, link)
+        successor.link.set(link);
+        successor
     }
 }
 

@@ -179,7 +179,7 @@ impl<E: DictElement> Dict<E> {
         visit: &mut dyn FnMut(DictRef<'_, E>),
     ) -> u64 {
         let mut at = self.scan(cursor, count, visit);
-        let end = at.next_multiple_of(1 << (CURSOR_BITS - self.position_bits(scope)));
+        let end = at.next_multiple_of(1 << (CURSOR_BITS - self.cursor_format().position_bits(scope)));
         while at != 0 && at < end {
             at = self.scan(at, 1, &mut |element| {
                 if self.seeded(element.hash()) >> (64 - CURSOR_BITS) < end {
@@ -190,9 +190,45 @@ impl<E: DictElement> Dict<E> {
         low_bits(end, CURSOR_BITS)
     }
 
+    /// Returns the position at which [`Dict::scan_checked`] continues.
+    #[inline]
+    pub fn decode_cursor(&self, cursor: u64, scope: CursorScope) -> ScanPosition {
+        self.cursor_format().decode(cursor, scope)
+    }
+
+    /// The inverse of [`Dict::decode_cursor`]. The position must come from [`Dict::scan_coarsely`].
+    #[inline]
+    pub fn encode_cursor(&self, position: ScanPosition, scope: CursorScope) -> u64 {
+        self.cursor_format().encode(position, scope)
+    }
+
+    /// Returns true if `cursor` would start the scan of a collection again for at least the third time.
+    /// [`Dict::scan_checked`] then visits all of a small table, but only the start of a large one.
+    #[inline]
+    pub fn is_last_restart(&self, cursor: u64) -> bool {
+        self.cursor_format().is_last_restart(cursor)
+    }
+
+    #[inline]
+    fn cursor_format(&self) -> CursorFormat {
+        CursorFormat { seed: self.seed, len: self.len, depth: self.depth(), peak_depth: self.peak_depth }
+    }
+}
+
+/// The properties of a table that determine its cursors. The index of a sorted set has them too.
+pub(crate) struct CursorFormat {
+    pub(crate) seed: u64,
+    pub(crate) len: usize,
+    /// The table has about 2^depth segments.
+    pub(crate) depth: u32,
+    /// The greatest depth that the table has had with this seed.
+    pub(crate) peak_depth: u8,
+}
+
+impl CursorFormat {
     /// Returns the resolution at which a scan stops now. A short cursor is worth steps of two buckets.
-    fn position_bits(&self, scope: CursorScope) -> u32 {
-        let wanted = match self.depth() {
+    pub(crate) fn position_bits(&self, scope: CursorScope) -> u32 {
+        let wanted = match self.depth {
             0 => (self.len / 4).max(1).ilog2().min(SEGMENT_BITS),
             depth => depth + SEGMENT_BITS,
         };
@@ -200,9 +236,9 @@ impl<E: DictElement> Dict<E> {
         wanted.min(scope.max_position_bits(size))
     }
 
-    /// Returns the position at which [`Dict::scan_checked`] continues.
+    /// Returns the position that a client's cursor stands for.
     #[inline]
-    pub fn decode_cursor(&self, cursor: u64, scope: CursorScope) -> ScanPosition {
+    pub(crate) fn decode(&self, cursor: u64, scope: CursorScope) -> ScanPosition {
         let mut position = self.unmask_cursor(cursor, scope);
         if self.len > MAX_ELEMENTS_IN_ONE_CALL {
             position.restarts = position.restarts.min(LAST_RESTART - 1);
@@ -210,10 +246,8 @@ impl<E: DictElement> Dict<E> {
         position
     }
 
-    /// Returns true if `cursor` would start the scan of a collection again for at least the third time.
-    /// [`Dict::scan_checked`] then visits all of a small table, but only the start of a large one.
     #[inline]
-    pub fn is_last_restart(&self, cursor: u64) -> bool {
+    pub(crate) fn is_last_restart(&self, cursor: u64) -> bool {
         self.unmask_cursor(cursor, CursorScope::Table).restarts == LAST_RESTART
     }
 
@@ -246,9 +280,9 @@ impl<E: DictElement> Dict<E> {
         (low_bits(unmasked, width - position_bits) == 0).then_some(unmasked << (CURSOR_BITS - width))
     }
 
-    /// The inverse of [`Dict::decode_cursor`]. The position must come from [`Dict::scan_coarsely`].
+    /// The inverse of [`Self::decode`]. The position must be no finer than [`Self::position_bits`].
     #[inline]
-    pub fn encode_cursor(&self, ScanPosition { cursor, restarts }: ScanPosition, scope: CursorScope) -> u64 {
+    pub(crate) fn encode(&self, ScanPosition { cursor, restarts }: ScanPosition, scope: CursorScope) -> u64 {
         if cursor == 0 {
             return 0;
         }

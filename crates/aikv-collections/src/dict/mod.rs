@@ -30,10 +30,11 @@ mod segment;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use cursor::CursorFormat;
 pub use cursor::{CursorScope, ScanPosition};
 pub use handle::{DictElement, DictLookup, DictMut, DictRef, Sharing};
 pub use prefetch::PREFETCH_BATCH_SIZE;
-pub(crate) use read_views::{Block, Link, TableVersion};
+pub(crate) use scan::CURSOR_BITS;
 pub use scan::{DictIter, DictStats, ScanFrontier};
 
 use crate::hash::next_table_seed;

@@ -5,7 +5,7 @@
 //! a copy, and *retires* the original. A read view can end at any time, so retiring a piece is as final as
 //! freeing it.
 //!
-//! - A piece is an element or a [`Block`], which is a segment or a node of a sorted set's tree.
+//! - A piece is an element or a [`Block`], which is a segment.
 //! - A piece that the owner still has is reached by the read views that were taken since the piece was
 //!   added. A block records that time as a [`TableVersion`]. An element has no room, so it is looked up in
 //!   the read views.

@@ -1,33 +1,35 @@
 //! The encoding of large sorted sets, which replaces the skiplist of Redis. Lookup by member takes O(1);
 //! lookup by score, lexicographic bound or rank takes O(log n).
 //!
-//! A hash table owns the members, and each member is one allocation. A B+ tree holds non-owning pointers to
-//! the members (*links*), ordered by score and then by the member's bytes. [`SortedSet`] always updates the
-//! table and the tree together, which keeps the links valid.
+//! Members and scores are packed into *leaves* (`leaf`), ordered by score and then by the member's bytes.
+//! A B+ tree (`tree`) orders the leaves, and an index (`index`) finds the leaf of a member. Both refer to a
+//! leaf by its ID, so a leaf can be copied for a read view, or moved, without changing either.
 //!
 //! Every range query becomes a range of ranks: a [`SortedBound`] is converted to the number of members before
 //! it.
 
-mod barrier;
-mod btree;
-mod defrag;
-mod member;
-mod node;
+mod index;
+mod leaf;
+mod packed;
 #[cfg(test)]
 mod tests;
+mod tree;
+mod write;
 
-pub use member::ScoredMember;
-
-use crate::dict::{CursorScope, Dict, DictRef};
-use crate::hash::hash_bytes;
-use crate::prefetch;
-use btree::BTree;
-use member::MemberPtr;
-use node::{Inner, Leaf};
+use crate::defrag::defrag_box;
+use crate::dict::{CURSOR_BITS, CursorScope, DictStats};
+use crate::shared::{Share, Shared, SharedVec};
+use aikv_sys::defrag::Defragger;
+use index::{FINGERPRINT_BITS, Fingerprint, MemberIndex};
+use leaf::{Leaf, LeafCursor, ScoreKey};
+use std::cmp::Ordering;
 use std::ops::Range;
+use tree::{Node, Path};
 
-/// Prefetch distance of an iteration, in members.
-const PREFETCH_DISTANCE: usize = 8;
+/// The average memory of the tree for each leaf.
+const TREE_BYTES_PER_LEAF: usize = 22;
+/// Defrag cursors below this value are ranks. Any other is this value plus a segment of the index.
+const INDEX_CURSOR_BASE: u64 = 1 << 63;
 
 /// Whether a [`SortedBound`] falls before or after the members that equal it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,22 +60,58 @@ pub enum Direction {
     Backward,
 }
 
-/// A sorted set made of a hash table and a B+ tree. Scores are never NaN. Every `hash` argument must be
+/// A [`SortedBound`] in the form that comparisons need. A part that is `None` equals that of any member.
+#[derive(Clone, Copy)]
+struct Probe<'a> {
+    key: Option<ScoreKey>,
+    member: Option<&'a [u8]>,
+    side: BoundSide,
+}
+
+impl<'a> Probe<'a> {
+    #[inline(always)]
+    fn after_member(key: ScoreKey, member: &'a [u8]) -> Probe<'a> {
+        Probe { key: Some(key), member: Some(member), side: BoundSide::After }
+    }
+
+    /// Returns true if the probe comes after a member, whose bytes are read only if the scores are equal.
+    #[inline(always)]
+    fn is_after<'b>(self, key: ScoreKey, member: impl FnOnce() -> &'b [u8]) -> bool {
+        if let Some(own) = self.key.filter(|own| *own != key) {
+            return own > key;
+        }
+        let order = self.member.map_or(Ordering::Equal, |own| own.cmp(member()));
+        order.is_gt() || (order.is_eq() && self.side == BoundSide::After)
+    }
+}
+
+/// A leaf's place in the [`LeafTable`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct LeafId(u32);
+
+/// The leaves by ID. No leaf is empty.
+#[derive(Default)]
+struct LeafTable(SharedVec<Option<Shared<Leaf>>>);
+
+impl LeafTable {
+    #[inline(always)]
+    fn get(&self, id: LeafId) -> &Leaf {
+        self.0[id.0 as usize].as_ref().expect("the ID is in use")
+    }
+}
+
+/// A large sorted set. Scores are never NaN, and -0 is stored as 0. Every `hash` argument must be
 /// `hash_bytes` of the member.
 #[derive(Default)]
 pub struct SortedSet {
-    tree: BTree,
-    members: Dict<ScoredMember>,
-}
-
-impl Drop for SortedSet {
-    fn drop(&mut self) {
-        if let Some(root) = self.tree.root
-            && !self.members.is_read_view()
-        {
-            self.tree.drop_subtree(root, self.tree.height);
-        }
-    }
+    root: Box<Node>,
+    index: MemberIndex,
+    leaves: LeafTable,
+    /// The unused IDs, and some past the end of `leaves`, which grows only when this list is empty.
+    free_ids: Box<SharedVec<u32>>,
+    leaf_count: u32,
+    /// The memory of the leaves and their external members.
+    leaf_bytes: usize,
 }
 
 impl SortedSet {
@@ -82,216 +120,187 @@ impl SortedSet {
         SortedSet::default()
     }
 
-    /// Returns a successor, and makes this set a read view; see [`Dict::share`].
+    /// Returns a successor, and makes this set a read view; see [`Share::share`].
     pub fn share(&self) -> SortedSet {
-        let (members, link) = self.members.share_with_link();
-        SortedSet { tree: BTree { link: Some(link), ..self.tree }, members }
+        SortedSet {
+            root: self.root.share(),
+            index: self.index.share(),
+            leaves: LeafTable(self.leaves.0.share()),
+            free_ids: self.free_ids.share(),
+            ..*self
+        }
     }
 
     /// Returns the number of members.
+    #[inline]
     pub fn len(&self) -> usize {
-        self.members.len()
+        self.index.len()
     }
 
     /// Returns true if there are no members.
     pub fn is_empty(&self) -> bool {
-        self.members.is_empty()
-    }
-
-    /// Returns the hash table of members, for lookups by hash.
-    #[inline]
-    pub fn table(&self) -> &Dict<ScoredMember> {
-        &self.members
-    }
-
-    /// Returns the score of a member, or `None` if it is absent. `hash` must be the hash of `bytes`.
-    #[inline]
-    pub fn score(&self, hash: u64, bytes: &[u8]) -> Option<f64> {
-        Some(self.members.get(hash, bytes)?.score())
-    }
-
-    /// Pre-sizes the hash table for `count` members. Does nothing if the table is already in use.
-    pub fn reserve(&mut self, count: usize) {
-        self.members.reserve(count);
-    }
-
-    /// Adds a member or updates its score. Returns the previous score, or `None` if the member is new.
-    pub fn insert(&mut self, hash: u64, bytes: &[u8], score: f64) -> Option<f64> {
-        debug_assert!(!score.is_nan());
-        if self.members.begin_write() {
-            return self.insert_shared(hash, bytes, score);
-        }
-        let Some(mut member) = self.members.get_mut(hash, bytes) else {
-            self.insert_new(hash, bytes, score);
-            return None;
-        };
-        let old = member.score();
-        // 0.0 and -0.0 compare equal, so an existing zero score keeps its sign.
-        if old == score {
-            return Some(old);
-        }
-        let mut pos = self.tree.locate(&member);
-        if self.tree.rescore_in_place(&mut pos, bytes, score) {
-            member.set_score(score);
-        } else {
-            self.tree.remove_run(&mut pos, 1, &mut |_| {});
-            member.set_score(score);
-            self.tree.insert(member.link(), score, bytes);
-        }
-        Some(old)
-    }
-
-    /// The trees of read views point to the existing member, so a new score needs a new member.
-    /// `Dict::get_mut` must not make it, because that would retire the old member while this tree still
-    /// points to it.
-    #[cold]
-    #[inline(never)]
-    fn insert_shared(&mut self, hash: u64, bytes: &[u8], score: f64) -> Option<f64> {
-        let old = self.score(hash, bytes);
-        if old != Some(score) {
-            self.remove(hash, bytes);
-            self.insert_new(hash, bytes, score);
-        }
-        old
+        self.len() == 0
     }
 
     #[inline(always)]
-    fn insert_new(&mut self, hash: u64, bytes: &[u8], score: f64) {
-        let member = self.members.insert_new(hash, ScoredMember::new(bytes, score));
-        self.tree.insert(member.link(), score, bytes);
+    fn leaf(&self, id: LeafId) -> &Leaf {
+        self.leaves.get(id)
     }
 
-    /// Adds members from an RDB file. An RDB file normally lists the members in descending order, so each
-    /// member can be prepended without a tree search. Any other order also works. Returns false at the first
-    /// duplicate, without adding the rest.
-    pub fn load<'a>(&mut self, members: impl Iterator<Item = (&'a [u8], f64)>) -> bool {
-        self.members.begin_write();
-        let (mut run, mut first) =
-            (Vec::with_capacity(members.size_hint().1.unwrap_or(0)), self.tree.first());
-        let mut all_new = true;
-        for (bytes, score) in members {
-            let hash = hash_bytes(bytes);
-            all_new = self.members.get(hash, bytes).is_none();
-            if !all_new {
-                break;
-            }
-            let link = self.members.insert_new(hash, ScoredMember::new(bytes, score)).link();
-            // SAFETY: both links point to members that the table owns.
-            if first.is_none_or(|first| unsafe { btree::is_before(link, first) }) {
-                first = Some(link);
-                run.push((link, score));
-                continue;
-            }
-            self.tree.prepend(&run);
-            run.clear();
-            self.tree.insert(link, score, bytes);
-        }
-        self.tree.prepend(&run);
-        all_new
+    /// Returns the leaf and the slot of a member.
+    #[inline]
+    fn find(&self, print: Fingerprint, bytes: &[u8]) -> Option<(LeafId, usize)> {
+        self.index.leaves(print).find_map(|id| Some((id, self.leaf(id).find(print.tag(), bytes)?)))
     }
 
-    /// Removes a member and returns its score.
-    pub fn remove(&mut self, hash: u64, bytes: &[u8]) -> Option<f64> {
-        self.members.delete(hash, bytes, |member| {
-            self.tree.remove_run(&mut self.tree.locate(member), 1, &mut |_| {});
-            member.score()
-        })
+    /// Finds the leaf that has the last member before `probe`, or else the first leaf.
+    #[inline(always)]
+    fn descend(&self, probe: Probe<'_>) -> Path {
+        self.root.find(|span| probe.is_after(span.key, || self.leaf(span.leaf).member(0)))
+    }
+
+    /// Finds the leaf that has this member, or should get it. There must be a leaf.
+    fn path_to(&self, key: ScoreKey, bytes: &[u8]) -> Path {
+        self.descend(Probe::after_member(key, bytes))
+    }
+
+    /// Returns the score of a member, or `None` if it is absent.
+    #[inline]
+    pub fn score(&self, hash: u64, bytes: &[u8]) -> Option<f64> {
+        let (id, slot) = self.find(self.index.fingerprint(hash), bytes)?;
+        Some(self.leaf(id).key(slot).score())
     }
 
     /// Returns the zero-based rank and the score of a member.
     pub fn rank(&self, hash: u64, bytes: &[u8]) -> Option<(usize, f64)> {
-        let score = self.score(hash, bytes)?;
-        Some((self.tree.count_before(&SortedBound::Member(score, bytes)), score))
+        let (id, slot) = self.find(self.index.fingerprint(hash), bytes)?;
+        let key = self.leaf(id).key(slot);
+        Some((self.path_to(key, bytes).rank + slot, key.score()))
     }
 
     /// Returns the number of members before `bound`.
     pub fn count_before(&self, bound: SortedBound<'_>) -> usize {
-        self.tree.count_before(&bound)
+        if self.is_empty() {
+            return 0;
+        }
+        let (score, member, side) = match bound {
+            SortedBound::Score(score, side) => (Some(score), None, side),
+            SortedBound::Lex(member, side) => (None, Some(member), side),
+            SortedBound::Member(score, member) => (Some(score), Some(member), BoundSide::Before),
+        };
+        let probe = Probe { key: score.map(ScoreKey::new), member, side };
+        let path = self.descend(probe);
+        path.rank + self.leaf(path.leaf).count_before(probe)
     }
 
     /// Iterates over the members with these ranks in `direction`. The range is clamped to the length of the
     /// set.
     pub fn range(&self, ranks: Range<usize>, direction: Direction) -> SortedSetIter<'_> {
-        let end = ranks.end.min(self.len());
-        let (tree, ranks) = (&self.tree, ranks.start..end);
-        let mut iter = SortedSetIter { tree, ranks, direction, parent: None, leaf: None, slot: 0 };
-        iter.seek();
-        iter
+        let ranks = ranks.start..ranks.end.min(self.len());
+        SortedSetIter { set: self, ranks, direction, leaf: None, at: LeafCursor::default(), in_leaf: 0 }
     }
 
-    /// Removes the members with these ranks, and passes every member to `each` before freeing it. Returns how
-    /// many were removed.
-    pub fn remove_range(&mut self, ranks: Range<usize>, each: &mut dyn FnMut(&[u8], f64)) -> usize {
-        self.members.begin_write();
-        let to_remove = ranks.end.min(self.len()).saturating_sub(ranks.start);
-        let mut removed = 0;
-        while removed < to_remove {
-            let mut pos = self.tree.locate_rank(ranks.start).expect("range was clamped to the set");
-            let mut unlinked = Vec::with_capacity(node::LEAF_CAPACITY);
-            removed += self.tree.remove_run(&mut pos, to_remove - removed, &mut |link| {
-                prefetch(link.address());
-                unlinked.push((link, 0));
-            });
-            for (link, hash) in &mut unlinked {
-                // SAFETY: the table still owns the member.
-                *hash = hash_bytes(unsafe { link.bytes() });
-                self.members.prefetch_insertion(*hash);
+    /// Visits about `count` members in the order of their fingerprints, with the cursors and the guarantees
+    /// of [`Dict::scan_checked`](crate::dict::Dict::scan_checked).
+    pub fn scan(&self, cursor: u64, count: usize, visit: &mut dyn FnMut(&[u8], f64)) -> u64 {
+        const UNUSED_BITS: u32 = CURSOR_BITS - FINGERPRINT_BITS;
+        let format = self.index.cursor_format();
+        let start = format.decode(cursor, CursorScope::Table);
+        let step = 1 << FINGERPRINT_BITS.saturating_sub(format.position_bits(CursorScope::Table));
+        let (mut at, mut remaining) = ((start.cursor >> UNUSED_BITS) as u32, start.count(count).max(1));
+        let mut pairs = Vec::new();
+        while remaining > 0 && at < 1 << FINGERPRINT_BITS {
+            let end = (at + 1).next_multiple_of(step);
+            self.index.collect(at..end, &mut pairs);
+            (at, remaining) = (end, remaining.saturating_sub(pairs.len()));
+            // Members with one fingerprint in one leaf are all found through the first of their pairs.
+            pairs.sort_unstable();
+            pairs.dedup();
+            for (_, id) in &pairs {
+                self.leaf(*id).prefetch_lookup();
             }
-            for (link, hash) in unlinked {
-                let is_match = |member: &ScoredMember| member.link() == link;
-                let deleted = self
-                    .members
-                    .delete_matching(hash, is_match, |member| each(member.bytes(), member.score()));
-                debug_assert!(deleted.is_some());
+            for (print, id) in pairs.drain(..) {
+                self.visit_matches(Fingerprint(print), self.leaf(id), visit);
             }
         }
-        removed
+        format.encode(start.at(u64::from(at % (1 << FINGERPRINT_BITS)) << UNUSED_BITS), CursorScope::Table)
     }
 
-    /// Visits members incrementally in hash table order; see [`Dict::scan_checked`].
-    pub fn scan(&self, cursor: u64, count: usize, visit: &mut dyn FnMut(&[u8], f64)) -> u64 {
-        self.members.scan_checked(cursor, CursorScope::Table, count, &mut |member| {
-            visit(member.bytes(), member.score())
-        })
+    fn visit_matches(&self, print: Fingerprint, leaf: &Leaf, visit: &mut dyn FnMut(&[u8], f64)) {
+        leaf.find_tag(print.tag(), |slot| {
+            for (hash, member, score) in leaf.rows(slot..slot + 1) {
+                if self.index.fingerprint(hash) == print {
+                    visit(member, score);
+                }
+            }
+            false
+        });
     }
 
-    /// Returns a random member. `random` must return 64 random bits per call.
-    pub fn random(&self, random: &mut dyn FnMut() -> u64) -> Option<DictRef<'_, ScoredMember>> {
-        self.members.random(random)
+    /// See [`Dict::is_last_restart`](crate::dict::Dict::is_last_restart).
+    pub fn is_last_restart(&self, cursor: u64) -> bool {
+        self.index.cursor_format().is_last_restart(cursor)
     }
 
-    /// Returns the hash table of members.
-    pub fn members(&self) -> &Dict<ScoredMember> {
-        &self.members
+    /// The first stage of prefetching a lookup. Each stage reads what the one before it has fetched.
+    #[inline]
+    pub fn prefetch_segment(&self, hash: u64) {
+        self.index.prefetch_segment(self.index.fingerprint(hash));
     }
 
-    /// Returns the bytes allocated for the table and the tree, excluding the members.
+    /// The second stage of prefetching a lookup.
+    #[inline]
+    pub fn prefetch_pairs(&self, hash: u64) {
+        self.index.prefetch_pairs(self.index.fingerprint(hash));
+    }
+
+    /// The last stage of prefetching a lookup.
+    #[inline]
+    pub fn prefetch_leaf(&self, hash: u64) {
+        if let Some(id) = self.index.leaves(self.index.fingerprint(hash)).next() {
+            self.leaf(id).prefetch_lookup();
+        }
+    }
+
+    /// Returns the statistics of the index.
+    pub fn stats(&self) -> DictStats {
+        self.index.stats()
+    }
+
+    /// Returns the bytes allocated for the set and its members. Only the tree's small part is an estimate.
     pub fn memory_bytes(&self) -> usize {
-        self.members.memory_bytes() + self.tree.memory_bytes()
+        let tree = size_of::<Node>() + self.leaf_count as usize * TREE_BYTES_PER_LEAF;
+        let ids = self.leaves.0.memory_bytes() + size_of_val(&*self.free_ids) + self.free_ids.memory_bytes();
+        self.leaf_bytes + self.index.memory_bytes() + tree + ids
     }
 
-    /// Makes a deep copy by inserting every member into a new set.
+    /// Makes a deep copy by inserting every member into a new set, which has its own scan cursors.
     pub fn duplicate(&self) -> SortedSet {
         let mut copy = SortedSet::new();
-        copy.reserve(self.len());
-        assert!(copy.load(self.range(0..self.len(), Direction::Backward)), "members are distinct");
+        assert!(copy.load(self.range(0..self.len(), Direction::Forward)), "members are distinct");
         copy
     }
 
-    /// Checks that the tree is valid and agrees with the table.
-    #[cfg(test)]
-    fn check(&self) {
-        self.tree.check();
-        assert_eq!(self.tree.len, self.members.len());
-    }
-}
-
-impl<'a> DictRef<'a, ScoredMember> {
-    /// Returns the bytes and score with the lifetime of the table borrow.
-    #[inline]
-    pub fn into_pair(self) -> (&'a [u8], f64) {
-        // SAFETY: the table is borrowed for `'a`, so the block stays alive and unchanged.
-        unsafe { (self.link().bytes(), self.score()) }
+    /// Defragments one leaf, or one segment of the index. Start with cursor 0. Returns the next cursor, or
+    /// `None` when done. The set may change between calls. Skips what a read view has too.
+    pub fn defrag_step(&mut self, cursor: u64, defragger: &mut Defragger) -> Option<u64> {
+        if let Some(segment) = cursor.checked_sub(INDEX_CURSOR_BASE) {
+            return self.index.defrag(segment as usize, defragger).then_some(cursor + 1);
+        }
+        if cursor >= self.len() as u64 {
+            defrag_box(&mut self.root, defragger);
+            defrag_box(&mut self.free_ids, defragger);
+            self.free_ids.defrag(defragger);
+            self.leaves.0.defrag(defragger);
+            return Some(INDEX_CURSOR_BASE);
+        }
+        let path = self.root.find_rank(cursor as usize);
+        self.root.defrag(&path, defragger);
+        let shared = self.leaves.0.get_unshared(path.leaf.0 as usize).and_then(Option::as_mut);
+        if let Some(leaf) = shared.and_then(|shared| shared.defrag(defragger)) {
+            leaf.defrag(defragger);
+        }
+        Some((path.rank + self.leaf(path.leaf).len()) as u64)
     }
 }
 
@@ -303,50 +312,33 @@ impl std::fmt::Debug for SortedSet {
 
 /// An iterator over members and their scores in rank order, ascending or descending.
 pub struct SortedSetIter<'a> {
-    tree: &'a BTree,
-    /// The ranks that remain.
+    set: &'a SortedSet,
+    /// The ranks that remain after those in `leaf`.
     ranks: Range<usize>,
     direction: Direction,
-    /// The parent of `leaf`, and the index of `leaf` in it.
-    parent: Option<(&'a Inner, usize)>,
     leaf: Option<&'a Leaf>,
-    /// The slot of the next member. Out of range once `leaf` is exhausted.
-    slot: usize,
+    at: LeafCursor,
+    /// The number of members that remain in `leaf`.
+    in_leaf: usize,
 }
 
-impl<'a> SortedSetIter<'a> {
-    /// Descends from the root to the next member.
-    #[inline]
-    fn seek(&mut self) -> Option<&'a Leaf> {
-        let rank = match self.direction {
-            Direction::Forward => self.ranks.clone().next(),
-            Direction::Backward => self.ranks.clone().next_back(),
-        };
-        let pos = self.tree.locate_rank(rank?)?;
-        let parent = self.tree.height.checked_sub(1).and_then(|level| pos.path[level]);
-        // SAFETY: nodes stay alive and unchanged as long as the tree is borrowed.
-        unsafe {
-            self.parent = parent.map(|(node, at)| (node.as_ref(), at));
-            self.leaf = Some(pos.leaf.as_ref());
-        }
-        self.slot = pos.slot;
-        self.leaf
-    }
-
-    /// Moves to the neighboring leaf, which usually has the same parent.
+impl SortedSetIter<'_> {
+    /// Descends from the root to the next member. Returns `None` at the end.
     #[inline(never)]
-    fn next_leaf(&mut self) -> Option<&'a Leaf> {
-        let (parent, at) = self.parent?;
+    fn next_leaf(&mut self) -> Option<()> {
         let is_forward = self.direction == Direction::Forward;
-        let at = if is_forward { at + 1 } else { at.wrapping_sub(1) };
-        if at >= parent.len() {
-            return self.seek();
+        let rank = if is_forward { self.ranks.clone().next() } else { self.ranks.clone().next_back() }?;
+        let path = self.set.root.find_rank(rank);
+        let (leaf, slot) = (self.set.leaf(path.leaf), rank - path.rank);
+        if is_forward {
+            self.in_leaf = self.ranks.len().min(leaf.len() - slot);
+            self.ranks.start += self.in_leaf;
+        } else {
+            self.in_leaf = self.ranks.len().min(slot + 1);
+            self.ranks.end -= self.in_leaf;
         }
-        // SAFETY: the children of this node are leaves, and the tree is borrowed.
-        let leaf: &Leaf = unsafe { parent.node(at).cast().as_ref() };
-        (self.parent, self.leaf) = (Some((parent, at)), Some(leaf));
-        self.slot = if is_forward { 0 } else { leaf.len() - 1 };
-        self.leaf
+        (self.leaf, self.at) = (Some(leaf), leaf.cursor(slot + usize::from(!is_forward)));
+        Some(())
     }
 }
 
@@ -355,40 +347,20 @@ impl<'a> Iterator for SortedSetIter<'a> {
 
     #[inline(always)]
     fn next(&mut self) -> Option<Self::Item> {
-        if self.ranks.is_empty() {
-            return None;
+        if self.in_leaf == 0 {
+            self.next_leaf()?;
         }
-        let mut leaf = self.leaf?;
-        if self.slot >= leaf.len() {
-            leaf = self.next_leaf()?;
-        }
-        let link = leaf.link(self.slot);
-        match self.direction {
-            Direction::Forward => {
-                prefetch_link(leaf, self.slot + PREFETCH_DISTANCE);
-                self.slot += 1;
-                self.ranks.start += 1;
-            }
-            Direction::Backward => {
-                prefetch_link(leaf, self.slot.wrapping_sub(PREFETCH_DISTANCE));
-                self.slot = self.slot.wrapping_sub(1);
-                self.ranks.end -= 1;
-            }
-        }
-        // SAFETY: links in the tree point to members of the table, which is borrowed for `'a`.
-        Some(unsafe { (link.bytes(), link.score()) })
+        self.in_leaf -= 1;
+        Some(match self.direction {
+            Direction::Forward => self.leaf?.next(&mut self.at),
+            Direction::Backward => self.leaf?.previous(&mut self.at),
+        })
     }
 
     fn size_hint(&self) -> (usize, Option<usize>) {
-        self.ranks.size_hint()
+        let len = self.in_leaf + self.ranks.len();
+        (len, Some(len))
     }
 }
 
 impl ExactSizeIterator for SortedSetIter<'_> {}
-
-#[inline(always)]
-fn prefetch_link(leaf: &Leaf, slot: usize) {
-    if let Some(Some(link)) = leaf.links.get(slot) {
-        prefetch(MemberPtr::address(*link));
-    }
-}

@@ -1,6 +1,7 @@
 //! Tests of the sorted set against a model made of a `BTreeSet` and a `HashMap`.
 
 use super::*;
+use crate::hash::hash_bytes;
 use crate::read_view_tests::Readers;
 use crate::testing::Random;
 use aikv_sys::defrag::{DefragSelection, Defragger};
@@ -37,9 +38,64 @@ impl Model {
     }
 }
 
+impl SortedSet {
+    /// Checks that the tree, the leaves, the index and the count of memory agree.
+    fn check(&self) {
+        let (mut spans, mut expected, mut bytes) = (vec![], vec![], 0);
+        self.root.check(&mut spans);
+        for span in &spans {
+            let leaf = self.leaf(span.leaf);
+            assert_eq!((leaf.key(0), leaf.len()), (span.key, span.len as usize));
+            bytes += leaf.memory_bytes();
+            for (hash, member, _) in leaf.rows(0..leaf.len()) {
+                expected.push((self.index.fingerprint(hash).0, span.leaf));
+                bytes += leaf::external_bytes(member);
+            }
+        }
+        assert_eq!((bytes, spans.len()), (self.leaf_bytes, self.leaf_count as usize));
+        assert_eq!(self.leaves.0.iter().flatten().count(), spans.len());
+        assert!(self.leaves.0.len() <= 4 * spans.len());
+        let mut pairs = vec![];
+        self.index.collect(0..1 << FINGERPRINT_BITS, &mut pairs);
+        pairs.sort_unstable();
+        expected.sort_unstable();
+        assert!(pairs == expected && pairs.len() == self.len());
+    }
+}
+
+/// Some members are empty, or around the longest that a leaf stores itself.
+fn member(number: u64, long_share: u64) -> Vec<u8> {
+    let mut bytes = format!("m{number}").into_bytes();
+    if number.is_multiple_of(long_share) {
+        bytes.resize(if number == 0 { 0 } else { 240 + (number / long_share) as usize % 20 }, b'.');
+    }
+    bytes
+}
+
+/// A scan that runs between the writes, and must visit each lasting member exactly once.
+#[derive(Default)]
+struct Scan {
+    cursor: u64,
+    /// The visits of the members that have existed since the scan started.
+    visits: HashMap<Vec<u8>, u32>,
+}
+
+impl Scan {
+    fn step(&mut self, set: &SortedSet, model: &Model, count: usize) {
+        if self.cursor == 0 {
+            assert!(self.visits.values().all(|visits| *visits == 1));
+            self.visits = model.scores.keys().map(|bytes| (bytes.clone(), 0)).collect();
+        }
+        self.cursor = set.scan(self.cursor, count, &mut |bytes, score| {
+            assert_eq!(model.scores[bytes], score);
+            self.visits.entry(bytes.to_vec()).and_modify(|visits| *visits += 1);
+        });
+    }
+}
+
 fn random_score(random: &mut Random, style: u64) -> f64 {
     match style {
-        0 => random.below(10) as f64,
+        0 => random.below(10) as f64 - 4.0,
         1 => random.next() as i64 as f64,
         2 => 1.7e12 + random.below(1000) as f64,
         3 => 0.0,
@@ -91,7 +147,11 @@ fn run(random: &mut Random, style: u64, steps: u64) {
     let keys = 1 + random.below(6_000);
     let (mut defragger, mut cursor) = (Defragger::new(DefragSelection::All), 0);
     let mut readers = Readers::default();
+    let (mut scan, long_share) = (Scan::default(), [1, 3, 50, 10_000][random.below(4) as usize]);
     for step in 0..steps {
+        if random.below(8) == 0 {
+            scan.step(&set, &model, 1 + random.below(20) as usize);
+        }
         if random.below(steps / 100) == 0 {
             readers.step(random, || take_read_view(&mut set, &model));
         }
@@ -99,7 +159,7 @@ fn run(random: &mut Random, style: u64, steps: u64) {
         if random.below(3) == 0 {
             cursor = set.defrag_step(cursor, &mut defragger).unwrap_or(0);
         }
-        let bytes = format!("m{}", random.below(keys)).into_bytes();
+        let bytes = member(random.below(keys), long_share);
         let hash = hash_bytes(&bytes);
         let growing = step % (steps / 2) < steps / 3;
         match random.below(100) {
@@ -113,6 +173,7 @@ fn run(random: &mut Random, style: u64, steps: u64) {
                 assert_eq!(removed, expected);
                 for (bytes, _) in &removed {
                     assert!(model.remove(bytes).is_some());
+                    scan.visits.remove(bytes);
                 }
             }
             1..70 if growing => {
@@ -123,7 +184,10 @@ fn run(random: &mut Random, style: u64, steps: u64) {
                 let score = model.scores.get(&bytes).map_or(0.5, |score| score + 1.0);
                 assert_eq!(set.insert(hash, &bytes, score), model.insert(&bytes, score));
             }
-            _ => assert_eq!(set.remove(hash, &bytes), model.remove(&bytes)),
+            _ => {
+                assert_eq!(set.remove(hash, &bytes), model.remove(&bytes));
+                scan.visits.remove(&bytes);
+            }
         }
         assert_eq!(set.len(), model.scores.len());
         assert_eq!(set.score(hash, &bytes), model.scores.get(&bytes).copied());
@@ -154,14 +218,54 @@ fn ordered_insertion_fills_leaves() {
             set.insert(hash_bytes(bytes.as_bytes()), bytes.as_bytes(), score);
         }
         set.check();
-        let per_member = set.tree.memory_bytes() as f64 / set.len() as f64;
-        assert!(per_member < 14.5 || cfg!(miri), "{per_member}");
+        let per_member = set.memory_bytes() as f64 / set.len() as f64;
+        assert!(per_member < 17.0 || cfg!(miri), "{per_member}");
         let all = set.len();
         assert_eq!(set.remove_range(1..all - 1, &mut |_, _| {}), all - 2);
         set.check();
+        assert!(set.memory_bytes() < 8192, "{}", set.memory_bytes());
         assert_eq!(set.remove_range(0..9, &mut |_, _| {}), 2);
         set.check();
     }
+}
+
+#[test]
+fn members_with_equal_fingerprints_stay_distinct() {
+    let (mut set, mut seen) = (SortedSet::new(), HashMap::new());
+    let collision = (0..u64::MAX).find_map(|number| {
+        let print = set.index.fingerprint(hash_bytes(&number.to_le_bytes()));
+        Some([seen.insert(print.0, number)?, number].map(u64::to_le_bytes))
+    });
+    let [one, other] = collision.unwrap();
+    let mut model = Model::default();
+    let mut random = Random::from_env();
+    // The two members share a leaf at first, and are then driven apart.
+    let fillers = (0..300).map(|number| (member(number, 50), 1.5));
+    for (bytes, score) in [(one.to_vec(), 1.0), (other.to_vec(), 2.0)].into_iter().chain(fillers) {
+        assert_eq!(set.insert(hash_bytes(&bytes), &bytes, score), model.insert(&bytes, score));
+        let mut scan = Scan::default();
+        scan.step(&set, &model, usize::MAX);
+        assert!(scan.cursor == 0 && scan.visits.values().all(|visits| *visits == 1));
+    }
+    assert_eq!(set.insert(hash_bytes(&one), &one, 3.0), model.insert(&one, 3.0));
+    assert_eq!(set.remove(hash_bytes(&other), &other), model.remove(&other));
+    assert_eq!(set.score(hash_bytes(&one), &one), Some(3.0));
+    compare(&set, &model, &mut random);
+}
+
+#[test]
+fn thinning_a_set_frees_its_memory() {
+    let (mut set, mut random) = (SortedSet::new(), Random::from_env());
+    let members = Vec::from_iter((0..if cfg!(miri) { 500 } else { 40_000u64 }).map(u64::to_le_bytes));
+    for bytes in &members {
+        set.insert(hash_bytes(bytes), bytes, random.below(1 << 20) as f64);
+    }
+    let (kept, removed) = members.split_at(members.len() / 20);
+    let before = set.memory_bytes();
+    assert!(removed.iter().all(|bytes| set.remove(hash_bytes(bytes), bytes).is_some()));
+    set.check();
+    assert!(kept.iter().all(|bytes| set.score(hash_bytes(bytes), bytes).is_some()));
+    assert!(set.memory_bytes() < before / 12 || cfg!(miri), "{} of {before}", set.memory_bytes());
 }
 
 /// Loads mostly descending members in chunks, as the RDB loader does.

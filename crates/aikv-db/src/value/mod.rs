@@ -43,7 +43,7 @@ use aikv_collections::dict::{Dict, DictElement, DictStats};
 use aikv_collections::element::{HashField, SetMember};
 use aikv_collections::entry::{NewPayload, Payload, PayloadMut};
 use aikv_collections::shared::Share;
-use aikv_collections::{listpack, prefetch, prefetch_bytes, size_class, sorted_set};
+use aikv_collections::{listpack, prefetch, prefetch_bytes, size_class};
 use aikv_config::Config;
 use aikv_sys::util::rng::Rng;
 use std::fmt;
@@ -165,7 +165,7 @@ pub enum Object {
     List(list::Quicklist),
     /// A set in a hash table.
     Set(set::SetTable),
-    /// A sorted set in a tree and a hash table.
+    /// A sorted set in packed leaves, with a tree and an index.
     Zset(zset::SortedSet),
     /// A hash in a hash table.
     Hash(hash::FieldTable),
@@ -314,7 +314,7 @@ pub enum MemberTable<'a> {
     /// The fields of a hash.
     Hash(&'a Dict<HashField>),
     /// The members of a sorted set.
-    Zset(&'a Dict<sorted_set::ScoredMember>),
+    Zset(&'a zset::SortedSet),
     /// The bit arrays of a Bloom filter.
     Bloom(&'a sketch::bloom::BloomFilter),
 }
@@ -349,7 +349,9 @@ impl MemberTable<'_> {
             (MemberTable::Blob(kind, blob), _) => prefetch_packed(kind, blob.as_slice()),
             (MemberTable::Set(table), stage) => stage.prefetch(table, hash),
             (MemberTable::Hash(table), stage) => stage.prefetch(table, hash),
-            (MemberTable::Zset(table), stage) => stage.prefetch(table, hash),
+            (MemberTable::Zset(set), PrefetchStage::Directory) => set.prefetch_segment(hash),
+            (MemberTable::Zset(set), PrefetchStage::Member) => set.prefetch_leaf(hash),
+            (MemberTable::Zset(set), _) => set.prefetch_pairs(hash),
         }
     }
 }
@@ -407,7 +409,7 @@ pub fn member_table(kind: ValueType, value: Payload<'_, Object>) -> Option<Membe
         Payload::Blob(blob) => Some(MemberTable::Blob(kind, blob)),
         Payload::Object(Object::Set(table)) => Some(MemberTable::Set(table)),
         Payload::Object(Object::Hash(table)) => Some(MemberTable::Hash(table)),
-        Payload::Object(Object::Zset(set)) => Some(MemberTable::Zset(set.table())),
+        Payload::Object(Object::Zset(set)) => Some(MemberTable::Zset(set)),
         Payload::Object(Object::Module(value)) if kind == ValueType::BloomFilter => {
             (&**value as &dyn std::any::Any).downcast_ref().map(MemberTable::Bloom)
         }
@@ -430,10 +432,10 @@ pub fn table_stats(entry: &Entry) -> Option<DictStats> {
     let copy = || duplicate(entry, b"");
     Some(match (entry.object(), entry_type(entry)) {
         (Some(Object::Set(table)), _) => table.stats(),
-        (Some(Object::Zset(set)), _) => set.members().stats(),
+        (Some(Object::Zset(set)), _) => set.stats(),
         (Some(Object::Hash(table)), _) => table.stats(),
         (_, ValueType::Set) if set::is_table(entry) => set::make_table(&mut copy()).stats(),
-        (_, ValueType::Zset) if zset::is_skiplist(entry) => zset::make_tree(&mut copy()).members().stats(),
+        (_, ValueType::Zset) if zset::is_skiplist(entry) => zset::make_tree(&mut copy()).stats(),
         (_, ValueType::Hash) if hash::view_with_expired(entry).is_table() => {
             hash::make_table(&mut copy()).stats()
         }
@@ -446,7 +448,6 @@ pub fn reserve_members(entry: &mut Entry, count: usize) {
     match entry.payload_mut() {
         PayloadMut::Object(Object::Set(table)) => table.reserve(count),
         PayloadMut::Object(Object::Hash(table)) => table.reserve(count),
-        PayloadMut::Object(Object::Zset(set)) => set.reserve(count),
         _ => {}
     }
 }
@@ -497,10 +498,7 @@ fn object_bytes(object: &Object, samples: usize) -> usize {
         Object::Set(table) => {
             table.memory_bytes() + estimate(table.len(), &mut table.iter().map(|m| m.allocated_bytes()))
         }
-        Object::Zset(set) => {
-            let members = set.members();
-            set.memory_bytes() + estimate(set.len(), &mut members.iter().map(|m| m.allocated_bytes()))
-        }
+        Object::Zset(set) => set.memory_bytes(),
         Object::Hash(table) => {
             table.memory_bytes() + estimate(table.len(), &mut table.iter().map(|f| f.allocated_bytes()))
         }

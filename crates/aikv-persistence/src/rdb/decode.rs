@@ -365,8 +365,7 @@ impl PartialValue {
     fn load_into_tree<R: Read>(&mut self, input: &RdbInput<R>) -> RdbResult<()> {
         let members = self.batch.iter().filter_map(|member| {
             let name = member.name(&self.strings);
-            // Adding 0 turns -0 into 0, as in `zset::set`.
-            if let MemberExtra::Score(score) = member.extra { Some((name, score + 0.0)) } else { None }
+            if let MemberExtra::Score(score) = member.extra { Some((name, score)) } else { None }
         });
         if zset::make_tree(&mut self.entry).load(members) {
             Ok(())

@@ -1,5 +1,5 @@
 //! The sorted set type. A sorted set is a listpack while it has few and short members. Beyond that it is a B+
-//! tree with a hash table, which `OBJECT ENCODING` reports as `btree`. Removing members never converts it
+//! tree with a hash index, which `OBJECT ENCODING` reports as `btree`. Removing members never converts it
 //! back. A listpack can stand in for a small tree; see [`packed`].
 //!
 //! All range operations work on ranks: [`ZsetView::ranks`] converts a pair of score or lexicographic bounds
@@ -36,7 +36,7 @@ pub struct ZsetLimits {
 pub enum ZsetView<'a> {
     /// Alternating members and scores.
     Listpack(&'a [u8]),
-    /// A B+ tree with a hash table.
+    /// A B+ tree with a hash index.
     Skiplist(&'a SortedSet),
 }
 
@@ -179,15 +179,15 @@ impl<'a> ZsetView<'a> {
     /// Returns a uniformly random member with its score.
     pub fn random(self, rng: &mut Rng) -> Option<(ListpackValue<'a>, f64)> {
         match self {
+            _ if self.is_empty() => None,
             ZsetView::Skiplist(set) => {
-                let (bytes, score) = set.random(&mut || rng.next_u64())?.into_pair();
-                Some((ListpackValue::Str(bytes), score))
+                let rank = rng.below(set.len() as u64) as usize;
+                self.range(rank..rank + 1, Direction::Forward).next()
             }
-            ZsetView::Listpack(bytes) if !self.is_empty() => {
+            ZsetView::Listpack(bytes) => {
                 let index = rng.below(self.len() as u64) as usize;
                 Some(pairs::get(bytes, pairs::seek(bytes, index)))
             }
-            ZsetView::Listpack(_) => None,
         }
     }
 
@@ -284,10 +284,7 @@ pub fn fill<M: AsRef<[u8]>>(entry: &mut Entry, limits: &ZsetLimits, members: &[(
         }
         return;
     }
-    let tree = make_tree(entry);
-    tree.reserve(members.len());
-    // As in `set`, -0 becomes 0.
-    let are_distinct = tree.load(members.iter().rev().map(|(member, score)| (member.as_ref(), score + 0.0)));
+    let are_distinct = make_tree(entry).load(members.iter().map(|(member, score)| (member.as_ref(), *score)));
     assert!(are_distinct, "the members are distinct");
 }
 

@@ -1,0 +1,389 @@
+//! A run of consecutive members with their scores, in one buffer of four columns:
+//!
+//! ```text
+//! tags: 1 byte each | lengths: 1 byte each | scores: 0 to 8 bytes each | the bytes of the members
+//! ```
+//!
+//! A tag is a byte of the member's hash, so a lookup compares few members. The length 0 marks an *external*
+//! member, which has its own allocation: an empty one, or one whose length does not fit in a byte.
+
+use super::Probe;
+use super::packed::{self, max_of_width, partition_point, read_word, width_of};
+use crate::defrag::{defrag_slice, defrag_vec};
+use crate::hash::hash_bytes;
+use crate::shared::{Share, Shared};
+use crate::{allocation_bytes, keys_equal, prefetch_bytes, size_class};
+use aikv_sys::defrag::Defragger;
+use aikv_sys::throttle;
+use std::mem::take;
+use std::ops::Range;
+
+/// A leaf is full at either limit. Larger leaves save memory, but a write moves more bytes.
+const MAX_MEMBERS: usize = 96;
+const MAX_BYTES: usize = 3584;
+
+/// The hash and the bytes of a member. Neither is read again when the member moves to another leaf.
+type External = Shared<(u64, Box<[u8]>)>;
+
+/// A score as an integer with the same order. -0 becomes 0.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct ScoreKey(u64);
+
+impl ScoreKey {
+    #[inline(always)]
+    pub(super) fn new(score: f64) -> ScoreKey {
+        // Negating, unlike inverting, keeps the low zero bits of a negative score.
+        let bits = score.to_bits();
+        ScoreKey(if bits >> 63 == 0 { bits | 1 << 63 } else { bits.wrapping_neg() })
+    }
+
+    #[inline(always)]
+    pub(super) fn score(self) -> f64 {
+        f64::from_bits(if self.0 >> 63 == 1 { self.0 ^ 1 << 63 } else { self.0.wrapping_neg() })
+    }
+}
+
+/// A leaf stores `(key - base) >> shift` in `width` bytes. Neighboring scores share their high bits, and
+/// integers also their low bits.
+#[derive(Clone, Copy, Default)]
+#[repr(Rust, packed(1))]
+struct ScoreFormat {
+    base: u64,
+    shift: u8,
+    width: u8,
+}
+
+impl ScoreFormat {
+    /// Returns the narrowest format for `keys`, with as much room below them as above.
+    fn fitting(keys: impl Iterator<Item = ScoreKey>) -> ScoreFormat {
+        let (mut min, mut max, mut bits) = (u64::MAX, 0, 0);
+        for ScoreKey(key) in keys {
+            (min, max, bits) = (min.min(key), max.max(key), bits | key);
+        }
+        let shift = bits.trailing_zeros().min(63);
+        let span = max.saturating_sub(min) >> shift;
+        let width = width_of(span);
+        let room_below = ((max_of_width(width) - span) / 2).min(min >> shift);
+        ScoreFormat { base: min - (room_below << shift), shift: shift as u8, width: width as u8 }
+    }
+
+    /// Returns `None` if the key needs another format.
+    #[inline(always)]
+    fn encode(self, key: ScoreKey) -> Option<u64> {
+        let distance = key.0.checked_sub(self.base)?;
+        let code = distance >> self.shift;
+        (code << self.shift == distance && code <= max_of_width(self.width.into())).then_some(code)
+    }
+}
+
+/// See the module's description. Members are ordered by score and then by their bytes.
+#[derive(Clone, Default)]
+pub(super) struct Leaf {
+    columns: Vec<u8>,
+    /// In the order of their slots.
+    externals: Box<[External]>,
+    format: ScoreFormat,
+    len: u8,
+}
+
+/// The place of a member in a leaf. Finding it from the slot alone takes a sum of lengths.
+#[derive(Clone, Copy, Default)]
+pub(super) struct LeafCursor {
+    pub(super) slot: usize,
+    offset: usize,
+    external: usize,
+}
+
+impl Share for Leaf {
+    fn share(&self) -> Leaf {
+        Leaf { columns: self.columns.share(), externals: self.externals.share(), ..*self }
+    }
+
+    fn retire(&self) -> usize {
+        self.columns.retire() + self.externals.retire()
+    }
+}
+
+impl Drop for Leaf {
+    fn drop(&mut self) {
+        throttle::record_work(2 + 2 * self.externals.len());
+    }
+}
+
+/// Returns the memory that a member has outside of its leaf.
+#[inline]
+pub(super) fn external_bytes(member: &[u8]) -> usize {
+    if inline_len(member) > 0 { 0 } else { External::BLOCK_BYTES + allocation_bytes(member.len()) }
+}
+
+#[inline]
+fn inline_len(member: &[u8]) -> u8 {
+    u8::try_from(member.len()).unwrap_or(0)
+}
+
+impl Leaf {
+    #[inline(always)]
+    pub(super) fn len(&self) -> usize {
+        self.len.into()
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.len() >= MAX_MEMBERS || self.columns.len() >= MAX_BYTES
+    }
+
+    pub(super) fn is_sparse(&self) -> bool {
+        self.len() < MAX_MEMBERS / 3 && self.columns.len() < MAX_BYTES / 3
+    }
+
+    /// Returns true if the two leaves together are far from full.
+    pub(super) fn can_merge_with(&self, other: &Leaf) -> bool {
+        self.len() + other.len() <= MAX_MEMBERS * 7 / 8
+            && self.columns.len() + other.columns.len() <= MAX_BYTES * 3 / 4
+    }
+
+    /// Returns the memory of the leaf, without [`external_bytes`].
+    #[inline]
+    pub(super) fn memory_bytes(&self) -> usize {
+        Shared::<Leaf>::BLOCK_BYTES + self.columns.capacity() + size_class(size_of_val(&*self.externals))
+    }
+
+    /// Prefetches all columns but the members, so that a lookup waits for them only once.
+    #[inline]
+    pub(super) fn prefetch_lookup(&self) {
+        prefetch_bytes(&self.columns[..self.score_offset(self.len())]);
+    }
+
+    /// Prefetches everything that a write may move.
+    #[inline]
+    pub(super) fn prefetch_all(&self) {
+        prefetch_bytes(&self.columns);
+    }
+
+    #[inline(always)]
+    fn width(&self) -> usize {
+        self.format.width.into()
+    }
+
+    #[inline(always)]
+    fn score_offset(&self, slot: usize) -> usize {
+        2 * self.len() + slot * self.width()
+    }
+
+    #[inline(always)]
+    pub(super) fn key(&self, slot: usize) -> ScoreKey {
+        let code = read_word(&self.columns, self.score_offset(slot)) & max_of_width(self.width());
+        ScoreKey(self.format.base + (code << self.format.shift))
+    }
+
+    /// `slot` may be the length of the leaf.
+    #[inline]
+    pub(super) fn cursor(&self, slot: usize) -> LeafCursor {
+        let lengths = &self.columns[self.len()..][..slot];
+        let before: u16 = lengths.iter().map(|len| u16::from(*len)).sum();
+        let external =
+            if self.externals.is_empty() { 0 } else { lengths.iter().filter(|len| **len == 0).count() };
+        LeafCursor { slot, offset: self.score_offset(self.len()) + usize::from(before), external }
+    }
+
+    #[inline(always)]
+    fn stored_len(&self, slot: usize) -> usize {
+        self.columns[self.len() + slot].into()
+    }
+
+    #[inline(always)]
+    fn member_at(&self, at: LeafCursor) -> &[u8] {
+        match self.stored_len(at.slot) {
+            0 => &self.externals[at.external].1,
+            len => &self.columns[at.offset..at.offset + len],
+        }
+    }
+
+    #[inline]
+    pub(super) fn member(&self, slot: usize) -> &[u8] {
+        self.member_at(self.cursor(slot))
+    }
+
+    /// Returns the member at the cursor, and moves the cursor past it.
+    #[inline(always)]
+    pub(super) fn next(&self, at: &mut LeafCursor) -> (&[u8], f64) {
+        let (pair, len) = ((self.member_at(*at), self.key(at.slot).score()), self.stored_len(at.slot));
+        at.slot += 1;
+        at.offset += len;
+        at.external += usize::from(len == 0);
+        pair
+    }
+
+    /// Moves the cursor back by one member, and returns that member.
+    #[inline(always)]
+    pub(super) fn previous(&self, at: &mut LeafCursor) -> (&[u8], f64) {
+        at.slot -= 1;
+        let len = self.stored_len(at.slot);
+        at.offset -= len;
+        at.external -= usize::from(len == 0);
+        (self.member_at(*at), self.key(at.slot).score())
+    }
+
+    /// Iterates over the hashes, members and scores in `slots`.
+    #[inline]
+    pub(super) fn rows(&self, slots: Range<usize>) -> impl Iterator<Item = (u64, &[u8], f64)> {
+        let mut at = self.cursor(slots.start);
+        slots.map(move |_| {
+            let external = at.external;
+            let (member, score) = self.next(&mut at);
+            let hash = if at.external > external { self.externals[external].0 } else { hash_bytes(member) };
+            (hash, member, score)
+        })
+    }
+
+    /// Calls `accept` for the slots with this tag, and rarely for others, until it returns true.
+    #[inline(always)]
+    pub(super) fn find_tag(&self, tag: u8, mut accept: impl FnMut(usize) -> bool) -> Option<usize> {
+        const ONES: u64 = u64::MAX / 255;
+        let mut start = 0;
+        while start < self.len() {
+            let differences = read_word(&self.columns, start) ^ (ONES * u64::from(tag));
+            let mut hits = differences.wrapping_sub(ONES) & !differences & (ONES << 7);
+            while hits != 0 {
+                let slot = start + hits.trailing_zeros() as usize / 8;
+                if slot < self.len() && accept(slot) {
+                    return Some(slot);
+                }
+                hits &= hits - 1;
+            }
+            start += 8;
+        }
+        None
+    }
+
+    /// Returns the slot of a member.
+    #[inline]
+    pub(super) fn find(&self, tag: u8, member: &[u8]) -> Option<usize> {
+        self.prefetch_lookup();
+        let len = usize::from(inline_len(member));
+        self.find_tag(tag, |slot| self.stored_len(slot) == len && keys_equal(self.member(slot), member))
+    }
+
+    /// Returns the number of members before `probe`.
+    #[inline]
+    pub(super) fn count_before(&self, probe: Probe<'_>) -> usize {
+        partition_point(self.len(), |slot| probe.is_after(self.key(slot), || self.member(slot)))
+    }
+
+    /// Changes a score if the member stays between two others, and the format fits. Returns true if so.
+    #[inline]
+    pub(super) fn rescore(&mut self, slot: usize, key: ScoreKey) -> bool {
+        let stays = slot > 0 && slot + 1 < self.len() && self.key(slot - 1) < key && key < self.key(slot + 1);
+        let Some(code) = self.format.encode(key).filter(|_| stays) else { return false };
+        let (at, width) = (self.score_offset(slot), self.width());
+        packed::write(&mut self.columns, at, width, code);
+        true
+    }
+
+    /// Inserts a member. The leaf must have fewer than [`MAX_MEMBERS`].
+    pub(super) fn insert(&mut self, slot: usize, tag: u8, hash: u64, member: &[u8], key: ScoreKey) {
+        if self.format.encode(key).is_none() {
+            let externals = take(&mut self.externals);
+            *self = Leaf::join(&[(&*self, 0..self.len())], Some(key), externals);
+        }
+        let code = self.format.encode(key).expect("the format was made for this score");
+        let (at, stored_len) = (self.cursor(slot), inline_len(member));
+        let (width, inline) = (self.width(), &member[..stored_len.into()]);
+        let (length_at, score_at, end) = (self.len() + slot, self.score_offset(slot), self.columns.len());
+        let columns = &mut self.columns;
+        packed::resize(columns, end + 2 + width + inline.len());
+        columns.copy_within(at.offset..end, at.offset + 2 + width + inline.len());
+        columns.copy_within(score_at..at.offset, score_at + 2 + width);
+        columns.copy_within(length_at..score_at, length_at + 2);
+        columns.copy_within(slot..length_at, slot + 1);
+        columns[slot] = tag;
+        columns[length_at + 1] = stored_len;
+        packed::write(columns, score_at + 2, width, code);
+        columns[at.offset + 2 + width..][..inline.len()].copy_from_slice(inline);
+        self.len += 1;
+        if stored_len == 0 {
+            let mut externals = take(&mut self.externals).into_vec();
+            externals.reserve_exact(1);
+            externals.insert(at.external, Shared::new((hash, member.into())));
+            self.externals = externals.into();
+        }
+    }
+
+    /// Removes the members in `slots`.
+    pub(super) fn remove(&mut self, slots: Range<usize>) {
+        let (from, to, len) = (self.cursor(slots.start), self.cursor(slots.end), self.len());
+        let kept = [
+            slots.end..len + slots.start,
+            len + slots.end..self.score_offset(slots.start),
+            self.score_offset(slots.end)..from.offset,
+            to.offset..self.columns.len(),
+        ];
+        let mut end = slots.start;
+        for part in kept {
+            self.columns.copy_within(part.clone(), end);
+            end += part.len();
+        }
+        packed::resize(&mut self.columns, end);
+        self.len -= slots.len() as u8;
+        if from.external < to.external {
+            let mut externals = take(&mut self.externals).into_vec();
+            externals.drain(from.external..to.external);
+            self.externals = externals.into();
+        }
+    }
+
+    /// Moves the members from the middle onward to a new leaf. The middle is by bytes, so that both halves
+    /// of a full leaf have room.
+    pub(super) fn split_off(&mut self) -> Leaf {
+        let (len, start) = (self.len(), self.cursor(0).offset);
+        let bytes_before = |slot| self.cursor(slot).offset - start + slot * (2 + self.width());
+        let middle =
+            partition_point(len, |slot| bytes_before(slot) < self.columns.len() / 2).clamp(1, len - 1);
+        let external = self.cursor(middle).external;
+        let mut externals = take(&mut self.externals).into_vec();
+        let right = Leaf::join(&[(&*self, middle..len)], None, externals.split_off(external).into());
+        *self = Leaf::join(&[(&*self, 0..middle)], None, externals.into());
+        right
+    }
+
+    /// Returns a leaf with the members of `left` and then those of `right`. Both must be dropped afterward.
+    pub(super) fn merge(left: &mut Leaf, right: &mut Leaf) -> Leaf {
+        let externals = take(&mut left.externals).into_iter().chain(take(&mut right.externals)).collect();
+        Leaf::join(&[(&*left, 0..left.len()), (&*right, 0..right.len())], None, externals)
+    }
+
+    /// Builds a leaf from parts of others, in a format that also fits the score `coming`.
+    fn join(parts: &[(&Leaf, Range<usize>)], coming: Option<ScoreKey>, externals: Box<[External]>) -> Leaf {
+        let keys = || parts.iter().flat_map(|(leaf, slots)| slots.clone().map(|slot| leaf.key(slot)));
+        let bytes = |leaf: &Leaf, slots: &Range<usize>| {
+            leaf.cursor(slots.start).offset..leaf.cursor(slots.end).offset
+        };
+        let format = ScoreFormat::fitting(keys().chain(coming));
+        let width = usize::from(format.width);
+        let len: usize = parts.iter().map(|(_, slots)| slots.len()).sum();
+        let member_bytes: usize = parts.iter().map(|(leaf, slots)| bytes(leaf, slots).len()).sum();
+        let mut columns = packed::buffer(len * (2 + width) + member_bytes);
+        for column in 0..2 {
+            for (leaf, slots) in parts {
+                columns.extend_from_slice(&leaf.columns[column * leaf.len()..][slots.clone()]);
+            }
+        }
+        columns.resize(len * (2 + width), 0);
+        for (leaf, slots) in parts {
+            columns.extend_from_slice(&leaf.columns[bytes(leaf, slots)]);
+        }
+        for (slot, key) in keys().enumerate() {
+            packed::write(&mut columns, 2 * len + slot * width, width, (key.0 - format.base) >> format.shift);
+        }
+        Leaf { columns, externals, format, len: len as u8 }
+    }
+
+    pub(super) fn defrag(&mut self, defragger: &mut Defragger) {
+        defrag_vec(&mut self.columns, defragger);
+        defrag_slice(&mut self.externals, defragger);
+        for external in &mut self.externals {
+            if let Some((_, member)) = external.defrag(defragger) {
+                defrag_slice(member, defragger);
+            }
+        }
+    }
+}

@@ -1,0 +1,72 @@
+//! Integers of 0 to 8 bytes, and byte buffers that stay close to the size of their contents.
+
+use crate::size_class;
+
+/// Smaller size classes are so close that a growing buffer would move on every insertion.
+const MIN_CAPACITY: usize = 128;
+
+/// Returns the largest integer of `width` bytes.
+#[inline(always)]
+pub(super) fn max_of_width(width: usize) -> u64 {
+    ((1u128 << (8 * (width & 15))) - 1) as u64
+}
+
+/// Returns the number of bytes that `value` needs.
+#[inline]
+pub(super) fn width_of(value: u64) -> usize {
+    8 - value.leading_zeros() as usize / 8
+}
+
+/// Returns the 8 bytes at `at`, with zeros for those past the end. The caller masks off what it needs.
+#[inline(always)]
+pub(super) fn read_word(bytes: &[u8], at: usize) -> u64 {
+    match bytes.get(at..at + 8).and_then(|word| word.first_chunk()) {
+        Some(word) => u64::from_le_bytes(*word),
+        None => read_short(&bytes[at..]),
+    }
+}
+
+#[cold]
+fn read_short(bytes: &[u8]) -> u64 {
+    bytes.iter().rev().fold(0, |word, byte| word << 8 | u64::from(*byte))
+}
+
+/// Overwrites `width` bytes at `at`. `value` must fit.
+#[inline(always)]
+pub(super) fn write(bytes: &mut [u8], at: usize, width: usize, value: u64) {
+    match bytes[at..].first_chunk_mut() {
+        Some(word) => *word = (u64::from_le_bytes(*word) & !max_of_width(width) | value).to_le_bytes(),
+        None => bytes[at..at + width].copy_from_slice(&value.to_le_bytes()[..width]),
+    }
+}
+
+/// Returns an empty buffer with room for `len` bytes.
+pub(super) fn buffer(len: usize) -> Vec<u8> {
+    Vec::with_capacity(size_class(len.max(MIN_CAPACITY)))
+}
+
+/// Sets the length. Grows by one size class, and shrinks only when an eighth more would still fit.
+#[inline]
+pub(super) fn resize(bytes: &mut Vec<u8>, len: usize) {
+    let capacity = size_class(if len > bytes.len() { len } else { len + len / 8 }.max(MIN_CAPACITY));
+    if len > bytes.capacity() {
+        bytes.reserve_exact(capacity - bytes.len());
+    }
+    let is_shrinking = len < bytes.len();
+    bytes.resize(len, 0);
+    if is_shrinking {
+        bytes.shrink_to(capacity);
+    }
+}
+
+/// Returns the first number below `len` for which `is_before` is false, or `len`.
+#[inline(always)]
+pub(super) fn partition_point(len: usize, is_before: impl Fn(usize) -> bool) -> usize {
+    let (mut low, mut rest) = (0, len);
+    while rest > 1 {
+        let half = rest / 2;
+        low = std::hint::select_unpredictable(is_before(low + half), low + half, low);
+        rest -= half;
+    }
+    low + usize::from(len > 0 && is_before(low))
+}

@@ -1,0 +1,243 @@
+//! The writes of a sorted set, which keep the leaves, the tree and the index in agreement.
+
+use super::index::Fingerprint;
+use super::leaf::{Leaf, ScoreKey, external_bytes};
+use super::tree::{Node, Path, Span};
+use super::{LeafId, Probe, SortedSet};
+use crate::hash::hash_bytes;
+use crate::shared::Shared;
+use std::mem::take;
+use std::ops::Range;
+
+/// A smaller set is likely to be in the CPU's cache.
+const MIN_PREFETCHED_LEN: usize = 20_000;
+
+impl SortedSet {
+    /// Adds a member or updates its score. Returns the previous score, or `None` if the member is new.
+    pub fn insert(&mut self, hash: u64, bytes: &[u8], score: f64) -> Option<f64> {
+        debug_assert!(!score.is_nan());
+        let (print, key) = (self.index.fingerprint(hash), ScoreKey::new(score));
+        let Some((id, slot)) = self.find(print, bytes) else {
+            self.insert_new(print, hash, bytes, key);
+            return None;
+        };
+        let old = self.leaf(id).key(slot);
+        if old != key && !self.edit_leaf(id, |leaf| leaf.rescore(slot, key)) {
+            // The member's pair stays in the index, with an ID that is not read until it is replaced.
+            self.prefetch_write(id);
+            self.remove_slots(&self.path_to(old, bytes), slot..slot + 1);
+            let new_id = self.place(print, hash, bytes, key);
+            if new_id != id {
+                self.index.relocate(print, id, new_id);
+            }
+        }
+        Some(old.score())
+    }
+
+    /// Adds members in any order. Returns false at the first duplicate, without adding the rest.
+    pub fn load<'a>(&mut self, members: impl Iterator<Item = (&'a [u8], f64)>) -> bool {
+        for (bytes, score) in members {
+            let hash = hash_bytes(bytes);
+            let print = self.index.fingerprint(hash);
+            if self.find(print, bytes).is_some() {
+                return false;
+            }
+            self.insert_new(print, hash, bytes, ScoreKey::new(score));
+        }
+        true
+    }
+
+    /// Removes a member and returns its score.
+    pub fn remove(&mut self, hash: u64, bytes: &[u8]) -> Option<f64> {
+        let print = self.index.fingerprint(hash);
+        let (id, slot) = self.find(print, bytes)?;
+        let key = self.leaf(id).key(slot);
+        self.prefetch_write(id);
+        self.index.remove(print, id);
+        self.leaf_bytes -= external_bytes(bytes);
+        self.remove_slots(&self.path_to(key, bytes), slot..slot + 1);
+        Some(key.score())
+    }
+
+    /// Removes the members with these ranks, and passes every member to `each` before freeing it. Returns how
+    /// many were removed.
+    pub fn remove_range(&mut self, ranks: Range<usize>, each: &mut dyn FnMut(&[u8], f64)) -> usize {
+        let count = ranks.end.min(self.len()).saturating_sub(ranks.start);
+        let mut remaining = count;
+        while remaining > 0 {
+            let path = self.root.find_rank(ranks.start);
+            let leaf = self.leaves.get(path.leaf);
+            let start = ranks.start - path.rank;
+            let slots = start..leaf.len().min(start + remaining);
+            if slots.len() > 1 {
+                self.prefetch_pairs_of(leaf, slots.clone());
+            }
+            for (hash, member, score) in leaf.rows(slots.clone()) {
+                each(member, score);
+                self.index.remove(self.index.fingerprint(hash), path.leaf);
+                self.leaf_bytes -= external_bytes(member);
+            }
+            remaining -= slots.len();
+            self.remove_slots(&path, slots);
+        }
+        count
+    }
+
+    #[inline]
+    fn prefetch_write(&self, id: LeafId) {
+        if self.len() >= MIN_PREFETCHED_LEN {
+            self.leaf(id).prefetch_all();
+        }
+    }
+
+    fn prefetch_pairs_of(&self, leaf: &Leaf, slots: Range<usize>) {
+        if self.len() >= MIN_PREFETCHED_LEN {
+            for (hash, ..) in leaf.rows(slots) {
+                self.index.prefetch_pairs(self.index.fingerprint(hash));
+            }
+        }
+    }
+
+    fn insert_new(&mut self, print: Fingerprint, hash: u64, bytes: &[u8], key: ScoreKey) {
+        let id = self.place(print, hash, bytes, key);
+        self.index.insert(print, id);
+        self.leaf_bytes += external_bytes(bytes);
+    }
+
+    /// Puts a member into a leaf and returns that leaf. The caller updates the member's pair in the index.
+    fn place(&mut self, print: Fingerprint, hash: u64, bytes: &[u8], key: ScoreKey) -> LeafId {
+        let insert = |leaf: &mut Leaf, slot| leaf.insert(slot, print.tag(), hash, bytes, key);
+        if self.root.is_empty() {
+            let id = self.add_leaf(Leaf::default());
+            self.edit_leaf(id, |leaf| insert(leaf, 0));
+            *self.root = Node::with_leaf(self.span(id));
+            return id;
+        }
+        loop {
+            let path = self.path_to(key, bytes);
+            let leaf = self.leaf(path.leaf);
+            // The length may include this member, if only its score is new.
+            let is_last = path.rank + leaf.len() + 1 >= self.len();
+            // Writes in order keep hitting a leaf at one end, which is in the cache.
+            if path.rank > 0 && !is_last {
+                self.prefetch_write(path.leaf);
+            }
+            let slot = leaf.count_before(Probe::after_member(key, bytes));
+            if !leaf.is_full() {
+                self.edit_leaf(path.leaf, |leaf| insert(leaf, slot));
+                let span = self.span(path.leaf);
+                self.root.replace(&path, &[span]);
+                return path.leaf;
+            }
+            // A new leaf at either end of the set lets insertion in order fill leaves, and move no member.
+            if slot == 0 || (is_last && slot == leaf.len()) {
+                let id = self.add_leaf(Leaf::default());
+                self.edit_leaf(id, |leaf| insert(leaf, 0));
+                let spans = if slot == 0 { [id, path.leaf] } else { [path.leaf, id] }.map(|id| self.span(id));
+                self.root.replace(&path, &spans);
+                return id;
+            }
+            let right = self.edit_leaf(path.leaf, Leaf::split_off);
+            let right = self.add_leaf(right);
+            self.relocate_members(right, path.leaf, right);
+            let spans = [self.span(path.leaf), self.span(right)];
+            self.root.replace(&path, &spans);
+        }
+    }
+
+    /// Takes members out of a leaf. The caller updates their pairs in the index.
+    fn remove_slots(&mut self, path: &Path, slots: Range<usize>) {
+        if slots.len() == self.leaf(path.leaf).len() {
+            self.root.replace(path, &[]);
+            return self.free_leaf(path.leaf);
+        }
+        self.edit_leaf(path.leaf, |leaf| leaf.remove(slots));
+        let span = self.span(path.leaf);
+        self.root.replace(path, &[span]);
+        // The leaves at the ends are left alone, because popping soon empties them.
+        let end = path.rank + span.len as usize;
+        if self.leaf(path.leaf).is_sparse() && path.rank > 0 && end + 1 < self.len() {
+            self.merge_leaf(path, [path.rank - 1, end]);
+        }
+    }
+
+    /// Moves the members of a leaf to one of the neighbors, given by a rank in each, if that has room.
+    #[cold]
+    fn merge_leaf(&mut self, path: &Path, neighbors: [usize; 2]) {
+        let fits = |other: &Path| self.leaf(other.leaf).can_merge_with(self.leaf(path.leaf));
+        let Some(other) = neighbors.into_iter().map(|rank| self.root.find_rank(rank)).find(fits) else {
+            return;
+        };
+        self.relocate_members(path.leaf, path.leaf, other.leaf);
+        let mut moved = self.edit_leaf(path.leaf, take);
+        let is_left = path.rank < other.rank;
+        self.edit_leaf(other.leaf, |leaf| {
+            *leaf = if is_left { Leaf::merge(&mut moved, leaf) } else { Leaf::merge(leaf, &mut moved) };
+        });
+        self.root.replace(path, &[]);
+        let (merged, span) = (self.root.find_rank(path.rank.min(other.rank)), self.span(other.leaf));
+        self.root.replace(&merged, &[span]);
+        self.free_leaf(path.leaf);
+    }
+
+    /// Changes the pairs of all members of the leaf `id`.
+    fn relocate_members(&mut self, id: LeafId, from: LeafId, to: LeafId) {
+        let leaf = self.leaves.get(id);
+        self.prefetch_pairs_of(leaf, 0..leaf.len());
+        for (hash, ..) in leaf.rows(0..leaf.len()) {
+            self.index.relocate(self.index.fingerprint(hash), from, to);
+        }
+    }
+
+    #[inline]
+    fn span(&self, id: LeafId) -> Span {
+        let leaf = self.leaf(id);
+        Span { key: leaf.key(0), leaf: id, len: leaf.len() as u32 }
+    }
+
+    #[inline(always)]
+    fn edit_leaf<T>(&mut self, id: LeafId, change: impl FnOnce(&mut Leaf) -> T) -> T {
+        let leaf = self.leaves.0[id.0 as usize].as_mut().expect("the ID is in use").make_mut();
+        self.leaf_bytes -= leaf.memory_bytes();
+        let result = change(leaf);
+        self.leaf_bytes += leaf.memory_bytes();
+        result
+    }
+
+    fn add_leaf(&mut self, leaf: Leaf) -> LeafId {
+        self.leaf_bytes += leaf.memory_bytes();
+        self.leaf_count += 1;
+        self.store_leaf(Shared::new(leaf))
+    }
+
+    fn store_leaf(&mut self, leaf: Shared<Leaf>) -> LeafId {
+        while let Some(id) = self.free_ids.pop() {
+            if (id as usize) < self.leaves.0.len() {
+                self.leaves.0[id as usize] = Some(leaf);
+                return LeafId(id);
+            }
+        }
+        self.leaves.0.push(Some(leaf));
+        LeafId(self.leaves.0.len() as u32 - 1)
+    }
+
+    /// Frees a leaf that the tree no longer has. If under a quarter of the IDs are then in use, gives up the
+    /// highest ones, which takes at most four steps.
+    fn free_leaf(&mut self, id: LeafId) {
+        self.leaf_bytes -= self.leaf(id).memory_bytes();
+        self.leaf_count -= 1;
+        self.leaves.0[id.0 as usize] = None;
+        self.free_ids.push(id.0);
+        while self.leaves.0.len() > 4 * self.leaf_count as usize {
+            let last = LeafId(self.leaves.0.len() as u32 - 1);
+            let path =
+                self.leaves.0[last.0 as usize].as_ref().map(|leaf| self.path_to(leaf.key(0), leaf.member(0)));
+            if let Some((leaf, path)) = self.leaves.0.pop().flatten().zip(path) {
+                let new = self.store_leaf(leaf);
+                self.relocate_members(new, last, new);
+                let span = self.span(new);
+                self.root.replace(&path, &[span]);
+            }
+        }
+    }
+}
