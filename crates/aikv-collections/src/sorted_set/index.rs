@@ -17,7 +17,7 @@ use std::ops::Range;
 
 /// A lookup searches one needless leaf for every 2^28 members of the set.
 pub(super) const FINGERPRINT_BITS: u32 = 28;
-/// Limits for the average number of pairs per segment. A segment that is next to split has twice as many.
+/// Limits for the average number of pairs per segment. The fullest segment has about 1.4 times as many.
 const MAX_LOAD: usize = 160;
 const MIN_LOAD: usize = 60;
 
@@ -88,7 +88,7 @@ impl Segment {
         (at..self.len as usize).map(|at| self.get(at))
     }
 
-    /// Suffixes are uniform, so a pair is usually within a few places of this estimate.
+    /// Suffixes are nearly uniform, so a pair is usually within a few places of this estimate.
     #[inline(always)]
     fn estimate(&self, print: u32) -> usize {
         ((u64::from(self.suffix(print)) * u64::from(self.len)) >> self.suffix_bits) as usize
@@ -104,11 +104,22 @@ impl Segment {
     /// Returns the number of pairs with a lower fingerprint.
     #[inline(always)]
     fn count_before(&self, print: u32) -> usize {
-        let (suffix, mut at) = (self.suffix(print), self.estimate(print));
+        const WINDOW: usize = 8;
+        let (suffix, mut at, len) = (self.suffix(print), self.estimate(print), self.len as usize);
+        // A second estimate and a count around it nearly always suffice, and have no branch to mispredict.
+        if len > WINDOW {
+            let error = ((i64::from(suffix) - i64::from(self.get(at).0)) * len as i64) >> self.suffix_bits;
+            at = (at as i64 + error + 1 - WINDOW as i64 / 2).clamp(0, (len - WINDOW) as i64) as usize;
+            let lower = (0..WINDOW).filter(|step| self.get(at + step).0 < suffix).count();
+            at += lower;
+            if lower % WINDOW != 0 {
+                return at;
+            }
+        }
         while at > 0 && self.get(at - 1).0 >= suffix {
             at -= 1;
         }
-        while at < self.len as usize && self.get(at).0 < suffix {
+        while at < len && self.get(at).0 < suffix {
             at += 1;
         }
         at
@@ -172,9 +183,14 @@ impl MemberIndex {
         self.len as usize
     }
 
+    /// The lowest fingerprints are twice as frequent as the highest, as in spiral hashing. The next segment
+    /// to split is then the fullest, and each size class keeps its share of the segments. Equal segments
+    /// would all leave a class together, and the last ones would pin its slabs.
     #[inline(always)]
     pub(super) fn fingerprint(&self, hash: u64) -> Fingerprint {
-        Fingerprint((hash.wrapping_mul(self.seed) >> (64 - FINGERPRINT_BITS)) as u32)
+        let uniform = hash.wrapping_mul(self.seed) >> 32;
+        let skewed = (2 * uniform + ((uniform * uniform) >> 32)) / 3;
+        Fingerprint((skewed >> (32 - FINGERPRINT_BITS)) as u32)
     }
 
     #[inline(always)]

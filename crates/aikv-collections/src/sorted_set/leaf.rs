@@ -12,15 +12,18 @@ use super::packed::{self, max_of_width, partition_point, read_word, width_of};
 use crate::defrag::{defrag_slice, defrag_vec};
 use crate::hash::hash_bytes;
 use crate::shared::{Share, Shared};
-use crate::{allocation_bytes, keys_equal, prefetch_bytes, size_class};
+use crate::{allocation_bytes, keys_equal, prefetch, prefetch_bytes, size_class};
 use aikv_sys::defrag::Defragger;
+use aikv_sys::prefetch::LINE;
 use aikv_sys::throttle;
 use std::mem::take;
 use std::ops::Range;
 
 /// A leaf is full at either limit. Larger leaves save memory, but a write moves more bytes.
-const MAX_MEMBERS: usize = 96;
+pub(super) const MAX_MEMBERS: usize = packed::WINDOW;
 const MAX_BYTES: usize = 3584;
+/// A tag, a length and the widest score.
+const MAX_ROW_OVERHEAD: usize = 10;
 
 /// The hash and the bytes of a member. Neither is read again when the member moves to another leaf.
 type External = Shared<(u64, Box<[u8]>)>;
@@ -121,6 +124,11 @@ fn inline_len(member: &[u8]) -> u8 {
     u8::try_from(member.len()).unwrap_or(0)
 }
 
+#[inline(never)]
+fn count_zeros(bytes: &[u8]) -> usize {
+    bytes.iter().filter(|byte| **byte == 0).count()
+}
+
 impl Leaf {
     #[inline(always)]
     pub(super) fn len(&self) -> usize {
@@ -147,10 +155,12 @@ impl Leaf {
         Shared::<Leaf>::BLOCK_BYTES + self.columns.capacity() + size_class(size_of_val(&*self.externals))
     }
 
-    /// Prefetches all columns but the members, so that a lookup waits for them only once.
-    #[inline]
+    /// Prefetches the tags and the lengths, so that a lookup waits for them only once.
+    #[inline(always)]
     pub(super) fn prefetch_lookup(&self) {
-        prefetch_bytes(&self.columns[..self.score_offset(self.len())]);
+        for line in 0..=2 * MAX_MEMBERS / LINE {
+            prefetch(self.columns.as_ptr().wrapping_add(line * LINE));
+        }
     }
 
     /// Prefetches everything that a write may move.
@@ -176,13 +186,12 @@ impl Leaf {
     }
 
     /// `slot` may be the length of the leaf.
-    #[inline]
+    #[inline(always)]
     pub(super) fn cursor(&self, slot: usize) -> LeafCursor {
-        let lengths = &self.columns[self.len()..][..slot];
-        let before: u16 = lengths.iter().map(|len| u16::from(*len)).sum();
-        let external =
-            if self.externals.is_empty() { 0 } else { lengths.iter().filter(|len| **len == 0).count() };
-        LeafCursor { slot, offset: self.score_offset(self.len()) + usize::from(before), external }
+        let lengths = &self.columns[self.len()..];
+        let before = packed::sum_of_first(lengths, slot);
+        let external = if self.externals.is_empty() { 0 } else { count_zeros(&lengths[..slot]) };
+        LeafCursor { slot, offset: self.score_offset(self.len()) + before, external }
     }
 
     #[inline(always)]
@@ -201,6 +210,11 @@ impl Leaf {
     #[inline]
     pub(super) fn member(&self, slot: usize) -> &[u8] {
         self.member_at(self.cursor(slot))
+    }
+
+    #[inline]
+    pub(super) fn first_member(&self) -> &[u8] {
+        self.member_at(LeafCursor { slot: 0, offset: self.score_offset(self.len()), external: 0 })
     }
 
     /// Returns the member at the cursor, and moves the cursor past it.
@@ -235,28 +249,21 @@ impl Leaf {
         })
     }
 
-    /// Calls `accept` for the slots with this tag, and rarely for others, until it returns true.
+    /// Calls `accept` for the slots with this tag, until it returns true.
     #[inline(always)]
     pub(super) fn find_tag(&self, tag: u8, mut accept: impl FnMut(usize) -> bool) -> Option<usize> {
-        const ONES: u64 = u64::MAX / 255;
-        let mut start = 0;
-        while start < self.len() {
-            let differences = read_word(&self.columns, start) ^ (ONES * u64::from(tag));
-            let mut hits = differences.wrapping_sub(ONES) & !differences & (ONES << 7);
-            while hits != 0 {
-                let slot = start + hits.trailing_zeros() as usize / 8;
-                if slot < self.len() && accept(slot) {
-                    return Some(slot);
-                }
-                hits &= hits - 1;
+        let mut hits = packed::positions_of(&self.columns, tag);
+        loop {
+            let slot = Some(hits.trailing_zeros() as usize).filter(|slot| *slot < self.len())?;
+            if accept(slot) {
+                return Some(slot);
             }
-            start += 8;
+            hits &= hits - 1;
         }
-        None
     }
 
     /// Returns the slot of a member.
-    #[inline]
+    #[inline(always)]
     pub(super) fn find(&self, tag: u8, member: &[u8]) -> Option<usize> {
         self.prefetch_lookup();
         let len = usize::from(inline_len(member));
@@ -266,17 +273,59 @@ impl Leaf {
     /// Returns the number of members before `probe`.
     #[inline]
     pub(super) fn count_before(&self, probe: Probe<'_>) -> usize {
-        partition_point(self.len(), |slot| probe.is_after(self.key(slot), || self.member(slot)))
+        probe.count_before(self.len(), |slot| self.key(slot), |slot| self.member(slot))
     }
 
-    /// Changes a score if the member stays between two others, and the format fits. Returns true if so.
+    /// Changes a score if the first member stays the same, the new score is inside the leaf's range, and the
+    /// format fits. Returns true if so.
     #[inline]
-    pub(super) fn rescore(&mut self, slot: usize, key: ScoreKey) -> bool {
-        let stays = slot > 0 && slot + 1 < self.len() && self.key(slot - 1) < key && key < self.key(slot + 1);
+    pub(super) fn rescore(&mut self, slot: usize, member: &[u8], key: ScoreKey) -> bool {
+        let stays = slot > 0 && self.key(0) < key && key < self.key(self.len() - 1);
         let Some(code) = self.format.encode(key).filter(|_| stays) else { return false };
+        let to = self.count_before(Probe::after_member(key, member));
         let (at, width) = (self.score_offset(slot), self.width());
         packed::write(&mut self.columns, at, width, code);
+        if to < slot {
+            self.swap_runs([to, slot, slot + 1]);
+        } else if to > slot + 1 {
+            self.swap_runs([slot, slot + 1, to]);
+        }
         true
+    }
+
+    /// Exchanges the two adjacent runs of members between these three slots.
+    fn swap_runs(&mut self, slots: [usize; 3]) {
+        let cursors = slots.map(|slot| self.cursor(slot));
+        let (lengths, scores) = (slots.map(|at| self.len() + at), slots.map(|at| self.score_offset(at)));
+        for [start, middle, end] in [slots, lengths, scores, cursors.map(|at| at.offset)] {
+            self.columns[start..end].rotate_left(middle - start);
+        }
+        let [start, middle, end] = cursors.map(|at| at.external);
+        self.externals[start..end].rotate_left(middle - start);
+    }
+
+    /// Returns true if [`Self::prepend`] accepts `member` after `count` others of `bytes` in all.
+    #[inline]
+    pub(super) fn has_room(&self, count: usize, bytes: usize, member: &[u8]) -> bool {
+        self.len() + count < MAX_MEMBERS
+            && self.columns.len() + count * MAX_ROW_OVERHEAD + bytes < MAX_BYTES
+            && inline_len(member) > 0
+    }
+
+    /// Puts members before the first one. `rows` has their tags, bytes and scores in descending order.
+    pub(super) fn prepend(&mut self, rows: &[(u8, &[u8], ScoreKey)]) {
+        let mut columns = Vec::with_capacity(MAX_BYTES + usize::from(u8::MAX) + MAX_ROW_OVERHEAD);
+        columns.extend(rows.iter().rev().map(|(tag, ..)| tag));
+        columns.extend(rows.iter().rev().map(|(_, member, _)| inline_len(member)));
+        for (.., key) in rows.iter().rev() {
+            columns.extend_from_slice(&key.0.to_le_bytes());
+        }
+        for (_, member, _) in rows.iter().rev() {
+            columns.extend_from_slice(member);
+        }
+        let format = ScoreFormat { base: 0, shift: 0, width: 8 };
+        let mut front = Leaf { columns, externals: Box::default(), format, len: rows.len() as u8 };
+        *self = Leaf::merge(&mut front, self);
     }
 
     /// Inserts a member. The leaf must have fewer than [`MAX_MEMBERS`].
@@ -331,13 +380,13 @@ impl Leaf {
         }
     }
 
-    /// Moves the members from the middle onward to a new leaf. The middle is by bytes, so that both halves
-    /// of a full leaf have room.
+    /// Moves the last 30% to 70% of the bytes to a new leaf. A tag picks the share at random. Equal halves
+    /// would make all leaves pass through the size classes together, and leave half-empty slabs behind.
     pub(super) fn split_off(&mut self) -> Leaf {
         let (len, start) = (self.len(), self.cursor(0).offset);
         let bytes_before = |slot| self.cursor(slot).offset - start + slot * (2 + self.width());
-        let middle =
-            partition_point(len, |slot| bytes_before(slot) < self.columns.len() / 2).clamp(1, len - 1);
+        let left_bytes = self.columns.len() * (192 + usize::from(self.columns[len / 2])) / 640;
+        let middle = partition_point(len, |slot| bytes_before(slot) < left_bytes).clamp(1, len - 1);
         let external = self.cursor(middle).external;
         let mut externals = take(&mut self.externals).into_vec();
         let right = Leaf::join(&[(&*self, middle..len)], None, externals.split_off(external).into());

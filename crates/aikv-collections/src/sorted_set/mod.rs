@@ -17,15 +17,19 @@ mod tree;
 mod write;
 
 use crate::defrag::defrag_box;
-use crate::dict::{CURSOR_BITS, CursorScope, DictStats};
+use crate::dict::{CURSOR_BITS, CursorScope, DictStats, PREFETCH_BATCH_SIZE};
+use crate::hash::hash_bytes;
 use crate::shared::{Share, Shared, SharedVec};
 use aikv_sys::defrag::Defragger;
 use index::{FINGERPRINT_BITS, Fingerprint, MemberIndex};
 use leaf::{Leaf, LeafCursor, ScoreKey};
+use packed::partition_point;
 use std::cmp::Ordering;
 use std::ops::Range;
 use tree::{Node, Path};
 
+/// A smaller set is likely to be in the CPU's cache.
+const MIN_PREFETCHED_LEN: usize = 20_000;
 /// The average memory of the tree for each leaf.
 const TREE_BYTES_PER_LEAF: usize = 22;
 /// Defrag cursors below this value are ranks. Any other is this value plus a segment of the index.
@@ -74,14 +78,28 @@ impl<'a> Probe<'a> {
         Probe { key: Some(key), member: Some(member), side: BoundSide::After }
     }
 
-    /// Returns true if the probe comes after a member, whose bytes are read only if the scores are equal.
+    /// Returns how many of `len` ordered members come before the probe. Reads the bytes only of members
+    /// with the probe's score.
     #[inline(always)]
-    fn is_after<'b>(self, key: ScoreKey, member: impl FnOnce() -> &'b [u8]) -> bool {
-        if let Some(own) = self.key.filter(|own| *own != key) {
-            return own > key;
+    fn count_before<'b>(
+        self,
+        len: usize,
+        key: impl Fn(usize) -> ScoreKey,
+        member: impl Fn(usize) -> &'b [u8],
+    ) -> usize {
+        let mut ties = 0..len;
+        if let Some(own) = self.key {
+            ties.start = partition_point(len, |at| key(at) < own);
+            if ties.start == len || key(ties.start) != own {
+                return ties.start;
+            }
+            ties.end = partition_point(len, |at| key(at) <= own);
         }
-        let order = self.member.map_or(Ordering::Equal, |own| own.cmp(member()));
-        order.is_gt() || (order.is_eq() && self.side == BoundSide::After)
+        let is_after = |at| {
+            let order = self.member.map_or(Ordering::Equal, |own| own.cmp(member(ties.start + at)));
+            order.is_gt() || (order.is_eq() && self.side == BoundSide::After)
+        };
+        ties.start + partition_point(ties.len(), is_after)
     }
 }
 
@@ -150,13 +168,18 @@ impl SortedSet {
     /// Returns the leaf and the slot of a member.
     #[inline]
     fn find(&self, print: Fingerprint, bytes: &[u8]) -> Option<(LeafId, usize)> {
-        self.index.leaves(print).find_map(|id| Some((id, self.leaf(id).find(print.tag(), bytes)?)))
+        for id in self.index.leaves(print) {
+            if let Some(slot) = self.leaf(id).find(print.tag(), bytes) {
+                return Some((id, slot));
+            }
+        }
+        None
     }
 
     /// Finds the leaf that has the last member before `probe`, or else the first leaf.
     #[inline(always)]
     fn descend(&self, probe: Probe<'_>) -> Path {
-        self.root.find(|span| probe.is_after(span.key, || self.leaf(span.leaf).member(0)))
+        self.root.find(probe, |id| self.leaf(id).first_member())
     }
 
     /// Finds the leaf that has this member, or should get it. There must be a leaf.
@@ -262,6 +285,23 @@ impl SortedSet {
         }
     }
 
+    /// Prefetches the lookups of up to [`PREFETCH_BATCH_SIZE`] members, so that their cache misses overlap.
+    #[inline]
+    pub fn prefetch_members<'a>(&self, members: impl ExactSizeIterator<Item = &'a [u8]>) {
+        if members.len() < 2 || self.len() < MIN_PREFETCHED_LEN {
+            return;
+        }
+        let (mut hashes, count) = ([0; PREFETCH_BATCH_SIZE], members.len().min(PREFETCH_BATCH_SIZE));
+        for (hash, member) in hashes.iter_mut().zip(members) {
+            *hash = hash_bytes(member);
+        }
+        for stage in [Self::prefetch_segment, Self::prefetch_pairs, Self::prefetch_leaf] {
+            for hash in &hashes[..count] {
+                stage(self, *hash);
+            }
+        }
+    }
+
     /// Returns the statistics of the index.
     pub fn stats(&self) -> DictStats {
         self.index.stats()
@@ -277,7 +317,7 @@ impl SortedSet {
     /// Makes a deep copy by inserting every member into a new set, which has its own scan cursors.
     pub fn duplicate(&self) -> SortedSet {
         let mut copy = SortedSet::new();
-        assert!(copy.load(self.range(0..self.len(), Direction::Forward)), "members are distinct");
+        assert!(copy.load(self.range(0..self.len(), Direction::Backward)), "members are distinct");
         copy
     }
 

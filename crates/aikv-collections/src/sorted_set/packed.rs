@@ -5,6 +5,9 @@ use crate::size_class;
 /// Smaller size classes are so close that a growing buffer would move on every insertion.
 const MIN_CAPACITY: usize = 128;
 
+/// [`positions_of`] and [`sum_of_first`] always read this many bytes, so they have no branch to mispredict.
+pub(super) const WINDOW: usize = 128;
+
 /// Returns the largest integer of `width` bytes.
 #[inline(always)]
 pub(super) fn max_of_width(width: usize) -> u64 {
@@ -29,6 +32,51 @@ pub(super) fn read_word(bytes: &[u8], at: usize) -> u64 {
 #[cold]
 fn read_short(bytes: &[u8]) -> u64 {
     bytes.iter().rev().fold(0, |word, byte| word << 8 | u64::from(*byte))
+}
+
+/// Sets the bit for each of the first [`WINDOW`] bytes that equals `byte`. Bits past the end are arbitrary.
+#[inline(always)]
+pub(super) fn positions_of(bytes: &[u8], byte: u8) -> u128 {
+    #[cfg(target_arch = "x86_64")]
+    if let Some(window) = bytes.first_chunk() {
+        use core::arch::x86_64::*;
+        // SAFETY: SSE2 is available on every x86-64 CPU, and any bit pattern is a valid vector.
+        return unsafe {
+            let rows = std::mem::transmute::<[u8; WINDOW], [__m128i; 8]>(*window);
+            let hits = |row| _mm_movemask_epi8(_mm_cmpeq_epi8(row, _mm_set1_epi8(byte as i8))) as u16;
+            rows.iter().rev().fold(0, |all, row| all << 16 | u128::from(hits(*row)))
+        };
+    }
+    const ONES: u64 = u64::MAX / 255;
+    (0..bytes.len().min(WINDOW).div_ceil(8)).rev().fold(0, |all, word| {
+        let differences = read_word(bytes, 8 * word) ^ (ONES * u64::from(byte));
+        let hits = !(((differences & (ONES * 127)) + ONES * 127) | differences) >> 7 & ONES;
+        // The product has the lowest bit of each byte in its top byte.
+        all << 8 | u128::from(hits.wrapping_mul(0x0102_0408_1020_4080) >> 56)
+    })
+}
+
+/// Adds up `count` bytes, which are at most [`WINDOW`].
+#[inline(always)]
+pub(super) fn sum_of_first(bytes: &[u8], count: usize) -> usize {
+    #[cfg(target_arch = "x86_64")]
+    if let Some(window) = bytes.first_chunk() {
+        use core::arch::x86_64::*;
+        const MASKS: &[u8] = [[u8::MAX; WINDOW], [0; WINDOW]].as_flattened();
+        let masks = MASKS[WINDOW - count..].first_chunk().expect("the count is within the window");
+        // SAFETY: as in `positions_of`.
+        return unsafe {
+            let rows = std::mem::transmute::<[u8; WINDOW], [__m128i; 8]>(*window);
+            let masks = std::mem::transmute::<[u8; WINDOW], [__m128i; 8]>(*masks);
+            let mut sums = _mm_setzero_si128();
+            for at in 0..8 {
+                let kept = _mm_and_si128(rows[at], masks[at]);
+                sums = _mm_add_epi64(sums, _mm_sad_epu8(kept, _mm_setzero_si128()));
+            }
+            (_mm_cvtsi128_si32(sums) + _mm_extract_epi16::<4>(sums)) as usize
+        };
+    }
+    bytes[..count].iter().map(|byte| u16::from(*byte)).sum::<u16>().into()
 }
 
 /// Overwrites `width` bytes at `at`. `value` must fit.

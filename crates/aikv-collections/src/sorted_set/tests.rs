@@ -1,7 +1,6 @@
 //! Tests of the sorted set against a model made of a `BTreeSet` and a `HashMap`.
 
 use super::*;
-use crate::hash::hash_bytes;
 use crate::read_view_tests::Readers;
 use crate::testing::Random;
 use aikv_sys::defrag::{DefragSelection, Defragger};
@@ -300,6 +299,45 @@ fn load_accepts_members_in_any_order() {
         if let Some((bytes, score)) = all.first() {
             assert!(!set.load([(&b"new"[..], f64::NEG_INFINITY), (bytes, *score)].into_iter()));
             model.insert(b"new", f64::NEG_INFINITY);
+            compare(&set, &model, &mut random);
+        }
+    }
+}
+
+#[test]
+fn window_functions_match_plain_loops() {
+    let mut random = Random::from_env();
+    for len in 0..=packed::WINDOW + 9 {
+        let bytes = Vec::from_iter((0..len).map(|_| [0, 1, 127, 128, 255][random.below(5) as usize]));
+        let seen = &bytes[..len.min(packed::WINDOW)];
+        for byte in [0, 1, 127, 128, 255] {
+            let hits = packed::positions_of(&bytes, byte);
+            assert!(seen.iter().enumerate().all(|(at, other)| (hits >> at & 1 == 1) == (*other == byte)));
+        }
+        for count in 0..=seen.len() {
+            let expected: usize = seen[..count].iter().map(|byte| usize::from(*byte)).sum();
+            assert_eq!(packed::sum_of_first(&bytes, count), expected);
+        }
+    }
+}
+
+#[test]
+fn loading_in_descending_order_fills_leaves_and_finds_duplicates() {
+    let mut random = Random::from_env();
+    for long_share in [1, 7, 10_000] {
+        let (mut set, mut model) = (SortedSet::new(), Model::default());
+        for number in 0..if cfg!(miri) { 200 } else { 3000 } {
+            model.insert(&member(number, long_share), (number / 3) as f64);
+        }
+        let all = model.all();
+        let descending = || all.iter().rev().map(|(bytes, score)| (&bytes[..], *score));
+        assert!(set.load(descending()));
+        compare(&set, &model, &mut random);
+        assert!(long_share < 10_000 || set.leaf_count as usize == all.len().div_ceil(leaf::MAX_MEMBERS));
+        // The duplicate is in order, and its twin is in the same run or in an older leaf.
+        for twin in [1, all.len() / 2] {
+            let mut set = SortedSet::new();
+            assert!(!set.load(descending().chain([(&all[twin].0[..], -1.0), (b"later", -2.0)])));
             compare(&set, &model, &mut random);
         }
     }

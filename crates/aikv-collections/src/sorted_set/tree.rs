@@ -3,9 +3,8 @@
 //! All nodes without children are at the same depth. A node other than the root has at least
 //! [`MIN_SPANS`] spans, and each span is exact.
 
-use super::LeafId;
 use super::leaf::ScoreKey;
-use super::packed::partition_point;
+use super::{LeafId, Probe};
 use crate::defrag::defrag_vec;
 use crate::shared::{Share, Shared};
 use aikv_sys::defrag::Defragger;
@@ -72,13 +71,18 @@ impl Node {
         unreachable!("the tree exceeds its maximum depth")
     }
 
-    /// Finds the last leaf whose span `starts_before`, or else the first leaf. The tree must not be empty.
+    /// Finds the last leaf that starts before `probe`, or else the first leaf. The tree must not be empty.
     #[inline(always)]
-    pub(super) fn find(&self, starts_before: impl Fn(&Span) -> bool) -> Path {
-        self.descend(|spans, _| {
-            let at = partition_point(spans.len() - 1, |at| starts_before(&spans[at + 1]));
-            (at, spans[..at].iter().map(|span| span.len).sum::<u32>() as usize)
-        })
+    pub(super) fn find<'a>(&self, probe: Probe<'_>, first_member: impl Fn(LeafId) -> &'a [u8]) -> Path {
+        self.descend(
+            #[inline(always)]
+            |spans, _| {
+                let later = &spans[1..];
+                let at =
+                    probe.count_before(later.len(), |at| later[at].key, |at| first_member(later[at].leaf));
+                (at, spans[..at].iter().map(|span| span.len).sum::<u32>() as usize)
+            },
+        )
     }
 
     /// Finds the leaf with this rank, which must exist.

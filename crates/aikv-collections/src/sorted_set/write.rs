@@ -1,16 +1,13 @@
 //! The writes of a sorted set, which keep the leaves, the tree and the index in agreement.
 
 use super::index::Fingerprint;
-use super::leaf::{Leaf, ScoreKey, external_bytes};
+use super::leaf::{Leaf, MAX_MEMBERS, ScoreKey, external_bytes};
 use super::tree::{Node, Path, Span};
-use super::{LeafId, Probe, SortedSet};
+use super::{LeafId, MIN_PREFETCHED_LEN, Probe, SortedSet};
 use crate::hash::hash_bytes;
 use crate::shared::Shared;
 use std::mem::take;
 use std::ops::Range;
-
-/// A smaller set is likely to be in the CPU's cache.
-const MIN_PREFETCHED_LEN: usize = 20_000;
 
 impl SortedSet {
     /// Adds a member or updates its score. Returns the previous score, or `None` if the member is new.
@@ -22,7 +19,7 @@ impl SortedSet {
             return None;
         };
         let old = self.leaf(id).key(slot);
-        if old != key && !self.edit_leaf(id, |leaf| leaf.rescore(slot, key)) {
+        if old != key && !self.edit_leaf(id, |leaf| leaf.rescore(slot, bytes, key)) {
             // The member's pair stays in the index, with an ID that is not read until it is replaced.
             self.prefetch_write(id);
             self.remove_slots(&self.path_to(old, bytes), slot..slot + 1);
@@ -34,15 +31,39 @@ impl SortedSet {
         Some(old.score())
     }
 
-    /// Adds members in any order. Returns false at the first duplicate, without adding the rest.
+    /// Adds members in any order, and fastest in the descending order of an RDB file. Returns false at the
+    /// first duplicate, without adding the rest.
     pub fn load<'a>(&mut self, members: impl Iterator<Item = (&'a [u8], f64)>) -> bool {
-        for (bytes, score) in members {
+        let mut run = Vec::with_capacity(members.size_hint().1.unwrap_or(0).min(MAX_MEMBERS));
+        let mut members = members.map(|(bytes, score)| (ScoreKey::new(score), bytes)).peekable();
+        while let Some((key, bytes)) = members.next() {
             let hash = hash_bytes(bytes);
             let print = self.index.fingerprint(hash);
             if self.find(print, bytes).is_some() {
                 return false;
             }
-            self.insert_new(print, hash, bytes, ScoreKey::new(score));
+            self.insert_new(print, hash, bytes, key);
+            // The members that follow enter the first leaf together. A known fingerprint ends the run, so
+            // that the next round compares the member with all earlier ones.
+            let path = self.root.find_rank(0);
+            let leaf = self.leaves.get(path.leaf);
+            let (mut lowest, mut run_bytes) = ((leaf.key(0), leaf.first_member()), 0);
+            while let Some(&(key, bytes)) = members.peek()
+                && (key, bytes) < lowest
+                && leaf.has_room(run.len(), run_bytes, bytes)
+                && let print = self.index.fingerprint(hash_bytes(bytes))
+                && self.index.leaves(print).next().is_none()
+            {
+                self.index.insert(print, path.leaf);
+                run.push((print.tag(), bytes, key));
+                (lowest, run_bytes) = ((key, bytes), run_bytes + bytes.len());
+                members.next();
+            }
+            if !run.is_empty() {
+                self.edit_leaf(path.leaf, |leaf| leaf.prepend(&run));
+                self.root.replace(&path, &[self.span(path.leaf)]);
+                run.clear();
+            }
         }
         true
     }
@@ -230,8 +251,9 @@ impl SortedSet {
         self.free_ids.push(id.0);
         while self.leaves.0.len() > 4 * self.leaf_count as usize {
             let last = LeafId(self.leaves.0.len() as u32 - 1);
-            let path =
-                self.leaves.0[last.0 as usize].as_ref().map(|leaf| self.path_to(leaf.key(0), leaf.member(0)));
+            let path = self.leaves.0[last.0 as usize]
+                .as_ref()
+                .map(|leaf| self.path_to(leaf.key(0), leaf.first_member()));
             if let Some((leaf, path)) = self.leaves.0.pop().flatten().zip(path) {
                 let new = self.store_leaf(leaf);
                 self.relocate_members(new, last, new);

@@ -15,8 +15,8 @@ use aikv_db::value::cold::StoredRef;
 use aikv_db::value::set::{self, Probe};
 use aikv_db::value::{Entry, ListpackValue, ValueType, empty_entry, entry_type, zset};
 use aikv_sys::util::num;
+use foldhash::{HashMap, HashSet};
 use std::borrow::Cow;
-use std::collections::{HashMap, HashSet};
 use std::ops::Range;
 
 const READS_MANY: &[KeySpec] = &[keynum(1, access::RO | access::ACCESS)];
@@ -314,7 +314,7 @@ impl<'a> Input<'a> {
 
 /// Returns the union, in arbitrary order.
 fn union<'a>(sources: &[Input<'a>], aggregate: Aggregate) -> Vec<Scored<'a>> {
-    let mut all: HashMap<Cow<'a, [u8]>, f64> = HashMap::new();
+    let mut all: HashMap<Cow<'a, [u8]>, f64> = HashMap::default();
     all.reserve(sources.last().map_or(0, Input::len));
     for source in sources {
         for (member, score) in source.iter() {

@@ -410,7 +410,7 @@ fn zrangestore(ctx: &mut Ctx<'_>) -> CmdResult {
             ListpackValue::Str(bytes) => (Cow::Borrowed(bytes), score),
             ListpackValue::Int(_) => (Cow::Owned(member.to_vec()), score),
         });
-        ctx.budget.reserve(ranks.len() * zset::member_bytes(b""))?;
+        ctx.budget.reserve(ranks.len() * size_of::<(Cow<'_, [u8]>, f64)>())?;
         let members = Vec::from_iter(members);
         ctx.budget.reserve(members.iter().map(|(member, _)| zset::member_bytes(member)).sum())?;
         zset::fill(&mut built, &limits, &members);

@@ -63,6 +63,8 @@ enum MemberExtra {
 /// Maximum number of members per batch. A batch is read completely and then inserted, so that the cache
 /// misses of the insertions overlap.
 const BATCH_MAX_MEMBERS: usize = 32;
+/// A large sorted set builds one leaf from a batch.
+const BATCH_MAX_SCORES: usize = 128;
 /// A batch also ends once its strings reach this many bytes.
 const BATCH_MAX_BYTES: usize = 16 << 10;
 /// The initial capacity for the strings of a batch, which is enough for a small value.
@@ -290,10 +292,8 @@ impl PartialValue {
         self.strings.reserve(BATCH_INITIAL_BYTES);
         self.batch.clear();
         self.batch.reserve(BATCH_MAX_MEMBERS);
-        while self.remaining > 0
-            && self.batch.len() < BATCH_MAX_MEMBERS
-            && self.strings.len() < BATCH_MAX_BYTES
-        {
+        let max_members = if self.elements.has_scores() { BATCH_MAX_SCORES } else { BATCH_MAX_MEMBERS };
+        while self.remaining > 0 && self.batch.len() < max_members && self.strings.len() < BATCH_MAX_BYTES {
             self.remaining -= 1;
             let member = self.read_member(input)?;
             self.batch.push(member);

@@ -14,6 +14,7 @@ pub use aikv_collections::sorted_set::{BoundSide, SortedBound, SortedSet};
 
 use super::packed::{self, DuplicateChecker, TaggedBuffer};
 use super::{CorruptValue, Direction, Entry, ListpackValue, NewKey, Object, ValueType};
+use aikv_collections::dict::PREFETCH_BATCH_SIZE;
 use aikv_collections::entry::{NewPayload, Payload, PayloadMut};
 use aikv_collections::hash::hash_bytes;
 use aikv_collections::listpack::{self, DigitBuffer};
@@ -125,6 +126,16 @@ impl<'a> ZsetView<'a> {
         match self {
             ZsetView::Listpack(bytes) => pairs::find(bytes, member).map(|at| pairs::get(bytes, at).1),
             ZsetView::Skiplist(set) => set.score(hash_bytes(member), member),
+        }
+    }
+
+    /// Call this before each lookup of `member(0)`, `member(1)` and so on. `rest` starts at that number.
+    #[inline]
+    pub fn prefetch<'m>(self, rest: Range<usize>, member: impl Fn(usize) -> &'m [u8]) {
+        if let ZsetView::Skiplist(set) = self
+            && rest.start.is_multiple_of(PREFETCH_BATCH_SIZE)
+        {
+            set.prefetch_members(rest.map(member));
         }
     }
 
@@ -270,9 +281,9 @@ pub fn set(entry: &mut Entry, limits: &ZsetLimits, member: &[u8], score: f64) ->
     make_tree(entry).insert(hash_bytes(member), member, score)
 }
 
-/// Estimates the memory of a member in a large sorted set, with its score and its places in the two indexes.
+/// Estimates the memory of a member in a large sorted set, with its score and its pair in the index.
 pub fn member_bytes(member: &[u8]) -> usize {
-    member.len() + member.len() / 8 + 48
+    member.len() + member.len() / 8 + 18
 }
 
 /// Adds distinct members in ascending order to an empty sorted set.
@@ -284,8 +295,8 @@ pub fn fill<M: AsRef<[u8]>>(entry: &mut Entry, limits: &ZsetLimits, members: &[(
         }
         return;
     }
-    let are_distinct = make_tree(entry).load(members.iter().map(|(member, score)| (member.as_ref(), *score)));
-    assert!(are_distinct, "the members are distinct");
+    let descending = members.iter().rev().map(|(member, score)| (member.as_ref(), *score));
+    assert!(make_tree(entry).load(descending), "the members are distinct");
 }
 
 /// Removes a member and returns its score, or `None` if it does not exist.
