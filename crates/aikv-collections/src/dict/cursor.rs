@@ -226,6 +226,9 @@ pub(crate) struct CursorFormat {
 }
 
 impl CursorFormat {
+    /// The width of [`ScanPosition::cursor`].
+    pub(crate) const BITS: u32 = CURSOR_BITS;
+
     /// Returns the resolution at which a scan stops now. A short cursor is worth steps of two buckets.
     pub(crate) fn position_bits(&self, scope: CursorScope) -> u32 {
         let wanted = match self.depth {

@@ -34,7 +34,6 @@ pub(crate) use cursor::CursorFormat;
 pub use cursor::{CursorScope, ScanPosition};
 pub use handle::{DictElement, DictLookup, DictMut, DictRef, Sharing};
 pub use prefetch::PREFETCH_BATCH_SIZE;
-pub(crate) use scan::CURSOR_BITS;
 pub use scan::{DictIter, DictStats, ScanFrontier};
 
 use crate::hash::next_table_seed;

@@ -8,7 +8,7 @@ use super::segment::{
 };
 
 /// Width of a scan cursor. A cursor is a position in hash space, given as the top 48 bits of a seeded hash.
-pub(crate) const CURSOR_BITS: u32 = 48;
+pub(super) const CURSOR_BITS: u32 = 48;
 /// A scan call stops after this many buckets per requested element, because a table can be sparse.
 const MAX_SCAN_BUCKETS_PER_ELEMENT: usize = 10;
 /// After this many rejected draws, `random` gives up on a uniform choice and takes the first element that

@@ -17,7 +17,7 @@ mod tree;
 mod write;
 
 use crate::defrag::defrag_box;
-use crate::dict::{CURSOR_BITS, CursorScope, DictStats, PREFETCH_BATCH_SIZE};
+use crate::dict::{CursorFormat, CursorScope, DictStats, PREFETCH_BATCH_SIZE};
 use crate::hash::hash_bytes;
 use crate::shared::{Share, Shared, SharedVec};
 use aikv_sys::defrag::Defragger;
@@ -226,7 +226,7 @@ impl SortedSet {
     /// Visits about `count` members in the order of their fingerprints, with the cursors and the guarantees
     /// of [`Dict::scan_checked`](crate::dict::Dict::scan_checked).
     pub fn scan(&self, cursor: u64, count: usize, visit: &mut dyn FnMut(&[u8], f64)) -> u64 {
-        const UNUSED_BITS: u32 = CURSOR_BITS - FINGERPRINT_BITS;
+        const UNUSED_BITS: u32 = CursorFormat::BITS - FINGERPRINT_BITS;
         let format = self.index.cursor_format();
         let start = format.decode(cursor, CursorScope::Table);
         let step = 1 << FINGERPRINT_BITS.saturating_sub(format.position_bits(CursorScope::Table));
