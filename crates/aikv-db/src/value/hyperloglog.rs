@@ -72,7 +72,7 @@ pub fn empty() -> Vec<u8> {
     let mut bytes = vec![0; HEADER_BYTES];
     bytes[..MAGIC.len()].copy_from_slice(MAGIC);
     bytes[ENCODING_BYTE] = 1;
-    SparseRun::Zeros(REGISTERS).write(&mut bytes);
+    bytes.extend(SparseRun::Zeros(REGISTERS).encode().0.to_le_bytes());
     bytes
 }
 
@@ -162,24 +162,28 @@ const SPARSE_VALUE_MAX: u8 = 32;
 const MERGE_WINDOW: usize = 5;
 
 impl SparseRun {
+    #[inline]
     fn len(self) -> usize {
         match self {
             SparseRun::Zeros(len) | SparseRun::Repeated(_, len) => len,
         }
     }
 
-    fn write(self, out: &mut Vec<u8>) {
+    /// Returns the bytes in little-endian order, and their number.
+    #[inline]
+    fn encode(self) -> (u16, usize) {
         match self {
-            SparseRun::Zeros(0) | SparseRun::Repeated(_, 0) => {}
-            SparseRun::Zeros(len @ ..=SHORT_ZEROS_MAX) => out.push((len - 1) as u8),
-            SparseRun::Zeros(len) => out.extend_from_slice(&((len - 1) as u16 | 0x4000).to_be_bytes()),
-            SparseRun::Repeated(value, len) => out.push(0x80 | (value - 1) << 2 | (len - 1) as u8),
+            SparseRun::Zeros(0) | SparseRun::Repeated(_, 0) => (0, 0),
+            SparseRun::Zeros(len @ ..=SHORT_ZEROS_MAX) => ((len - 1) as u16, 1),
+            SparseRun::Zeros(len) => (((len - 1) as u16 | 0x4000).swap_bytes(), 2),
+            SparseRun::Repeated(value, len) => (u16::from(0x80 | (value - 1) << 2) | (len - 1) as u16, 1),
         }
     }
 
     /// Decodes the run at offset `at` and returns it with its size. If the string ends after the first byte
     /// of an XZERO run, the second byte is taken to be 0. Redis gets the same result, because it reads the
     /// NUL terminator of the string.
+    #[inline]
     fn read(bytes: &[u8], at: usize) -> (SparseRun, usize) {
         let first = bytes[at];
         match first >> 6 {
@@ -229,7 +233,9 @@ fn for_each_sparse_register(bytes: &[u8], mut each: impl FnMut(usize, u8)) -> Re
             if end > REGISTERS {
                 return Err(CorruptHll);
             }
-            for index in index..end {
+            each(index, value);
+            // Few runs have more than one register.
+            for index in index + 1..end {
                 each(index, value);
             }
         }
@@ -298,7 +304,7 @@ impl RunCursor {
     /// Returns the position of the run that contains a register. Moves `self` to an earlier run, whose
     /// position survives a change of that register.
     fn seek(&mut self, bytes: &[u8], index: usize) -> Result<RunCursor, CorruptHll> {
-        let (mut here, mut earlier) = (*self, RunCursor::default());
+        let (mut here, mut earlier) = (self.skip_words(bytes, index), RunCursor::default());
         while here.at < bytes.len() {
             let (run, size) = SparseRun::read(bytes, here.at);
             if index < here.first + run.len() {
@@ -310,6 +316,44 @@ impl RunCursor {
         }
         Err(CorruptHll)
     }
+
+    /// Moves toward a register by eight bytes at a time. Stays one word behind, so that the caller still
+    /// passes several runs, which corrects `previous_at`.
+    fn skip_words(self, bytes: &[u8], index: usize) -> RunCursor {
+        let (mut at, mut first, mut is_split) = (self.at, self.first, false);
+        let mut behind = (at, first, is_split);
+        while let Some(word) = bytes.get(at..).and_then(<[u8]>::first_chunk)
+            && let Some((count, ends_split)) = count_registers(u64::from_le_bytes(*word), is_split)
+            && first + count <= index
+        {
+            behind = (at, first, is_split);
+            (at, first, is_split) = (at + word.len(), first + count, ends_split);
+        }
+        match behind {
+            (at, first, true) => RunCursor { at: at + 1, first: first + usize::from(bytes[at]), ..self },
+            (at, first, false) => RunCursor { at, first, ..self },
+        }
+    }
+}
+
+/// Adds up the run lengths in eight bytes of the sparse encoding, without a branch for each run. `is_split`
+/// and the second result are true if the word starts or ends, respectively, between the two bytes of an XZERO
+/// run. Returns `None` for some adjacent XZERO runs, which no server writes.
+#[inline]
+fn count_registers(word: u64, is_split: bool) -> Option<(usize, bool)> {
+    const ONES: u64 = 0x0101_0101_0101_0101;
+    const EVEN_BYTES: u64 = 0x00ff_00ff_00ff_00ff;
+    // Each of these masks has the lowest bit set in the bytes that it selects.
+    let like_xzero = word >> 6 & !(word >> 7) & ONES;
+    let xzero_high = like_xzero & !(like_xzero << 8 | u64::from(is_split));
+    let xzero_low = xzero_high << 8 | u64::from(is_split);
+    let values = word >> 7 & ONES & !xzero_low;
+    // Each run gets back the 1 that its stored length omits.
+    let low = (word & !(values * 0xfc) & !(xzero_high * 0xff)) + (ONES ^ xzero_low);
+    let low_sum = ((low & EVEN_BYTES) + (low >> 8 & EVEN_BYTES)).wrapping_mul(ONES & EVEN_BYTES) >> 48;
+    let high_sum = (word & (xzero_high * 0x3f)).wrapping_mul(ONES) >> 56;
+    let is_decoded = like_xzero & !(xzero_high | xzero_low) == 0;
+    is_decoded.then_some((((high_sum << 8) + low_sum) as usize, xzero_high >> 56 == 1))
 }
 
 fn raise_sparse(
@@ -322,25 +366,23 @@ fn raise_sparse(
     let RunCursor { at, first, previous_at } = cursor.seek(bytes, index)?;
     let (run, size) = SparseRun::read(bytes, at);
     let (left, right) = (index - first, first + run.len() - index - 1);
-    let mut new = Vec::with_capacity(5);
-    match run {
+    let (left, right) = match run {
         SparseRun::Repeated(old, _) if old >= value => return Ok(SparseUpdate::Unchanged),
-        SparseRun::Repeated(old, _) => {
-            SparseRun::Repeated(old, left).write(&mut new);
-            SparseRun::Repeated(value, 1).write(&mut new);
-            SparseRun::Repeated(old, right).write(&mut new);
-        }
-        SparseRun::Zeros(_) => {
-            SparseRun::Zeros(left).write(&mut new);
-            SparseRun::Repeated(value, 1).write(&mut new);
-            SparseRun::Zeros(right).write(&mut new);
-        }
+        SparseRun::Repeated(old, _) => (SparseRun::Repeated(old, left), SparseRun::Repeated(old, right)),
+        SparseRun::Zeros(_) => (SparseRun::Zeros(left), SparseRun::Zeros(right)),
+    };
+    let (mut new, mut new_size) = (0u64, 0);
+    for (code, size) in [left.encode(), SparseRun::Repeated(value, 1).encode(), right.encode()] {
+        (new, new_size) = (new | u64::from(code) << (8 * new_size), new_size + size);
     }
-    let old_end = (at + size).min(bytes.len());
-    if new.len() > size && bytes.len() + new.len() - size > max {
+    let (old_len, old_end) = (bytes.len(), (at + size).min(bytes.len()));
+    if new_size > size && old_len + new_size - size > max {
         return Ok(SparseUpdate::TooLarge);
     }
-    bytes.splice(at..old_end, new);
+    bytes.extend_from_slice(&[0; 8]);
+    bytes.copy_within(old_end..old_len, at + new_size);
+    bytes[at..at + new_size].copy_from_slice(&new.to_le_bytes()[..new_size]);
+    bytes.truncate(at + new_size + old_len - old_end);
     merge_runs(bytes, previous_at);
     invalidate(bytes);
     Ok(SparseUpdate::Updated)
@@ -448,8 +490,8 @@ impl Registers {
         // Most registers have similar values. With one histogram, each increment would wait for the last.
         let mut histograms: [Histogram; GROUP_REGISTERS] = [[0; 64]; GROUP_REGISTERS];
         for group in 0..GROUPS {
-            for (histogram, row) in histograms.iter_mut().zip(&self.0) {
-                histogram[usize::from(row[group] & REGISTER_MAX)] += 1;
+            for (row, histogram) in histograms.iter_mut().enumerate() {
+                histogram[usize::from(self.0[row][group] & REGISTER_MAX)] += 1;
             }
         }
         estimate_from_histogram(&std::array::from_fn(|value| {
@@ -471,13 +513,10 @@ pub fn estimate(bytes: &[u8]) -> Result<u64, CorruptHll> {
         registers.merge(bytes)?;
         return Ok(registers.estimate());
     }
-    let (mut histogram, mut total): (Histogram, _) = ([0; 64], 0);
-    for (run, _) in runs(bytes) {
-        let value = if let SparseRun::Repeated(value, _) = run { value } else { 0 };
-        histogram[usize::from(value)] += run.len() as u32;
-        total += run.len();
-    }
-    if total == REGISTERS { Ok(estimate_from_histogram(&histogram)) } else { Err(CorruptHll) }
+    let mut histogram: Histogram = [0; 64];
+    for_each_sparse_register(bytes, |_, value| histogram[usize::from(value)] += 1)?;
+    histogram[0] = REGISTERS as u32 - histogram.iter().sum::<u32>();
+    Ok(estimate_from_histogram(&histogram))
 }
 
 fn estimate_from_histogram(histogram: &Histogram) -> u64 {
@@ -674,6 +713,24 @@ mod tests {
                 raise_from(&mut bytes, &mut cursor, usize::MAX, index, 1 + rng.below(2) as u8).unwrap();
                 index += 1 + rng.below(range as u64 / 200) as usize;
             }
+        }
+    }
+
+    #[test]
+    fn search_decodes_arbitrary_bytes_like_the_iterator() {
+        let mut rng = Rng::from_seed(aikv_sys::util::rng::test_seed());
+        for _ in 0..300 {
+            let (mut bytes, mask) = (empty()[..HEADER_BYTES].to_vec(), [0xff, 0xc1][rng.below(2) as usize]);
+            bytes.extend((0..rng.below(80)).map(|_| rng.next_u64() as u8 & mask));
+            let (mut at, mut first, mut previous_at) = (HEADER_BYTES, 0, HEADER_BYTES);
+            for (run, is_long) in runs(&bytes) {
+                for index in [first, first + run.len() - 1] {
+                    let found = RunCursor::default().seek(&bytes, index).unwrap();
+                    assert_eq!((found.at, found.first, found.previous_at), (at, first, previous_at));
+                }
+                (previous_at, at, first) = (at, at + 1 + usize::from(is_long), first + run.len());
+            }
+            assert!(RunCursor::default().seek(&bytes, first).is_err());
         }
     }
 
