@@ -31,7 +31,7 @@ pub(crate) static TYPE: ModuleType = ModuleType {
 /// Weights are saved as doubles, which are exact up to this number.
 const MAX_OBSERVATIONS: u64 = 1 << f64::MANTISSA_DIGITS;
 const MIN_BUFFER_GROWTH: usize = 4;
-/// Inserting up to this many centroids one by one is cheaper than sorting the buffer.
+/// After a query, writes keep the buffer sorted until they have added this many values.
 const MAX_INSERTED: usize = 16;
 
 /// The digest would have more than [`MAX_OBSERVATIONS`] observations.
@@ -47,16 +47,22 @@ struct Centroid {
 
 impl Centroid {
     /// `next` must not have a lower mean.
+    #[inline]
     fn absorb(&mut self, next: Centroid) {
         let weight = self.weight + next.weight;
         let mut mean = self.mean + (next.mean - self.mean) * next.weight / weight;
-        if !mean.is_finite() {
-            mean = self.mean * (self.weight / weight) + next.mean * (next.weight / weight);
+        // A branch, so that the next step in a chain of these calls does not wait for the clamping.
+        if !(self.mean < mean && mean < next.mean) {
+            if !mean.is_finite() {
+                mean = self.mean * (self.weight / weight) + next.mean * (next.weight / weight);
+            }
+            mean = mean.max(self.mean).min(next.mean);
         }
-        *self = Centroid { mean: mean.max(self.mean).min(next.mean), weight };
+        *self = Centroid { mean, weight };
     }
 
     /// Orders by mean and then by weight, as `total_cmp` would, but in one comparison without branches.
+    #[inline]
     fn sort_key(&self) -> i128 {
         let bits = self.mean.to_bits() as i64;
         i128::from(bits ^ ((bits >> 63) & i64::MAX)) << 64 | i128::from(self.weight.to_bits())
@@ -64,9 +70,16 @@ impl Centroid {
 }
 
 /// Sorts by a total order, so that the result does not depend on the previous order. The stable sort is
-/// faster here, because it recognizes the sorted centroids of the last merge.
-fn sort(centroids: &mut [Centroid]) {
-    centroids.sort_by_key(Centroid::sort_key);
+/// faster here, because it recognizes the sorted centroids of the last merge. The first `sorted_len`
+/// centroids must be sorted, and are moved in blocks.
+fn sort(centroids: &mut [Centroid], mut sorted_len: usize) {
+    centroids[sorted_len..].sort_by_key(Centroid::sort_key);
+    let added = if sorted_len == 0 { Vec::new() } else { centroids[sorted_len..].to_vec() };
+    for (earlier, centroid) in added.into_iter().enumerate().rev() {
+        let place = centroids[..sorted_len].partition_point(|other| other.sort_key() <= centroid.sort_key());
+        centroids.copy_within(place..sorted_len, place + earlier + 1);
+        (centroids[place + earlier], sorted_len) = (centroid, place);
+    }
 }
 
 /// Neighboring centroids that a merge would combine.
@@ -80,12 +93,38 @@ struct Group {
 }
 
 impl Group {
-    fn combine(&self, sorted: &[Centroid]) -> Centroid {
-        let mut combined = sorted[self.members.start as usize];
-        for next in &sorted[self.members.start as usize + 1..self.members.end as usize] {
-            combined.absorb(*next);
+    fn members<'a>(&self, sorted: &'a [Centroid]) -> &'a [Centroid] {
+        &sorted[self.members.start as usize..self.members.end as usize]
+    }
+
+    /// Requires [`compute_means`].
+    fn mean(&self) -> f64 {
+        *self.mean.get().expect("the mean was computed")
+    }
+
+    /// Requires [`compute_means`].
+    fn centroid(&self) -> Centroid {
+        Centroid { mean: self.mean(), weight: self.ranks.end - self.ranks.start }
+    }
+}
+
+/// Computes the missing means. Each is a chain of divisions, so the CPU overlaps those of several groups.
+fn compute_means(groups: &[Group], sorted: &[Centroid]) {
+    const LANES: usize = 4;
+    for batch in groups.chunks(LANES).filter(|batch| batch.iter().any(|group| group.mean.get().is_none())) {
+        let lanes: [_; LANES] =
+            std::array::from_fn(|at| batch.get(at).map_or(&sorted[..1], |group| group.members(sorted)));
+        let mut combined = lanes.map(|members| members[0]);
+        for step in 1..lanes.iter().fold(0, |longest, members| members.len().max(longest)) {
+            for (combined, members) in combined.iter_mut().zip(lanes) {
+                if let Some(next) = members.get(step) {
+                    combined.absorb(*next);
+                }
+            }
         }
-        combined
+        for (group, combined) in batch.iter().zip(combined) {
+            group.mean.get_or_init(|| combined.mean);
+        }
     }
 }
 
@@ -93,14 +132,13 @@ impl Group {
 /// proportional to `q * (1 - q)`, where q is a quantile. A group covers a range of quantiles, and its weight
 /// must be within the limit at both ends of that range. The limit is 0 at the quantiles 0 and 1, so the first
 /// and the last centroid stay alone.
-fn group_neighbors(sorted: &[Centroid], compression: f64, total: f64) -> impl Iterator<Item = Group> {
+fn group_neighbors(sorted: &[Centroid], compression: f64, total: f64) -> Vec<Group> {
     let scale = compression / (TAU * total * total.ln());
     let limit_at = move |rank: f64| rank / total * (1.0 - rank / total);
-    let (mut at, mut rank) = (0, 0.0);
-    std::iter::from_fn(move || {
+    let (mut groups, mut at, mut rank) = (Vec::with_capacity(sorted.len().min(compression as usize)), 0, 0.0);
+    while let Some(centroid) = sorted.get(at) {
         let (first, start, start_limit) = (at, rank, limit_at(rank));
-        rank += sorted.get(at)?.weight;
-        at += 1;
+        (at, rank) = (at + 1, rank + centroid.weight);
         while let Some(end) = sorted.get(at).map(|next| rank + next.weight)
             && (end - start) * scale <= start_limit
             && (end - start) * scale <= limit_at(end)
@@ -108,8 +146,9 @@ fn group_neighbors(sorted: &[Centroid], compression: f64, total: f64) -> impl It
             (at, rank) = (at + 1, end);
         }
         let (members, ranks) = (first as u32..at as u32, Ranks { start, end: rank });
-        Some(Group { members, ranks, mean: OnceLock::new() })
-    })
+        groups.push(Group { members, ranks, mean: OnceLock::new() });
+    }
+    groups
 }
 
 /// The numbers of centroids and observations in a part of a digest.
@@ -137,6 +176,8 @@ pub struct TDigest {
     centroids: Vec<Centroid>,
     /// This many centroids at the start are known to be sorted.
     sorted_len: usize,
+    /// Saturates at [`MAX_INSERTED`].
+    added_since_query: usize,
     /// Set by the first query after a change. Unless all centroids are sorted, each group has its mean.
     groups: OnceLock<Box<[Group]>>,
 }
@@ -163,6 +204,7 @@ impl TDigest {
             merged: Totals::default(),
             centroids: Vec::new(),
             sorted_len: 0,
+            added_since_query: MAX_INSERTED,
             groups: OnceLock::new(),
         }
     }
@@ -213,28 +255,21 @@ impl TDigest {
     /// Fails if the digest would have too many observations.
     pub fn add(&mut self, values: &[f64]) -> Result<(), Overflow> {
         self.check_room(values.len() as u64)?;
-        let was_queried = self.groups.take().is_some();
+        let earlier = if self.groups.take().is_some() { 0 } else { self.added_since_query };
+        self.added_since_query = MAX_INSERTED.min(earlier + values.len());
         for value in values {
             self.push(Centroid { mean: *value, weight: 1.0 });
         }
         // Another query is likely to follow, and would have to sort a copy.
-        if was_queried {
+        if earlier < MAX_INSERTED {
             self.sort_buffer();
         }
         Ok(())
     }
 
     fn sort_buffer(&mut self) {
-        let unsorted = self.sorted_len..self.centroids.len();
-        self.sorted_len = unsorted.end;
-        if unsorted.len() > MAX_INSERTED {
-            return sort(&mut self.centroids);
-        }
-        for at in unsorted {
-            let key = self.centroids[at].sort_key();
-            let place = self.centroids[..at].partition_point(|other| other.sort_key() <= key);
-            self.centroids[place..=at].rotate_right(1);
-        }
+        sort(&mut self.centroids, self.sorted_len);
+        self.sorted_len = self.centroids.len();
     }
 
     /// Adds the observations of another digest. `self` must have been created by the current command, because
@@ -249,8 +284,9 @@ impl TDigest {
             self.merge();
         }
         let Some(source) = other.distribution() else { return Ok(()) };
+        compute_means(source.groups, source.centroids);
         for group in source.groups {
-            self.push(Centroid { mean: source.mean(group), weight: group.ranks.end - group.ranks.start });
+            self.push(group.centroid());
         }
         self.extend_range(other.min, other.max);
         Ok(())
@@ -293,9 +329,9 @@ impl TDigest {
         loop {
             self.sort_buffer();
             let groups = group_neighbors(&self.centroids, compression, self.observations as f64);
-            let merged = Vec::from_iter(groups.map(|group| group.combine(&self.centroids)));
+            compute_means(&groups, &self.centroids);
             self.centroids.clear();
-            self.centroids.extend(merged);
+            self.centroids.extend(groups.iter().map(Group::centroid));
             // Neighbors with equal means may now have descending weights.
             self.sorted_len = 0;
             if !self.is_full() {
@@ -312,12 +348,13 @@ impl TDigest {
     fn find_groups(&self) -> Box<[Group]> {
         let (compression, total) = (self.compression.into(), self.observations as f64);
         if self.sorted_len == self.centroids.len() {
-            return group_neighbors(&self.centroids, compression, total).collect();
+            return group_neighbors(&self.centroids, compression, total).into();
         }
         let mut sorted = self.centroids.clone();
-        sort(&mut sorted);
-        let with_mean = |group: Group| Group { mean: group.combine(&sorted).mean.into(), ..group };
-        group_neighbors(&sorted, compression, total).map(with_mean).collect()
+        sort(&mut sorted, self.sorted_len);
+        let groups = group_neighbors(&sorted, compression, total);
+        compute_means(&groups, &sorted);
+        groups.into()
     }
 
     /// Prepares the digest for queries. Returns `None` if it is empty.
@@ -363,8 +400,22 @@ pub struct Distribution<'a> {
 }
 
 impl Distribution<'_> {
-    fn mean(&self, group: &Group) -> f64 {
-        *group.mean.get_or_init(|| group.combine(self.centroids).mean)
+    fn means(&self, left: usize, right: usize) -> (f64, f64) {
+        compute_means(&self.groups[left..=right], self.centroids);
+        (self.groups[left].mean(), self.groups[right].mean())
+    }
+
+    /// Returns the number of groups whose mean `is_before` accepts. A mean lies between the first and the
+    /// last member of its group, and those usually decide.
+    fn count_before(&self, is_before: impl Fn(f64) -> bool) -> usize {
+        self.groups.partition_point(|group| match (group.mean.get(), group.members(self.centroids)) {
+            (Some(mean), _) => is_before(*mean),
+            (_, [first, .., last]) if is_before(first.mean) == is_before(last.mean) => is_before(last.mean),
+            _ => {
+                compute_means(std::slice::from_ref(group), self.centroids);
+                is_before(group.mean())
+            }
+        })
     }
 
     /// Returns the value below which this fraction of the observations lies.
@@ -380,7 +431,7 @@ impl Distribution<'_> {
         let (left, right) = (&self.groups[next.saturating_sub(1)], &self.groups[next]);
         let (from_left, to_right) =
             (rank - left.ranks.last_exact_rank(), right.ranks.first_exact_rank() - rank);
-        let (left, right) = (self.mean(left), self.mean(right));
+        let (left, right) = self.means(next.saturating_sub(1), next);
         if from_left < 0.0 {
             left
         } else if to_right <= 0.0 {
@@ -398,8 +449,8 @@ impl Distribution<'_> {
         if value > self.max {
             return 1.0;
         }
-        let below = self.groups.partition_point(|group| self.mean(group) < value);
-        let not_above = self.groups.partition_point(|group| self.mean(group) <= value);
+        let below = self.count_before(|mean| mean < value);
+        let not_above = self.count_before(|mean| mean <= value);
         if not_above == self.groups.len() && below + 1 >= not_above {
             return 1.0 - 0.5 / self.total;
         }
@@ -411,7 +462,8 @@ impl Distribution<'_> {
         }
         let next = &self.groups[not_above];
         let (from, to) = (last.ranks.last_exact_rank(), next.ranks.first_exact_rank());
-        let rank = from + (to - from) * (value - self.mean(last)) / (self.mean(next) - self.mean(last));
+        let (left, right) = self.means(not_above - 1, not_above);
+        let rank = from + (to - from) * (value - left) / (right - left);
         // Clamp the rank, because the difference between two huge means can overflow in the line above.
         rank.max(from).min(to) / self.total
     }
@@ -450,8 +502,10 @@ impl Distribution<'_> {
     pub fn trimmed_mean(&self, low: f64, high: f64) -> f64 {
         let (start, end) = ((low * self.total).floor(), (high * self.total).ceil());
         let overlap = |ranks: Ranks| (ranks.end.min(end) - ranks.start.max(start)).max(0.0);
-        self.groups.iter().fold(0.0, |sum, group| sum + self.mean(group) * overlap(group.ranks))
-            / (end - start)
+        let rest = &self.groups[self.groups.partition_point(|group| group.ranks.end <= start)..];
+        let inside = &rest[..rest.partition_point(|group| group.ranks.start < end)];
+        compute_means(inside, self.centroids);
+        inside.iter().fold(0.0, |sum, group| sum + group.mean() * overlap(group.ranks)) / (end - start)
     }
 }
 
@@ -492,7 +546,7 @@ impl Sketch for TDigest {
 
     fn encode(&self, emit: &mut dyn FnMut(ModuleField<'_>)) {
         let mut centroids = self.centroids.clone();
-        sort(&mut centroids);
+        sort(&mut centroids, self.sorted_len);
         for number in [self.compression.into(), self.min, self.max] {
             emit(ModuleField::Double(number));
         }

@@ -289,6 +289,18 @@ fn t_digest_queries_change_neither_centroids_nor_later_answers() {
     assert_eq!(encode(&queried), encode(&untouched));
 }
 
+/// An old log must give the same centroids, so the arithmetic of a merge must never change.
+#[test]
+fn t_digest_estimates_keep_all_their_digits() {
+    let mut digest = TDigest::new(30, UNLIMITED).unwrap();
+    digest.add(&Vec::from_iter((0..5000).map(|n| f64::from(n * n % 1009) / 7.0))).unwrap();
+    let all = digest.distribution().unwrap();
+    assert_eq!(
+        [all.quantile(0.5), all.cdf(20.0), all.trimmed_mean(0.1, 0.8)],
+        [71.77820731340842, 0.13358567854663367, 65.30986157107328]
+    );
+}
+
 #[test]
 fn count_min_sum_covers_all_pages_and_rejects_overflow() {
     for width in [3, 300, 30_001] {
