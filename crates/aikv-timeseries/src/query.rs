@@ -175,14 +175,15 @@ impl RangeQuery {
         let averages = aggregation.aggregators.iter().filter(|it| **it == Aggregator::Twa).count();
         let searches = self.width() - 1 + 2 * averages;
         let row_steps = (1 + self.width()) * STEPS_PER_CELL + searches * STEPS_PER_SEARCH;
-        let mut window = Window::new(self.direction);
+        let (mut window, mut has_samples) = (Window::new(self.direction), true);
         while rows < self.max_rows && rest.from <= rest.to {
+            if has_samples && window.peek().is_none() {
+                reader.fill(&mut window, rest);
+                has_samples = window.peek().is_some();
+            }
             let next = if aggregation.reports_empty {
                 Some(if is_forward { rest.from } else { rest.to })
             } else {
-                if window.peek().is_none() {
-                    reader.fill(&mut window, rest);
-                }
                 window.peek()
             };
             let Some(bucket) = next.map(|timestamp| aggregation.buckets.containing(timestamp)) else { break };
@@ -205,7 +206,7 @@ impl RangeQuery {
         aggregation: &Aggregation,
         reader: &mut Reader<'_>,
         bucket: Span,
-        samples: Option<&[Sample]>,
+        samples: Option<(&[Sample], Neighbors)>,
         out: &mut Vec<u8>,
     ) -> bool {
         let offset = match aggregation.timestamp {
@@ -217,10 +218,8 @@ impl RangeQuery {
         out.extend((bucket.from + offset).min(MAX_TIMESTAMP).to_le_bytes());
         let (span, end) = (bucket.intersection(self.span), self.span.to.min(bucket.to + 1));
         for &aggregator in &aggregation.aggregators {
-            let value = if let Some(samples) = samples.filter(|_| aggregator != Aggregator::Twa) {
-                let mut accumulator = Accumulator::new(aggregator);
-                accumulator.add_all(samples);
-                accumulator.value()
+            let value = if let Some((samples, known)) = samples {
+                reader.aggregate_with(aggregator, span, end, known, |_, total| total.add_all(samples)).value()
             } else {
                 reader.aggregate(aggregator, span, end, Summation::Fast).value()
             };

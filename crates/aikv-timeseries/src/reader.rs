@@ -43,7 +43,7 @@ impl SampleFilter {
 }
 
 /// The nearest non-NaN samples before and after a point in time.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Default)]
 pub(crate) struct Neighbors {
     pub(crate) before: Option<Sample>,
     /// A sample exactly at that point in time counts as `after`.
@@ -89,19 +89,24 @@ impl Window {
     }
 
     /// Takes the samples of the next bucket. Returns `None`, and empties the window, if the bucket may
-    /// continue in another segment.
-    pub(crate) fn take(&mut self, bucket: Span) -> Option<&[Sample]> {
+    /// continue in another segment. Also returns those neighbors of the bucket that are adjacent to it in the
+    /// window.
+    pub(crate) fn take(&mut self, bucket: Span) -> Option<(&[Sample], Neighbors)> {
         let Range { start, end } = std::mem::take(&mut self.unread);
         let (unread, is_outside) = (&self.samples[start..end], |it: &Sample| !bucket.contains(it.timestamp));
-        if self.direction == Direction::Forward {
+        let taken = if self.direction == Direction::Forward {
             unread.last().filter(|last| is_outside(last))?;
             self.unread = start + unread.iter().position(is_outside)?..end;
-            Some(&self.samples[start..self.unread.start])
+            start..self.unread.start
         } else {
             unread.first().filter(|first| is_outside(first))?;
             self.unread = start..start + unread.iter().rposition(is_outside)? + 1;
-            Some(&self.samples[self.unread.end..end])
-        }
+            self.unread.end..end
+        };
+        let number = |at: usize| self.samples.get(at).copied().filter(|sample| !sample.value.is_nan());
+        let neighbors =
+            Neighbors { before: taken.start.checked_sub(1).and_then(number), after: number(taken.end) };
+        Some((&self.samples[taken], neighbors))
     }
 }
 
@@ -254,22 +259,38 @@ impl<'a> Reader<'a> {
         end: u64,
         summation: Summation,
     ) -> Accumulator {
-        let mut accumulator = Accumulator::new(aggregator);
-        if aggregator == Aggregator::Twa {
-            accumulator.start_after(self.neighbors(span.from).before, span.from);
-        }
         let can_skip_samples = summation == Summation::Fast && !self.filter.is_active();
         let wanted = span.intersection(self.retained);
         let is_inside = |block: &Block| can_skip_samples && wanted.intersection(block.span()) == block.span();
-        for segment in self.segments(span) {
-            if segment.is_some_and(|block| is_inside(block) && accumulator.try_add_block(block)) {
-                self.samples_read += SAMPLES_PER_VISIT;
-            } else {
-                accumulator.add_all(self.read(segment, span));
+        self.aggregate_with(aggregator, span, end, Neighbors::default(), |reader, accumulator| {
+            for segment in reader.segments(span) {
+                if segment.is_some_and(|block| is_inside(block) && accumulator.try_add_block(block)) {
+                    reader.samples_read += SAMPLES_PER_VISIT;
+                } else {
+                    accumulator.add_all(reader.read(segment, span));
+                }
             }
-        }
+        })
+    }
+
+    /// Like [`Reader::aggregate`], but `add_samples` supplies the samples in `span`. Searches only for the
+    /// neighbors of `span` that are missing from `known`.
+    #[inline]
+    pub(crate) fn aggregate_with(
+        &mut self,
+        aggregator: Aggregator,
+        span: Span,
+        end: u64,
+        known: Neighbors,
+        add_samples: impl FnOnce(&mut Self, &mut Accumulator),
+    ) -> Accumulator {
+        let mut accumulator = Accumulator::new(aggregator);
         if aggregator == Aggregator::Twa {
-            accumulator.end_before(self.neighbors(span.to + 1).after, end);
+            accumulator.start_after(known.before.or_else(|| self.neighbors(span.from).before), span.from);
+        }
+        add_samples(self, &mut accumulator);
+        if aggregator == Aggregator::Twa {
+            accumulator.end_before(known.after.or_else(|| self.neighbors(span.to + 1).after), end);
         }
         accumulator
     }

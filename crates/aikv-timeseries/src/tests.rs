@@ -297,6 +297,10 @@ fn aggregations_match_the_model_in_both_directions() {
         }
         expected.truncate(query.max_rows);
         assert_close(&run(&series, &query), &expected, &query);
+        (query.aggregation, query.max_rows) = (aggregation(aggregator, buckets, true), usize::MAX);
+        let mut rows = run(&series, &query);
+        rows.retain(|row| expected.iter().any(|other| other.timestamp == row.timestamp));
+        assert_close(&rows, &expected, &query);
     }
 }
 
