@@ -164,6 +164,7 @@ const POWERS: [f64; 10] = [1e0, 1e1, 1e2, 1e3, 1e4, 1e5, 1e6, 1e7, 1e8, 1e9];
 
 /// Encodes `value` as an integer and a power of ten. Returns `None` if no such pair is exact. Only the
 /// highest power that fits is tried, because a pair with a lower power would stay exact with trailing zeros.
+#[inline]
 fn encode_decimal(value: f64) -> Option<usize> {
     const MAX: f64 = (1u64 << 47) as f64;
     let power = POWERS.iter().rposition(|factor| value.abs() * factor + 0.5 < MAX)?;
@@ -323,10 +324,19 @@ impl<K> JsonNode<K> {
     /// array has none.
     #[inline]
     pub fn children(&self) -> &[JsonNode<K>] {
-        match self.view() {
-            JsonNodeView::Array(Elements::Nodes(nodes)) => nodes,
-            JsonNodeView::JsonObjectView(object) => object.values,
-            _ => &[],
+        // SAFETY: as in `view`, which is not called, because it would decode a scalar.
+        unsafe {
+            match self.tag() {
+                ARRAY => {
+                    let elements = ManuallyDrop::new(ArrayElements::<K>::from_ptr(self.block()));
+                    &*std::ptr::from_ref::<[JsonNode<K>]>(&elements)
+                }
+                OBJECT => {
+                    let members = ManuallyDrop::new(ObjectMembers::<K>::from_ptr(self.block()));
+                    &*std::ptr::from_ref::<[JsonNode<K>]>(&members)
+                }
+                _ => &[],
+            }
         }
     }
 

@@ -17,7 +17,23 @@ pub enum FloatFormat {
 }
 
 /// Returns the double with the fewest decimal digits that rounds to `value`, so that 1.1 stays 1.1.
+#[inline]
 pub fn shortest_decimal(value: f32) -> f64 {
+    /// The product of an `f32` and one of these is exact as a double.
+    const POWERS: [f64; 13] = [1e0, 1e1, 1e2, 1e3, 1e4, 1e5, 1e6, 1e7, 1e8, 1e9, 1e10, 1e11, 1e12];
+    /// Adding this number rounds to an integer, with ties to even.
+    const ROUNDER: f64 = (3u64 << 51) as f64;
+    // Adjacent floats are `2^-fraction_bits` apart. Therefore at most one decimal with this many places
+    // rounds to `value`, and with one more place, the nearest one does. 1233 / 4096 is about log10(2).
+    let fraction_bits = 150u32.wrapping_sub(value.to_bits() >> 23 & 0xff);
+    let places = (fraction_bits as usize * 1233) >> 12;
+    let Some(&[coarse, fine]) = POWERS.get(places..places + 2) else { return print_and_parse(value) };
+    let round = |power: f64| (f64::from(value) * power + ROUNDER - ROUNDER) / power;
+    let (coarse, fine) = (round(coarse), round(fine));
+    [fine, coarse][usize::from(coarse as f32 == value)]
+}
+
+fn print_and_parse(value: f32) -> f64 {
     zmij::Buffer::new().format(value).parse().unwrap_or(f64::NAN)
 }
 
@@ -110,6 +126,18 @@ impl PackedFloats {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn shortest_decimal_equals_the_printed_number() {
+        let mut random = crate::testing::Random::from_env();
+        for exponent in 0..255 {
+            let others = (0..if cfg!(miri) { 1 } else { 500 }).map(|_| random.next() as u32 & 0x807f_ffff);
+            for rest in others.chain((0..23).map(|bit| 1 << bit)).chain([0, 0x7f_ffff]) {
+                let value = f32::from_bits(exponent << 23 | rest);
+                assert_eq!(shortest_decimal(value).to_bits(), print_and_parse(value).to_bits(), "{value}");
+            }
+        }
+    }
 
     #[test]
     fn position_finds_only_equal_doubles_in_every_format() {

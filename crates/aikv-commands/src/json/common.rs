@@ -211,15 +211,12 @@ pub(super) fn check_format(bytes: Option<&[u8]>, name: &str) -> Result<(), CmdEr
 
 /// Checks that inserting the values at all the locations stays within the nesting limit.
 pub(super) fn check_depth<'l>(
-    mut locations: impl Iterator<Item = &'l NodeLocation>,
+    locations: impl Iterator<Item = &'l NodeLocation>,
     values: &[Node],
 ) -> Result<(), CmdError> {
+    let Some(deepest) = locations.map(NodeLocation::depth).max() else { return Ok(()) };
     let value_depth = values.iter().map(Node::depth).max().unwrap_or(0);
-    if locations.any(|location| location.depth() + 1 + value_depth > DEPTH_MAX) {
-        Err(TOO_DEEP)
-    } else {
-        Ok(())
-    }
+    if deepest + 1 + value_depth > DEPTH_MAX { Err(TOO_DEEP) } else { Ok(()) }
 }
 
 /// The order in which the matches of a path are modified.

@@ -90,9 +90,16 @@ pub(crate) fn measure(node: &Node, nodes: Option<usize>) -> usize {
     };
     let children = node.children();
     let measured = nodes.map_or(children.len(), |nodes| children.len().min(nodes.max(1)));
-    let each = nodes.map(|nodes| nodes / measured.max(1));
-    let bytes: usize = children[..measured].iter().map(|child| measure(child, each)).sum();
-    keys + node.block_bytes() + (bytes as f64 * children.len() as f64 / measured.max(1) as f64) as usize
+    // Most children are scalars, which need neither a call nor a division.
+    let child_bytes = |child: &Node| match child.children() {
+        [] if child.block_bytes() == 0 => 0,
+        _ => measure(child, nodes.map(|nodes| nodes / measured)),
+    };
+    let mut bytes: usize = children[..measured].iter().map(child_bytes).sum();
+    if measured < children.len() {
+        bytes = (bytes as f64 * children.len() as f64 / measured as f64) as usize;
+    }
+    keys + node.block_bytes() + bytes
 }
 
 /// Defragments a subtree from `cursor`. Returns true when it is finished, or false with `cursor` set to the
