@@ -41,14 +41,20 @@ pub(crate) struct Jemalloc;
 /// - Free pages return to the OS after only 500 ms. Loading small keys leaves many free pages behind, about a
 ///   tenth of the memory that the keys use.
 /// - No thread caching of blocks above 4 KiB.
+/// - With pages of 4 KiB, the powers of two from 256 bytes to 4 KiB get slabs as large as those of the
+///   adjacent size classes. The default is one page, whose metadata adds 3%, for example to a stream.
 #[cfg(not(miri))]
 #[used]
 // SAFETY: jemalloc documents this symbol as an override point, and the type matches its weak `const char
 // *malloc_conf`.
 #[unsafe(export_name = "_rjem_malloc_conf")]
 pub(crate) static MALLOC_CONF: Option<&'static std::ffi::c_char> = {
-    const TEXT: &std::ffi::CStr =
-        c"narenas:1,background_thread:false,dirty_decay_ms:500,muzzy_decay_ms:0,tcache_max:4096";
+    const TEXT: &std::ffi::CStr = if cfg!(target_arch = "x86_64") {
+        c"narenas:1,background_thread:false,dirty_decay_ms:500,muzzy_decay_ms:0,tcache_max:4096,\
+          slab_sizes:256-256:4|512-512:4|1024-1024:4|2048-2048:4|4096-4096:8"
+    } else {
+        c"narenas:1,background_thread:false,dirty_decay_ms:500,muzzy_decay_ms:0,tcache_max:4096"
+    };
     // SAFETY: the pointer refers to a `'static` C string.
     Some(unsafe { &*TEXT.as_ptr() })
 };
@@ -642,6 +648,8 @@ mod tests {
         assert_eq!(read_ctl::<u32>(c"opt.narenas"), Some(1));
         assert_eq!(read_ctl::<isize>(c"opt.dirty_decay_ms"), Some(500));
         assert_eq!(read_ctl::<usize>(c"arenas.quantum"), Some(8));
+        let page_bin = (0..64).find(|index| bin_property::<usize>(*index, "size") == Some(4096)).unwrap();
+        assert!(bin_property::<u32>(page_bin, "nregs") > Some(1));
         assert!(name().starts_with("jemalloc-5."), "{}", name());
     }
 
