@@ -9,6 +9,8 @@ use aikv_testkit::Client;
 
 /// Size of a document in bytes.
 const SIZE: usize = 1024;
+/// Number of keys that [`create_documents`] creates.
+const DOCUMENTS: u64 = 100_000;
 /// Reply length. The counter keeps its number of digits during a run.
 const REPLY_LEN: usize = "$9\r\n[1000000]\r\n".len();
 
@@ -59,24 +61,38 @@ fn create_document(client: &mut Client, _: u16) {
     client.call(&[b"JSON.SET", b"doc", b"$", document(0).as_bytes()]);
 }
 
+fn key(n: u64) -> String {
+    format!("doc:{:06}", n % DOCUMENTS)
+}
+
+pub fn create_documents(port: u16) {
+    let (mut generator, mut next) = (LoadGenerator::connect(port, 10), 0);
+    while next < DOCUMENTS {
+        generator.round(100, "+OK\r\n".len(), &mut |out| {
+            encode(out, &[b"JSON.SET", key(next).as_bytes(), b"$", document(next).as_bytes()]);
+            next += 1;
+        });
+    }
+}
+
+pub fn get_document(out: &mut Vec<u8>, n: u64) {
+    encode(out, &[b"JSON.GET", key(n).as_bytes()]);
+}
+
+pub fn count_visit(out: &mut Vec<u8>, n: u64) {
+    encode(out, &[b"JSON.NUMINCRBY", key(n).as_bytes(), PATH, b"1"]);
+}
+
 /// Measures `used_memory` per document for 100,000 documents.
 pub fn memory(baselines: &[ServerKind]) -> Vec<BenchResult> {
-    const DOCUMENTS: u64 = 100_000;
     if !ServerKind::RedisJson.is_installed() {
         return Vec::new();
     }
     let measure = |kind| {
         let server = start(kind, &[]);
-        let (mut client, mut generator) = (connect(server.port), LoadGenerator::connect(server.port, 10));
+        let mut client = connect(server.port);
         let before = info(&mut client, "memory", "used_memory");
-        let mut next = 0;
-        while next < DOCUMENTS {
-            generator.round(100, "+OK\r\n".len(), &mut |out| {
-                let (key, text) = (format!("doc:{next:06}"), document(next));
-                encode(out, &[b"JSON.SET", key.as_bytes(), b"$", text.as_bytes()]);
-                next += 1;
-            });
-        }
+        create_documents(server.port);
         (info(&mut client, "memory", "used_memory") - before) / DOCUMENTS as f64
     };
     let values = all_servers(&[ServerKind::RedisJson]).map(measure).collect();

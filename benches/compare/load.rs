@@ -242,7 +242,7 @@ fn key(n: u64) -> [u8; 16] {
     key
 }
 
-fn strings(_: &mut Client, port: u16) {
+pub fn strings(_: &mut Client, port: u16) {
     fill(port, VALUE);
 }
 
@@ -279,13 +279,13 @@ fn incr(out: &mut Vec<u8>, n: u64) {
     encode(out, &[b"INCR", &key(n)]);
 }
 
-fn get(out: &mut Vec<u8>, n: u64) {
+pub fn get(out: &mut Vec<u8>, n: u64) {
     out.extend_from_slice(b"*2\r\n$3\r\nGET\r\n$16\r\n");
     out.extend_from_slice(&key(n));
     out.extend_from_slice(b"\r\n");
 }
 
-fn set(out: &mut Vec<u8>, n: u64) {
+pub fn set(out: &mut Vec<u8>, n: u64) {
     out.extend_from_slice(b"*3\r\n$3\r\nSET\r\n$16\r\n");
     out.extend_from_slice(&key(n));
     out.extend_from_slice(b"\r\n$64\r\n");

@@ -8,7 +8,8 @@
 //! # Environment
 //!
 //! - `AIKV_REFERENCES=DIR` holds the baselines `redis-8` and `valkey`, and `rejson.so` for the JSON
-//!   benchmarks. The default is `target/references`. A missing reference is left out.
+//!   benchmarks. The latency of search and JSON also needs `redisearch.so`. The default is
+//!   `target/references`. A missing reference is left out.
 //! - `AIKV_PROGRAM=PATH` selects the AiKv binary.
 //! - `AIKV_SCALE=FACTOR` multiplies the 22 million keys of the snapshot benchmark.
 //! - `AIKV_BULLMQ=DIR` enables the BullMQ benchmark (see the `queue` module).
@@ -24,7 +25,7 @@
 //!   support a command is left out of that request benchmark. The other benchmarks need full support; use
 //!   `--only` to avoid them.
 //! - `--dir DIR` puts the servers' files below that directory, to measure another disk.
-//! - `--rounds N` sets the number of rounds of the request benchmarks.
+//! - `--rounds N` sets the number of rounds of the request and latency benchmarks.
 //! - `--timeout SECONDS` limits each benchmark. One that fails or times out does not stop the others.
 //! - `--write` updates `benches/results.md` after each benchmark, along with the tables and charts of
 //!   `docs/reference/performance.md`. Rows that were not run are kept.
@@ -61,6 +62,7 @@ mod train;
 mod watchdog;
 mod worst_cases;
 
+use production::latency;
 use report::{Report, Section};
 use server::{BenchServer, ServerKind};
 use std::path::{Path, PathBuf};
@@ -146,6 +148,12 @@ fn run_general(options: BenchOptions) -> Run {
     }
     for probe in probes::PROBES {
         run.measure(probe.name, probe.section, || (probe.run)(&baselines));
+    }
+    run.measure(latency::STRINGS.name, &report::LATENCY, || latency::STRINGS.compare(&baselines, rounds));
+    let redis = [ServerKind::RedisSearch];
+    run.servers = redis.into();
+    for workload in latency::WITH_MODULES.iter().filter(|_| redis[0].is_installed()) {
+        run.measure(workload.name, &report::MODULE_LATENCY, || workload.compare(&redis, rounds));
     }
     run
 }
@@ -263,7 +271,9 @@ fn benchmark_names(options: &BenchOptions) -> Vec<&'static str> {
         .chain(worst_cases::BENCHMARKS)
         .chain(json::BENCHMARKS)
         .map(|benchmark| benchmark.name);
-    requests.chain(probes::PROBES.iter().map(|probe| probe.name)).collect()
+    let latencies =
+        [&latency::STRINGS].into_iter().chain(latency::WITH_MODULES).map(|workload| workload.name);
+    requests.chain(probes::PROBES.iter().map(|probe| probe.name)).chain(latencies).collect()
 }
 
 fn usage_error(message: &str) -> ! {

@@ -3,7 +3,7 @@
 
 use crate::client::{LoadGenerator, connect, encode, info, number};
 use crate::load::TURN;
-use crate::production::{bgsave, cluster, io_threads, latency, value_sizes};
+use crate::production::{bgsave, cluster, io_threads, value_sizes};
 use crate::report::{
     CLUSTER, EVERYSEC, IO_THREADS, MEMORY, PERSISTENCE, REQUESTS, SNAPSHOTS, STALLS, Section,
 };
@@ -46,7 +46,6 @@ pub const PROBES: &[Probe] = &[
     probe("BullMQ", &REQUESTS, crate::queue::jobs),
     probe("AOF: GET and SET with fsync everysec", &EVERYSEC, crate::aof::requests_under_everysec),
     probe("light load", &EVERYSEC, crate::light::cpu),
-    probe("latency at a fixed rate", &EVERYSEC, latency::percentiles),
     probe("AOF: SET with fsync always", &PERSISTENCE, crate::aof::sets_under_always),
     probe("AOF: GET during SET", &PERSISTENCE, crate::aof::gets_during_sets),
     probe("replication: stream", &PERSISTENCE, crate::replication::stream),

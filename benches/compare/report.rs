@@ -17,9 +17,24 @@ pub const EVERYSEC: Section = Section {
     title: "Requests with an AOF",
     configuration: "\
 All servers write an AOF with `appendfsync everysec`, the default of Redis. Automatic rewrites and
-save points are off. 50 connections read or overwrite 1M keys with values of 64 bytes. The latency rows send
-requests at a fixed rate and measure from the time at which each was due, so a stall counts for every request
-that it delays. The rows `light load` have one client and one key.",
+save points are off. 50 connections read or overwrite 1M keys with values of 64 bytes. The rows `light load`
+have one client and one key.",
+};
+
+pub const LATENCY: Section = Section {
+    title: "Latency",
+    configuration: "\
+All servers run with `appendfsync always`, and hold 1M keys with values of 64 bytes. 25 connections send
+10,000 GETs per second, and 25 others as many SETs. Each latency counts from the time at which the request was
+due, so a stall counts for every request that it delays. A rewrite shares the server's one core.",
+};
+
+pub const MODULE_LATENCY: Section = Section {
+    title: "Latency of search and JSON",
+    configuration: "\
+The method is that of the other latency rows, and Redis has the search and JSON modules. The search rows have
+20,000 texts, with 500 queries of two words and 500 replaced texts per second. The JSON rows have 100,000
+documents of 1 KiB, with 5,000 reads of a whole document and 5,000 increments per second.",
 };
 
 pub const SNAPSHOTS: Section = Section {
@@ -102,8 +117,10 @@ One connection sends each operation with a pipeline of 8. `benches/compare/featu
 the requests. Approximate searches run with the same options on all servers, so their recall may differ.",
 };
 
-const SECTIONS: [&Section; 11] = [
+const SECTIONS: [&Section; 13] = [
     &EVERYSEC,
+    &LATENCY,
+    &MODULE_LATENCY,
     &SNAPSHOTS,
     &IO_THREADS,
     &CLUSTER,

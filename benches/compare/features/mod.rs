@@ -5,6 +5,7 @@ mod cases;
 mod template;
 
 pub use cases::FAMILIES;
+pub use template::Requests;
 
 use crate::BenchResult;
 use crate::client::connect;
@@ -13,7 +14,6 @@ use crate::probes::all_servers;
 use crate::server::{BenchServer, ServerKind};
 use aikv_testkit::{Client, Reply};
 use std::time::Instant;
-use template::Requests;
 
 /// A case repeats this many different operations.
 const OPERATIONS: usize = 512;
@@ -66,15 +66,18 @@ impl Family {
 
     fn start(&self, kind: ServerKind) -> Session {
         let server = BenchServer::start(kind, &[]);
-        let open = |steps: &[(usize, &str)]| {
-            let mut client = connect(server.port);
-            for pipeline in steps.iter().flat_map(|(count, template)| pipelines(template, *count)) {
-                send(&mut client, &pipeline);
-            }
-            client
-        };
-        Session { client: open(self.data), _subscriber: open(self.subscriptions), server }
+        let client = run_steps(server.port, self.data);
+        Session { client, _subscriber: run_steps(server.port, self.subscriptions), server }
     }
+}
+
+/// Sends each template the given number of times, and returns the connection.
+pub fn run_steps(port: u16, steps: &[(usize, &str)]) -> Client {
+    let mut client = connect(port);
+    for pipeline in steps.iter().flat_map(|(count, template)| pipelines(template, *count)) {
+        send(&mut client, &pipeline);
+    }
+    client
 }
 
 impl Session {

@@ -73,15 +73,11 @@ fn fill(port: u16, keys: u64) {
 impl Workload {
     /// Sends 50 requests for random keys every millisecond, and returns the longest latency in milliseconds.
     fn longest_reply_ms(self, port: u16, keys: u64, is_done: impl Fn() -> bool) -> f64 {
-        let reply_len = match self {
-            Workload::Reads => format!("${VALUE_BYTES}\r\n\r\n").len() + VALUE_BYTES,
-            Workload::Writes => "+OK\r\n".len(),
-        };
         let make = |out: &mut Vec<u8>, random: u64| match self {
             Workload::Reads => encode(out, &[b"GET", format!("key:{:012}", random % keys).as_bytes()]),
             Workload::Writes => set(out, random % keys, random),
         };
-        let client = FixedRate { requests_per_second: 50_000, connections: 1, burst: 50, reply_len };
+        let client = FixedRate { requests_per_second: 50_000, connections: 1, burst: 50 };
         client.run(port, make, is_done).into_iter().fold(0.0, f64::max)
     }
 

@@ -123,7 +123,7 @@ impl Shard {
 
     /// Returns the number of writes.
     fn paced(&self) -> usize {
-        let schedule = FixedRate { requests_per_second: 500, connections: 50, burst: 1, reply_len: OK_LEN };
+        let schedule = FixedRate { requests_per_second: 500, connections: 50, burst: 1 };
         let started = Instant::now();
         schedule.run(self.nodes[0].port, set, || started.elapsed() > TURN).len()
     }

@@ -9,6 +9,9 @@ pub const RESULTS: &str = "benches/results.md";
 const PAGE: &str = "docs/reference/performance.md";
 const CHART: &str = "docs/reference/performance.svg";
 
+/// Starts a comment in the page that names a section of the results. The table of that section follows it.
+const SECTION_MARKER: &str = "<!-- Results: ";
+
 /// The plotted rows: name in the table, label in the chart, and unit. Rows without a result are left out.
 const CHART_ROWS: &[(&str, &str, &str)] = &[
     ("GET pipeline 64", "GET, pipelined", "µs CPU"),
@@ -70,9 +73,12 @@ pub fn render_documents(repository: &Path) -> Vec<(String, String)> {
     vec![(CHART.to_owned(), plot(&results, CHART_ROWS)), (PAGE.to_owned(), paragraphs.join("\n\n"))]
 }
 
-/// Updates a table whose first column is `Benchmark`. The page selects the rows and the columns by name. All
-/// other paragraphs are handwritten.
+/// Updates a table whose first column is `Benchmark`. The page selects the rows and the columns by name, or
+/// a whole section with [`SECTION_MARKER`]. All other paragraphs are handwritten.
 fn refresh_paragraph(text: &str, results: &str) -> String {
+    if let Some((title, _)) = text.strip_prefix(SECTION_MARKER).and_then(|rest| rest.split_once(" -->")) {
+        return format!("{SECTION_MARKER}{title} -->{}", section_table(results, title));
+    }
     if !text.starts_with("| Benchmark |") {
         return text.to_owned();
     }
@@ -88,6 +94,21 @@ fn refresh_paragraph(text: &str, results: &str) -> String {
         *line = format!("| {} |", cells(&head).into_iter().map(cell).collect::<Vec<_>>().join(" | "));
     }
     lines.join("\n")
+}
+
+/// Returns all rows of a section as a table of the page, with a line break before each line. A section that
+/// has not been measured has no table.
+fn section_table(results: &str, title: &str) -> String {
+    let section = results.split("\n## ").find(|body| body.lines().next() == Some(title)).unwrap_or_default();
+    let mut rows = section.lines().filter(|line| line.starts_with("| ")).map(cells);
+    let Some(head) = rows.next() else { return String::new() };
+    let [_name, _unit, servers @ .., _ratio, _run] = &head[..] else { return String::new() };
+    let mut table = format!("\n| Benchmark | Unit | {} | Ratio |", servers.join(" | "));
+    write!(table, "\n|---|---|{}", "--:|".repeat(servers.len() + 1)).expect(INFALLIBLE);
+    for row in rows {
+        write!(table, "\n| {} |", row[..row.len() - 1].join(" | ")).expect(INFALLIBLE);
+    }
+    table
 }
 
 fn plot(document: &str, rows: &[(&str, &str, &str)]) -> String {
@@ -161,3 +182,23 @@ fn format_value(value: f64) -> String {
 }
 
 const INFALLIBLE: &str = "writing to a String cannot fail";
+
+#[cfg(test)]
+mod tests {
+    use super::refresh_paragraph;
+
+    #[test]
+    fn marker_gets_the_table_of_its_section_once_that_is_measured() {
+        let marker = "<!-- Results: Latency -->";
+        let table = "| benchmark | unit | AiKv | Redis | ratio to best | run |\n|---|---|---|---|---|---|";
+        let other = format!("\n## Latency of JSON\n\n{table}\n| JSON.GET p50 | ms | 3 | 4 | 0.75 | A |\n");
+        assert_eq!(refresh_paragraph(marker, &other), marker);
+
+        let results =
+            format!("{other}\n## Latency\n\nText.\n\n{table}\n| GET p50 | ms | 1 | 2 | 0.50 | A |\n");
+        let head = "| Benchmark | Unit | AiKv | Redis | Ratio |\n|---|---|--:|--:|--:|";
+        let expected = format!("{marker}\n{head}\n| GET p50 | ms | 1 | 2 | 0.50 |");
+        assert_eq!(refresh_paragraph(marker, &results), expected);
+        assert_eq!(refresh_paragraph(&expected.replace("0.50", "9"), &results), expected);
+    }
+}
