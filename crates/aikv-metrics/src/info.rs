@@ -4,7 +4,6 @@ use std::borrow::Cow;
 use std::fmt::{self, Display};
 
 const TYPICAL_LINE_BYTES: usize = 32;
-const TYPICAL_SECTION_FIELDS: usize = 64;
 
 /// The fields of some INFO sections, in order.
 #[derive(Default)]
@@ -54,8 +53,7 @@ pub enum InfoValue {
 /// Replaces the characters that could end a line, because some texts come from clients.
 fn one_line(text: String) -> String {
     let ends_line = |c: char| c.is_control() || matches!(c, '\u{2028}' | '\u{2029}');
-    let is_printable_ascii = text.bytes().fold(true, |all, byte| all & (b' '..=b'~').contains(&byte));
-    if is_printable_ascii { text } else { text.replace(ends_line, "_") }
+    if text.contains(ends_line) { text.replace(ends_line, "_") } else { text }
 }
 
 /// Creates a field, or a part for [`InfoValue::Parts`].
@@ -70,7 +68,7 @@ pub fn field(name: impl Into<Cow<'static, str>>, value: impl Into<InfoValue>) ->
 impl Info {
     /// Starts the section to which [`Info::add`] appends.
     pub fn begin_section(&mut self, name: &'static str) {
-        self.sections.push(InfoSection { name, fields: Vec::with_capacity(TYPICAL_SECTION_FIELDS) });
+        self.sections.push(InfoSection { name, fields: Vec::new() });
     }
 
     /// Appends a field to the current section.
