@@ -217,8 +217,7 @@ impl MemberIndex {
             let segment = &*self.segments[self.place(prints.start)];
             let prefix = prints.start - segment.suffix(prints.start);
             let pairs = segment.pairs_from(segment.count_before(prints.start));
-            found
-                .extend(pairs.map(|(suffix, leaf)| (prefix | suffix, leaf)).take_while(|p| p.0 < prints.end));
+            found.extend(pairs.map(|(suffix, id)| (prefix | suffix, id)).take_while(|p| p.0 < prints.end));
             prints.start = prefix + (1 << segment.suffix_bits);
         }
     }

@@ -124,11 +124,6 @@ fn inline_len(member: &[u8]) -> u8 {
     u8::try_from(member.len()).unwrap_or(0)
 }
 
-#[inline(never)]
-fn count_zeros(bytes: &[u8]) -> usize {
-    bytes.iter().filter(|byte| **byte == 0).count()
-}
-
 impl Leaf {
     #[inline(always)]
     pub(super) fn len(&self) -> usize {
@@ -190,7 +185,8 @@ impl Leaf {
     pub(super) fn cursor(&self, slot: usize) -> LeafCursor {
         let lengths = &self.columns[self.len()..];
         let before = packed::sum_of_first(lengths, slot);
-        let external = if self.externals.is_empty() { 0 } else { count_zeros(&lengths[..slot]) };
+        let count_externals = || lengths[..slot].iter().filter(|len| **len == 0).count();
+        let external = if self.externals.is_empty() { 0 } else { count_externals() };
         LeafCursor { slot, offset: self.score_offset(self.len()) + before, external }
     }
 
@@ -268,6 +264,16 @@ impl Leaf {
         self.prefetch_lookup();
         let len = usize::from(inline_len(member));
         self.find_tag(tag, |slot| self.stored_len(slot) == len && keys_equal(self.member(slot), member))
+    }
+
+    /// Returns the likely place of a member, and prefetches its bytes and its score.
+    #[inline]
+    pub(super) fn guess(&self, tag: u8, member: &[u8]) -> LeafCursor {
+        let at = self.cursor(self.find_tag(tag, |slot| self.stored_len(slot) == member.len()).unwrap_or(0));
+        for offset in [self.score_offset(at.slot), at.offset, at.offset + self.stored_len(at.slot)] {
+            prefetch(self.columns.as_ptr().wrapping_add(offset));
+        }
+        at
     }
 
     /// Returns the number of members before `probe`.

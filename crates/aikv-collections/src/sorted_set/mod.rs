@@ -20,6 +20,7 @@ use crate::defrag::defrag_box;
 use crate::dict::{CursorFormat, CursorScope, DictStats, PREFETCH_BATCH_SIZE};
 use crate::hash::hash_bytes;
 use crate::shared::{Share, Shared, SharedVec};
+use crate::{keys_equal, prefetch};
 use aikv_sys::defrag::Defragger;
 use index::{FINGERPRINT_BITS, Fingerprint, MemberIndex};
 use leaf::{Leaf, LeafCursor, ScoreKey};
@@ -28,8 +29,6 @@ use std::cmp::Ordering;
 use std::ops::Range;
 use tree::{Node, Path};
 
-/// A smaller set is likely to be in the CPU's cache.
-const MIN_PREFETCHED_LEN: usize = 20_000;
 /// The average memory of the tree for each leaf.
 const TREE_BYTES_PER_LEAF: usize = 22;
 /// Defrag cursors below this value are ranks. Any other is this value plus a segment of the index.
@@ -194,6 +193,37 @@ impl SortedSet {
         Some(self.leaf(id).key(slot).score())
     }
 
+    /// Passes the score of each member to `each`. Works on several members in stages, so that their cache
+    /// misses overlap.
+    pub fn scores<'a>(&self, mut members: impl Iterator<Item = &'a [u8]>, mut each: impl FnMut(Option<f64>)) {
+        let mut batch = [(&[][..], 0, None::<&Leaf>, LeafCursor::default()); PREFETCH_BATCH_SIZE];
+        while let len @ 1.. = batch.iter_mut().zip(&mut members).map(|(row, member)| row.0 = member).count() {
+            for (member, hash, ..) in &mut batch[..len] {
+                *hash = hash_bytes(member);
+                self.prefetch_segment(*hash);
+            }
+            for (_, hash, ..) in &batch[..len] {
+                self.prefetch_pairs(*hash);
+            }
+            for (_, hash, leaf, _) in &mut batch[..len] {
+                let id = self.index.leaves(self.index.fingerprint(*hash)).next();
+                *leaf = id.map(|id| self.leaf(id)).inspect(|leaf| prefetch::<Leaf>(*leaf));
+            }
+            for leaf in batch[..len].iter().filter_map(|row| row.2) {
+                leaf.prefetch_lookup();
+            }
+            for (member, hash, leaf, at) in &mut batch[..len] {
+                *at = leaf.map_or(*at, |leaf| leaf.guess(self.index.fingerprint(*hash).tag(), member));
+            }
+            for (member, hash, leaf, mut at) in batch[..len].iter().copied() {
+                each(leaf.and_then(|leaf| match leaf.next(&mut at) {
+                    (guess, score) if keys_equal(guess, member) => Some(score),
+                    _ => self.score(hash, member),
+                }));
+            }
+        }
+    }
+
     /// Returns the zero-based rank and the score of a member.
     pub fn rank(&self, hash: u64, bytes: &[u8]) -> Option<(usize, f64)> {
         let (id, slot) = self.find(self.index.fingerprint(hash), bytes)?;
@@ -282,23 +312,6 @@ impl SortedSet {
     pub fn prefetch_leaf(&self, hash: u64) {
         if let Some(id) = self.index.leaves(self.index.fingerprint(hash)).next() {
             self.leaf(id).prefetch_lookup();
-        }
-    }
-
-    /// Prefetches the lookups of up to [`PREFETCH_BATCH_SIZE`] members, so that their cache misses overlap.
-    #[inline]
-    pub fn prefetch_members<'a>(&self, members: impl ExactSizeIterator<Item = &'a [u8]>) {
-        if members.len() < 2 || self.len() < MIN_PREFETCHED_LEN {
-            return;
-        }
-        let (mut hashes, count) = ([0; PREFETCH_BATCH_SIZE], members.len().min(PREFETCH_BATCH_SIZE));
-        for (hash, member) in hashes.iter_mut().zip(members) {
-            *hash = hash_bytes(member);
-        }
-        for stage in [Self::prefetch_segment, Self::prefetch_pairs, Self::prefetch_leaf] {
-            for hash in &hashes[..count] {
-                stage(self, *hash);
-            }
         }
     }
 

@@ -114,6 +114,11 @@ fn compare(set: &SortedSet, model: &Model, random: &mut Random) {
     let forward: Vec<_> =
         set.range(0..usize::MAX, Direction::Forward).map(|(b, s)| (b.to_vec(), s)).collect();
     assert_eq!(forward, all);
+    let asked = Vec::from_iter((0..random.below(50)).map(|_| member(random.below(6_000), 50)));
+    let asked = || asked.iter().chain(all.iter().map(|(bytes, _)| bytes)).map(|bytes| &bytes[..]);
+    let mut scores = vec![];
+    set.scores(asked(), |score| scores.push(score));
+    assert!(asked().map(|bytes| model.scores.get(bytes).copied()).eq(scores));
     let start = random.below(all.len() as u64 + 2) as usize;
     let end = start + random.below(50) as usize;
     let expected = &all[start.min(all.len())..end.min(all.len())];

@@ -3,11 +3,14 @@
 use super::index::Fingerprint;
 use super::leaf::{Leaf, MAX_MEMBERS, ScoreKey, external_bytes};
 use super::tree::{Node, Path, Span};
-use super::{LeafId, MIN_PREFETCHED_LEN, Probe, SortedSet};
+use super::{LeafId, Probe, SortedSet};
 use crate::hash::hash_bytes;
 use crate::shared::Shared;
 use std::mem::take;
 use std::ops::Range;
+
+/// A smaller set is likely to be in the CPU's cache.
+const MIN_PREFETCHED_LEN: usize = 20_000;
 
 impl SortedSet {
     /// Adds a member or updates its score. Returns the previous score, or `None` if the member is new.
@@ -90,9 +93,8 @@ impl SortedSet {
             let leaf = self.leaves.get(path.leaf);
             let start = ranks.start - path.rank;
             let slots = start..leaf.len().min(start + remaining);
-            if slots.len() > 1 {
-                self.prefetch_pairs_of(leaf, slots.clone());
-            }
+            // The next pop takes a neighbor.
+            self.prefetch_pairs_of(leaf, start.saturating_sub(1)..leaf.len().min(slots.end + 1));
             for (hash, member, score) in leaf.rows(slots.clone()) {
                 each(member, score);
                 self.index.remove(self.index.fingerprint(hash), path.leaf);

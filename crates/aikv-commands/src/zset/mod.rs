@@ -519,9 +519,6 @@ fn apply<'a>(
     let mut result = ZaddResult::default();
     zset::prepare(entry, limits, scores.len(), member(0).len());
     for (i, score) in scores.iter().enumerate() {
-        if scores.len() > 1 {
-            zset::view(entry).prefetch(i..scores.len(), &member);
-        }
         let (member, mut new) = (member(i), *score);
         if options != ZaddOptions::default() {
             let old = zset::view(entry).score(member);
@@ -544,10 +541,8 @@ fn zrem(ctx: &mut Ctx<'_>) -> CmdResult {
     let (mut removed, mut remaining) = (0, 0);
     if let Some(mut entry) = check_type(ctx.ks.write(ctx.db, key), ValueType::Zset)? {
         remaining = zset::view(&entry).len();
-        let (args, count) = (ctx.args, ctx.args.len() - 2);
-        for i in 0..count {
-            zset::view(&entry).prefetch(i..count, |i| args.get(2 + i));
-            let was_removed = usize::from(zset::remove(&mut entry, args.get(2 + i)).is_some());
+        for i in 2..ctx.args.len() {
+            let was_removed = usize::from(zset::remove(&mut entry, ctx.args.get(i)).is_some());
             removed += was_removed;
             remaining -= was_removed;
             if remaining == 0 {
@@ -584,13 +579,14 @@ fn zscore(ctx: &mut Ctx<'_>) -> CmdResult {
 fn zmscore(ctx: &mut Ctx<'_>) -> CmdResult {
     let entry = check_type(ctx.ks.read(ctx.db, ctx.key(1)), ValueType::Zset)?;
     let view = entry.as_ref().map(|entry| zset::view(entry));
-    let (args, count) = (ctx.args, ctx.args.len() - 2);
-    ctx.reply.array(count);
-    for i in 0..count {
-        if let Some(view) = view {
-            view.prefetch(i..count, |i| args.get(2 + i));
+    ctx.reply.array(ctx.args.len() - 2);
+    let members = (2..ctx.args.len()).map(|i| ctx.args.get(i));
+    if let Some(zset::ZsetView::Skiplist(set)) = view {
+        set.scores(members, |score| reply_score(ctx.reply, score));
+    } else {
+        for member in members {
+            reply_score(ctx.reply, view.and_then(|view| view.score(member)));
         }
-        reply_score(ctx.reply, view.and_then(|view| view.score(args.get(2 + i))));
     }
     Ok(Outcome::Done)
 }

@@ -14,7 +14,6 @@ pub use aikv_collections::sorted_set::{BoundSide, SortedBound, SortedSet};
 
 use super::packed::{self, DuplicateChecker, TaggedBuffer};
 use super::{CorruptValue, Direction, Entry, ListpackValue, NewKey, Object, ValueType};
-use aikv_collections::dict::PREFETCH_BATCH_SIZE;
 use aikv_collections::entry::{NewPayload, Payload, PayloadMut};
 use aikv_collections::hash::hash_bytes;
 use aikv_collections::listpack::{self, DigitBuffer};
@@ -126,16 +125,6 @@ impl<'a> ZsetView<'a> {
         match self {
             ZsetView::Listpack(bytes) => pairs::find(bytes, member).map(|at| pairs::get(bytes, at).1),
             ZsetView::Skiplist(set) => set.score(hash_bytes(member), member),
-        }
-    }
-
-    /// Call this before each lookup of `member(0)`, `member(1)` and so on. `rest` starts at that number.
-    #[inline]
-    pub fn prefetch<'m>(self, rest: Range<usize>, member: impl Fn(usize) -> &'m [u8]) {
-        if let ZsetView::Skiplist(set) = self
-            && rest.start.is_multiple_of(PREFETCH_BATCH_SIZE)
-        {
-            set.prefetch_members(rest.map(member));
         }
     }
 
