@@ -1,6 +1,6 @@
 //! Files that AiKv cannot load completely: those of newer servers, and edited ones.
 
-use super::{Shell, send, start};
+use super::{Shell, backup_line, digest, run_all, send, start};
 use std::fs;
 
 /// Returns the RDB form of a module type's name and encoding version.
@@ -171,4 +171,24 @@ fn every_tool_reads_a_dump_with_the_mark_of_a_pipe_and_no_other_tail() {
     }
     shell.run("truncate -s -1 new.rdb.gz");
     assert!(!shell.command("aikv check rdb new.rdb.gz").output().unwrap().status.success());
+}
+
+#[test]
+fn backup_is_restored_unchanged_unless_it_needs_a_load() {
+    let (shell, source) = (Shell::new(), start(""));
+    let keys = "SET a 1,HSET h f v,FT.CREATE idx SCHEMA f TAG,SELECT 3,SET a 2 EX 100000";
+    run_all(&mut source.connect(), keys);
+    // The second backup has the time of the first in an aux field.
+    shell.run(&format!("{}; {}", backup_line(source.port, "first"), backup_line(source.port, "second")));
+    let output =
+        shell.run("aikv restore second --data-dir copy 2>&1; cmp copy/dump.rdb second/2*/shard-0.rdb");
+    assert!(output.contains("Found 2 keys in database 0\nFound 1 key in database 3\n"), "{output}");
+    let restored = shell.restore("second");
+    assert_eq!(digest(&restored), digest(&source));
+    send(&restored, "FT.INFO idx");
+
+    shell.fails("aikv restore second --data-dir few --databases 2", "there are only 2 databases");
+    let header =
+        shell.run("aikv restore second --data-dir pinned --rdb-version 12; head -c 9 pinned/dump.rdb");
+    assert!(header.ends_with("REDIS0012"), "{header}");
 }

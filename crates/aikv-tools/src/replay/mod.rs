@@ -1,5 +1,6 @@
 //! Turns a backup, or a log up to some moment, into an RDB file. A server without sockets loads a copy and
-//! saves the result, which verifies everything that a real start would verify.
+//! saves the result, which verifies everything that a real start would verify. A plain backup of one AiKv
+//! server is only decoded, and its copy is the result.
 //!
 //! - `datasets`: finds the files. `generation`: reads one log. `timeline`: finds a moment in the logs.
 
@@ -8,6 +9,7 @@ pub(crate) mod generation;
 pub(crate) mod timeline;
 
 use crate::loss::Loss;
+use crate::transfer::snapshot::read_rdb;
 use crate::{ToolResult, count, dump, progress, warn};
 use aikv::{NetOp, Server, check_tier_dir};
 use aikv_config::{Config, Engine, LogLevel};
@@ -18,20 +20,24 @@ use aikv_persistence::aof::opened::{OpenedAof, OpenedFile};
 use aikv_persistence::manager::aof_dir_in;
 use aikv_persistence::manager::start::{Plan, Purpose, Refusal, Start};
 use aikv_persistence::progress_bar::ProgressBar;
+use aikv_persistence::rdb::items::Item;
 use aikv_persistence::rdb::skim::skim;
 use aikv_sys::alloc::headroom;
 use aikv_sys::background::Background;
 use aikv_sys::clock::Clock;
 use aikv_sys::signals::{self, SignalMode};
+use aikv_sys::util::num::parse_u64;
 use aikv_sys::util::text::io_error_text;
 use aikv_sys::{file, logging, process};
 use datasets::Dataset;
 use generation::{Generation, open_with_retries};
+use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, BufWriter, IsTerminal, Write};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use timeline::{Cut, Timeline};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 pub(crate) const SCRATCH_PREFIX: &str = "temp-restore-";
 const UNKNOWN_INDEXES: &str =
@@ -107,19 +113,49 @@ pub(crate) fn has_expired(entry: &Entry, now_ms: i64) -> bool {
         || (is_due(value::next_field_expiry(entry)) && fields::live_len(entry, now_ms) == 0)
 }
 
-/// Prints the keys of each database, and the expired ones. Returns the number of keys that have not expired.
-fn report_databases(server: &Server) -> usize {
-    let (keyspace, now_ms, mut total) = (&server.keyspace, Clock::real().wall_ms(), 0);
-    for db in (0..keyspace.databases()).filter(|db| !keyspace.db(*db).is_empty()) {
-        let keys = keyspace.entries(db).filter(|entry| !has_expired(entry, now_ms)).count();
-        progress(&format!("Found {} in database {db}", count(keys as u64, "key")));
-        total += keys;
+impl Verified {
+    /// Prints the number of unexpired keys of each database in `live`, and that of the expired keys.
+    fn report(rdb: PathBuf, live: &BTreeMap<u64, usize>, expired: u64) -> Verified {
+        for (db, keys) in live.iter().filter(|(_, keys)| **keys > 0) {
+            progress(&format!("Found {} in database {db}", count(*keys as u64, "key")));
+        }
+        if expired > 0 {
+            progress(&format!("Leaving out {} that expired since then", count(expired, "key")));
+        }
+        let next_step = "A server that starts there loads this file.".to_owned();
+        Verified { rdb, keys: live.values().sum(), next_step }
     }
-    let expired = keyspace.stats.expired + (keyspace.total_keys() - total) as u64;
-    if expired > 0 {
-        progress(&format!("Leaving out {} that expired since then", count(expired, "key")));
-    }
-    total
+}
+
+/// Decodes every value of the copy at `path`, and takes that file as the result. Returns `None` if only a
+/// load can judge the file, convert it, or explain what is wrong with it.
+fn verify_without_load(config: &Config, path: &Path) -> Option<Verified> {
+    let mut file = file::open(path).ok().filter(|_| config.rdb_version == 0)?;
+    let (mut live, mut names, mut is_own) = (BTreeMap::new(), Vec::new(), false);
+    let now_ms = Clock::real().wall_ms();
+    let mut accepts = |item: Item<'_>| match item {
+        // The server will need this memory, and a single value may take most of it.
+        Item::Aux { name: b"used-mem", value } => {
+            parse_u64(value).is_some_and(|bytes| check_memory(bytes as usize).is_ok())
+        }
+        Item::Aux { name, .. } => {
+            is_own |= name == b"aikv-ver";
+            matches!(name, b"aikv-ver" | b"aikv-last-backup") || !name.starts_with(b"aikv-")
+        }
+        Item::Database(db) => is_own && db < u64::from(config.databases),
+        Item::Key { db, entry } => {
+            names.push(xxh3_64_with_seed(entry.key(), db));
+            *live.entry(db).or_insert(0) += usize::from(!has_expired(entry, now_ms));
+            true
+        }
+        Item::Search(catalog) => catalog.validate(config.databases as usize).is_ok(),
+        Item::Library(_) | Item::ModuleData(_) => false,
+    };
+    read_rdb(&mut file, &mut |item| accepts(item).then_some(()).ok_or_else(String::new)).ok()?;
+    names.sort_unstable();
+    let expired = (names.len() - live.values().sum::<usize>()) as u64;
+    (is_own && names.is_sorted_by(|a, b| a < b) && file::fsync(&file).is_ok())
+        .then(|| Verified::report(path.to_owned(), &live, expired))
 }
 
 /// Loads the dataset of the backup, and saves it in `scratch`. `on_shard` can refuse the directory of a node
@@ -147,6 +183,12 @@ pub(crate) fn verify(
         progress(&format!("Verifying {}", name(&datasets[index])));
         load_copy(config, &datasets[index], &scratch.join(index.to_string()), loss)
     };
+    if let [Dataset::Shards { first, others }] = &datasets[..]
+        && others.is_empty()
+        && let Some(verified) = verify_without_load(config, first)
+    {
+        return Ok(verified);
+    }
     let server = load(0)?;
     let (aof, rdb) = (name(&datasets[0]), datasets.get(1));
     match (plan(config, &datasets[0], rdb.map(Dataset::path), &server, Purpose::Restore)?, rdb) {
@@ -190,11 +232,12 @@ fn save(mut server: Server) -> Result<Verified, String> {
         progress("Saving the data");
     }
     server.save_rdb().map_err(|error| format!("saving the data: {}", io_error_text(&error)))?;
-    Ok(Verified {
-        rdb: server.config.dir.join(&server.config.dbfilename),
-        keys: report_databases(&server),
-        next_step: "A server that starts there loads this file.".to_owned(),
-    })
+    let (keyspace, now_ms) = (&server.keyspace, Clock::real().wall_ms());
+    let count_live = |db| keyspace.entries(db).filter(|entry| !has_expired(entry, now_ms)).count();
+    let used = (0..keyspace.databases()).filter(|db| !keyspace.db(*db).is_empty());
+    let live = BTreeMap::from_iter(used.map(|db| (db as u64, count_live(db))));
+    let expired = keyspace.stats.expired + (keyspace.total_keys() - live.values().sum::<usize>()) as u64;
+    Ok(Verified::report(server.config.dir.join(&server.config.dbfilename), &live, expired))
 }
 
 /// Returns the configuration of a server that loads a copy in the new directory `dir`.
