@@ -26,19 +26,19 @@ fn run_printed_undos(shell: &Shell, output: &str) -> usize {
 fn delete_and_undo(mut client: Client, port: u16) {
     wait_for_history(&mut client);
     run_all(&mut client, "SET t:0 other,SELECT 3,MSET t:keep 1 other 1 t:gone 1,DEL t:gone");
-    client.call(&[b"EVAL", b"for i = 1, 2500 do redis.call('SET', 't:' .. i, i) end", b"0"]);
+    client.call(&[b"EVAL", b"for i = 1, 9500 do redis.call('SET', 't:' .. i, i) end", b"0"]);
     let shell = Shell::new();
     let delete = format!("aikv delete -p {port} --match 't:*' --exclude t:keep --db 3");
     shell.fails(&delete, "Add --yes");
-    assert!(shell.run(&format!("{delete} --dry-run")).contains("delete 2500 keys of database 3"));
+    assert!(shell.run(&format!("{delete} --dry-run")).contains("delete 9500 keys of database 3"));
     // The second round must not find the position of the first.
     for value in ["first", "second"] {
         run_all(&mut client, &format!("SET t:1 {value}"));
         let output = shell.run(&format!("{delete} --yes"));
-        assert!(output.ends_with("Deleted 2500 keys.\n") && !output.contains("NO UNDO"), "{output}");
+        assert!(output.ends_with("Deleted 9500 keys.\n") && !output.contains("NO UNDO"), "{output}");
         assert_eq!(client.line("DBSIZE"), Reply::Int(2));
         assert_eq!(run_printed_undos(&shell, &output), 1);
-        assert_eq!(client.line("DBSIZE"), Reply::Int(2502));
+        assert_eq!(client.line("DBSIZE"), Reply::Int(9502));
         assert_eq!(client.line("STRLEN t:1"), Reply::Int(value.len() as i64));
     }
     run_all(&mut client, "SELECT 0");

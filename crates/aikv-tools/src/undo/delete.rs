@@ -16,6 +16,10 @@ use aikv_sys::util::hash_slot::key_slot;
 use clap::{ArgMatches, Command, value_parser};
 
 const SAMPLE_KEYS: usize = 10;
+/// The keys of several scans are deleted together, because each round trip waits for an fsync or a quorum.
+const KEYS_PER_ROUND_TRIP: usize = 8192;
+/// Other clients cannot run during one command.
+const KEYS_PER_UNLINK: usize = 64;
 const EXAMPLES: &str = "Examples:\n  aikv delete db-1:6379 --match 'session:*'";
 
 pub(crate) fn command() -> Command {
@@ -54,10 +58,10 @@ pub(crate) fn run(matches: &ArgMatches) -> CommandResult {
     let scheme = if endpoint.access.tls.is_some() { "rediss://" } else { "" };
     let shard = if target.owners().len() > 1 { " --one-shard" } else { "" };
     let options = command_line::repeat_options(&command(), matches, &["db", "yes"]);
-    let mut deleted = 0;
+    let (mut deleted, is_cluster) = (0, target.is_cluster());
     let result = target.connections()?.try_for_each(|server| {
         let (address, until) = (server.address().clone(), format!("{DELETION_MARK}@{id}"));
-        let mut is_marked = !can_undo(server)?;
+        let (mut is_marked, mut pending) = (!can_undo(server)?, Vec::new());
         selection.scan(server, db, &mut |server, mut keys| {
             // An UNLINK that deletes nothing is not logged.
             while !is_marked && let Some(key) = keys.pop() {
@@ -69,8 +73,13 @@ pub(crate) fn run(matches: &ArgMatches) -> CommandResult {
                     ));
                 }
             }
-            unlink(server, &keys, &mut deleted)
-        })
+            pending.append(&mut keys);
+            if pending.len() >= KEYS_PER_ROUND_TRIP {
+                unlink(server, &std::mem::take(&mut pending), is_cluster, &mut deleted)?;
+            }
+            Ok(())
+        })?;
+        unlink(server, &pending, is_cluster, &mut deleted)
     });
     let summary = format!("Deleted {}.", count(deleted, "key"));
     // A failover or a slot migration can hide keys from a scan.
@@ -108,14 +117,18 @@ fn mark_for(key: &[u8], id: u64) -> Vec<u8> {
     names.find(|name| key_slot(name) == key_slot(key)).expect("the salts reach every slot")
 }
 
-/// Sends one command for each key, because the keys are in different slots.
-fn unlink(server: &mut Connection, keys: &[Vec<u8>], deleted: &mut u64) -> ToolResult<()> {
-    let mut requests = Vec::new();
-    for key in keys {
-        push_request(&mut requests, [&b"UNLINK"[..], key].into_iter());
+/// Sends one pipeline. In a cluster, the keys of each command must share a slot.
+fn unlink(server: &mut Connection, keys: &[Vec<u8>], is_cluster: bool, deleted: &mut u64) -> ToolResult<()> {
+    let groups = keys.chunk_by(|a, b| !is_cluster || key_slot(a) == key_slot(b));
+    let (commands, mut requests) =
+        (Vec::from_iter(groups.flat_map(|it| it.chunks(KEYS_PER_UNLINK))), Vec::new());
+    for keys in &commands {
+        let args = Vec::from_iter([&b"UNLINK"[..]].into_iter().chain(keys.iter().map(Vec::as_slice)));
+        push_request(&mut requests, args.into_iter());
     }
     server.send_bytes(&requests)?;
-    let replies = keys.iter().map(|_| server.read_value()).collect::<ToolResult<Vec<_>>>()?;
-    *deleted += replies.iter().filter(|reply| **reply == Value::Int(1)).count() as u64;
+    let replies = commands.iter().map(|_| server.read_value()).collect::<ToolResult<Vec<_>>>()?;
+    *deleted +=
+        replies.iter().map(|it| if let Value::Int(keys) = it { *keys as u64 } else { 0 }).sum::<u64>();
     server.require_success(&[b"UNLINK"], Value::Array(replies)).map(drop)
 }
