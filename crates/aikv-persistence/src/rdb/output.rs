@@ -12,6 +12,8 @@ use std::io::{self, Write};
 
 /// The buffer is flushed when it reaches this many bytes.
 const BUFFER_BYTES: usize = 64 << 10;
+/// Enough for the `DUMP` payload of a small value.
+const INITIAL_BUFFER_BYTES: usize = 512;
 /// Strings up to this length are not worth compressing.
 const COMPRESS_MIN: usize = 20;
 /// Minimum number of bytes that compression must save.
@@ -63,7 +65,8 @@ impl<W: Write> RdbOutput<W> {
             Compression::Off => None,
         };
         let (checksum, compress_buf) = (Crc64::new(), Vec::new());
-        RdbOutput { sink, buffer: Vec::new(), checksum, written: 0, error: None, compressor, compress_buf }
+        let buffer = Vec::with_capacity(INITIAL_BUFFER_BYTES);
+        RdbOutput { sink, buffer, checksum, written: 0, error: None, compressor, compress_buf }
     }
 
     /// Returns the error of a failed write to the sink. The output must not be used afterward.

@@ -4,7 +4,7 @@ use super::keys::Key;
 use super::target::show;
 use crate::ToolResult;
 use crate::connection::{Connection, Value};
-use aikv_db::resp::push_request;
+use aikv_db::resp::{push_header, push_request};
 
 /// A command or a transaction, which runs completely or not at all.
 struct Request {
@@ -12,7 +12,7 @@ struct Request {
     start: usize,
     commands: usize,
     /// The key that the request restores, if the caller wants the reply.
-    key: Option<Key>,
+    key: Option<Box<Key>>,
 }
 
 #[derive(Default)]
@@ -33,10 +33,21 @@ impl Batch {
         push_request(&mut self.bytes, args);
     }
 
-    pub(super) fn push_key(&mut self, key: Key) {
-        let start = self.bytes.len();
-        push_request(&mut self.bytes, key.restore_command());
-        self.requests.push(Request { start, commands: 1, key: Some(key) });
+    /// Appends a command whose `argc` arguments are encoded already.
+    pub(super) fn push_encoded(&mut self, argc: usize, args: &[u8]) {
+        self.requests.push(Request { start: self.bytes.len(), commands: 1, key: None });
+        push_header(&mut self.bytes, argc);
+        self.bytes.extend_from_slice(args);
+    }
+
+    pub(super) fn push_key(&mut self, mut key: Key) {
+        key.push_to(self);
+        self.requests.last_mut().expect("the key has added a request").key = Some(Box::new(key));
+    }
+
+    pub(super) fn clear(&mut self) {
+        self.bytes.clear();
+        self.requests.clear();
     }
 
     pub(super) fn push_transaction<'a>(&mut self, commands: impl ExactSizeIterator<Item = Vec<&'a [u8]>>) {
@@ -51,7 +62,7 @@ impl Batch {
     }
 
     pub(super) fn take_key(&mut self, index: usize) -> Option<Key> {
-        self.requests[index].key.take()
+        self.requests[index].key.take().map(|key| *key)
     }
 
     /// Returns the encoded requests from the one at `index` on.

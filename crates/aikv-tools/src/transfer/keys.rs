@@ -9,7 +9,7 @@ use super::target::{KeyReply, Target, WINDOW_BYTES};
 use crate::connection::{Value, is_refusal};
 use crate::warn;
 use aikv_db::keyspace::blessed::bless_command;
-use aikv_db::value::{self, Entry, ValueType, fields, hash};
+use aikv_db::value::{self, DigitBuffer, Entry, ListpackValue, ValueType, fields, hash};
 use aikv_persistence::rdb::{Compression, dump};
 use aikv_sys::util::hash_slot::key_slot;
 
@@ -22,13 +22,14 @@ const MAX_CONSECUTIVE_FAILURES: u32 = 1000;
 pub(crate) struct Key {
     name: Vec<u8>,
     /// The Unix time in milliseconds, or 0 for none.
-    expiry: String,
+    expiry_ms: i64,
     is_replacing: bool,
     is_blessed: bool,
     /// True once the target has the value. A blessed key is then sent a second time, as BLESS.
     is_stored: bool,
-    /// Empty before [`Key::encode`].
+    /// Empty before [`Key::encode`], and after [`Key::push_to`].
     payload: Vec<u8>,
+    payload_bytes: usize,
     /// The field TTLs that are not in the payload.
     field_ttls: Vec<FieldTtl>,
     collection: Option<Collection>,
@@ -60,11 +61,12 @@ impl Key {
     pub(crate) fn new(entry: &Entry, mode: ImportMode) -> Key {
         Key {
             name: entry.key().to_vec(),
-            expiry: entry.expiry().map_or(0, |at| at.max(1)).to_string(),
+            expiry_ms: entry.expiry().map_or(0, |at| at.max(1)),
             is_replacing: mode == ImportMode::Replace,
             is_blessed: entry.is_blessed(),
             is_stored: false,
             payload: Vec::new(),
+            payload_bytes: 0,
             field_ttls: Vec::new(),
             collection: Collection::of(entry),
         }
@@ -74,8 +76,8 @@ impl Key {
         &self.name
     }
 
-    pub(crate) fn expiry(&self) -> &[u8] {
-        self.expiry.as_bytes()
+    pub(crate) fn expiry_ms(&self) -> i64 {
+        self.expiry_ms
     }
 
     pub(crate) fn is_replacing(&self) -> bool {
@@ -95,14 +97,20 @@ impl Key {
         }
     }
 
-    pub(crate) fn restore_command(&self) -> impl ExactSizeIterator<Item = &[u8]> {
-        let args: [&[u8]; 6] = [b"RESTORE", &self.name, self.expiry(), &self.payload, b"ABSTTL", b"REPLACE"];
-        let restore = &args[..args.len() - usize::from(!self.is_replacing)];
-        if self.is_stored { bless_command(&self.name).to_vec() } else { restore.to_vec() }.into_iter()
+    /// Appends RESTORE or BLESS. Frees the payload at once, while its memory is still in the CPU's cache.
+    pub(super) fn push_to(&mut self, batch: &mut Batch) {
+        if self.is_stored {
+            return batch.push(bless_command(&self.name).into_iter());
+        }
+        let (payload, mut digits) = (std::mem::take(&mut self.payload), DigitBuffer::default());
+        let expiry = ListpackValue::Int(self.expiry_ms).bytes(&mut digits);
+        let args: [&[u8]; 6] = [b"RESTORE", &self.name, expiry, &payload, b"ABSTTL", b"REPLACE"];
+        batch.push(args[..args.len() - usize::from(!self.is_replacing)].iter().copied());
+        self.payload_bytes = payload.len();
     }
 
     /// Writes a large value, and returns a reply like that of RESTORE.
-    fn send_alone(&mut self, entry: &Entry, target: &mut Target) -> ToolResult<Value> {
+    fn send_alone(&mut self, entry: &Entry, target: &mut Target, spare: &mut Batch) -> ToolResult<Value> {
         // The target may have no memory for a value that it would reject.
         if !self.is_replacing
             && target.run_alone(&self.name, &Batch::of(&[b"EXISTS", &self.name]))? == Value::Int(1)
@@ -110,13 +118,15 @@ impl Key {
             return Ok(Value::Error("BUSYKEY Target key name already exists".to_owned()));
         }
         if self.payload.is_empty() {
-            let reply = pieces::send(entry, self, target)?;
+            let reply = pieces::send(entry, self, target, spare)?;
             if !reply.error().is_some_and(is_refusal) {
                 return Ok(reply);
             }
             self.encode(entry, target);
         }
-        target.run_alone(&self.name, &Batch::of(&Vec::from_iter(self.restore_command())))
+        let mut batch = Batch::default();
+        self.push_to(&mut batch);
+        target.run_alone(&self.name, &batch)
     }
 }
 
@@ -128,6 +138,8 @@ pub(crate) struct KeyWriter {
     consecutive_failures: u32,
     /// The largest payload that the target is known to take. A larger one is sent alone.
     pipelined_bytes_max: usize,
+    /// The buffer for all large keys, because new memory costs more than filling it.
+    pieces: Batch,
 }
 
 impl KeyWriter {
@@ -138,6 +150,7 @@ impl KeyWriter {
             outcomes: Outcomes::default(),
             consecutive_failures: 0,
             pipelined_bytes_max: SAFE_PAYLOAD_BYTES,
+            pieces: Batch::default(),
         }
     }
 
@@ -162,7 +175,7 @@ impl KeyWriter {
                 return self.judge_replies(target);
             }
         }
-        let reply = key.send_alone(entry, target)?;
+        let reply = key.send_alone(entry, target, &mut self.pieces)?;
         self.judge(KeyReply { key, reply }, target)
     }
 
@@ -199,7 +212,7 @@ impl KeyWriter {
             Some("BUSYKEY") if self.mode == ImportMode::SkipExisting => {
                 self.consecutive_failures = 0;
                 self.outcomes.record_skipped(target.selected_db(), &key.name, key.collection);
-                if self.purpose == Purpose::Undo && key.expiry == "0" {
+                if self.purpose == Purpose::Undo && key.expiry_ms == 0 {
                     self.outcomes.skipped_without_ttl.push(KeyId::new(target.selected_db(), &key.name));
                 }
                 Ok(())
@@ -215,15 +228,11 @@ impl KeyWriter {
     fn on_restored(&mut self, key: Key, target: &mut Target) -> ToolResult<()> {
         self.consecutive_failures = 0;
         self.outcomes.restored += 1;
-        self.pipelined_bytes_max = self.pipelined_bytes_max.max(key.payload.len().min(WINDOW_BYTES));
+        self.pipelined_bytes_max = self.pipelined_bytes_max.max(key.payload_bytes.min(WINDOW_BYTES));
         key.field_ttls
             .iter()
             .try_for_each(|ttl| target.push(key_slot(&key.name), &ttl.command(&key.name)))?;
-        if key.is_blessed {
-            target.push_key(Key { is_stored: true, payload: Vec::new(), ..key })
-        } else {
-            Ok(())
-        }
+        if key.is_blessed { target.push_key(Key { is_stored: true, ..key }) } else { Ok(()) }
     }
 
     /// Prints `message`, which names a key that is not copied.

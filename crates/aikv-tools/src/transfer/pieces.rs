@@ -7,13 +7,14 @@ use super::batch::Batch;
 use super::keys::{FieldTtl, Key};
 use super::target::{BATCH_BYTES, Target, WINDOW_BYTES};
 use crate::connection::Value;
-use aikv_db::resp::OwnedArgs;
+use aikv_db::resp::push_arg;
 use aikv_db::value::{
     self, DigitBuffer, Direction, Entry, ListpackValue, ValueType, hash, list, set, string, zset,
 };
 use aikv_sys::clock::Clock;
 use aikv_sys::util::hash_slot::key_slot;
 use aikv_sys::util::num;
+use aikv_sys::util::rng::Rng;
 
 /// A value that takes more memory than this is sent in pieces.
 const LARGE_BYTES: usize = 4 << 20;
@@ -57,23 +58,19 @@ impl Commands {
 }
 
 pub(super) fn is_needed_for(entry: &Entry) -> bool {
-    Commands::of(entry).is_some() && value::memory_bytes_sampled(entry, 0) > LARGE_BYTES
+    // The sample spares most large values a visit of each element.
+    let exceeds = |samples| value::memory_bytes_sampled(entry, samples) > LARGE_BYTES;
+    Commands::of(entry).is_some() && (exceeds(value::DEFAULT_MEMORY_SAMPLES) || exceeds(0))
 }
 
 /// Writes a value for which [`is_needed_for`] holds, and returns a reply like that of RESTORE.
 ///
 /// # Errors
 /// Fails if the target is unreachable.
-pub(super) fn send(entry: &Entry, key: &Key, target: &mut Target) -> ToolResult<Value> {
+pub(super) fn send(entry: &Entry, key: &Key, target: &mut Target, queued: &mut Batch) -> ToolResult<Value> {
     let (commands, temporary) =
         (Commands::of(entry).expect("the type has pieces"), temporary_name(key.name()));
-    let mut upload = Upload {
-        target,
-        commands,
-        temporary: &temporary,
-        piece: OwnedArgs::default(),
-        queued: Batch::default(),
-    };
+    let mut upload = Upload { target, commands, temporary: &temporary, piece: Vec::new(), argc: 0, queued };
     match upload.write(entry, key) {
         Ok(()) => Ok(Value::Nil),
         Err(Failure::Fatal(error)) => Err(error),
@@ -88,9 +85,16 @@ pub(super) fn send(entry: &Entry, key: &Key, target: &mut Target) -> ToolResult<
 /// Returns a random name in the slot of `name`. A suffix keeps the name within the user's key patterns, which
 /// a hash tag would not.
 fn temporary_name(name: &[u8]) -> Vec<u8> {
-    let (slot, first) = (key_slot(name), aikv_sys::process::os_random_u64() / 2);
-    let mut names = (first..).map(|number| [name, format!(":aikv-import-{number:x}").as_bytes()].concat());
-    names.find(|name| key_slot(name) == slot).expect("the numbers reach every slot")
+    let (slot, mut temporary) = (key_slot(name), [name, b":aikv-import-"].concat());
+    // Consecutive numbers differ in few bits, and would need many times more attempts.
+    let (prefix_len, mut rng) = (temporary.len(), Rng::from_seed(aikv_sys::process::os_random_u64()));
+    loop {
+        temporary.truncate(prefix_len);
+        num::push_i64(&mut temporary, (rng.next_u64() / 2) as i64);
+        if key_slot(&temporary) == slot {
+            return temporary;
+        }
+    }
 }
 
 enum Failure {
@@ -103,10 +107,11 @@ struct Upload<'a> {
     target: &'a mut Target,
     commands: Commands,
     temporary: &'a [u8],
-    /// The command with the elements that are not sent yet.
-    piece: OwnedArgs,
+    /// The `argc` encoded arguments of the command with the elements that are not queued yet.
+    piece: Vec<u8>,
+    argc: usize,
     /// The complete pieces that are not sent yet. Those that are sent together share the wait for an fsync.
-    queued: Batch,
+    queued: &'a mut Batch,
 }
 
 impl Upload<'_> {
@@ -126,11 +131,13 @@ impl Upload<'_> {
         let (min_length, mode) =
             (min_length.to_string(), if key.is_replacing() { "replace" } else { "keep" });
         let script = [b"EVAL", INSTALL_SCRIPT, b"2", self.temporary, key.name()];
-        let args = [self.commands.length, min_length.as_bytes(), key.expiry(), mode.as_bytes()];
+        let expiry = key.expiry_ms().to_string();
+        let args = [self.commands.length, min_length.as_bytes(), expiry.as_bytes(), mode.as_bytes()];
         self.check(&[&script[..], &args].concat(), 1)
     }
 
     fn add_elements(&mut self, entry: &Entry) -> Result<(), Failure> {
+        let mut digits = Vec::new();
         match value::entry_type(entry) {
             ValueType::String => self.add_string(string::bytes(entry, &mut string::Digits::default())),
             ValueType::List => {
@@ -143,7 +150,7 @@ impl Upload<'_> {
             }
             ValueType::Set => set::view(entry).iter().try_for_each(|member| self.add(&[member])),
             ValueType::Zset => zset::view(entry).iter().try_for_each(|(member, score)| {
-                let mut digits = Vec::new();
+                digits.clear();
                 num::push_f64(&mut digits, score);
                 self.add(&[ListpackValue::Str(&digits), member])
             }),
@@ -165,13 +172,16 @@ impl Upload<'_> {
 
     /// Adds the arguments of one element.
     fn add(&mut self, args: &[ListpackValue<'_>]) -> Result<(), Failure> {
-        if self.piece.is_empty() {
-            self.piece = OwnedArgs::from_slices(&[self.commands.add, self.temporary]);
+        if self.argc == 0 {
+            push_arg(&mut self.piece, self.commands.add);
+            push_arg(&mut self.piece, self.temporary);
+            self.argc = 2;
         }
         for arg in args {
-            self.piece.push(arg.bytes(&mut DigitBuffer::default()));
+            push_arg(&mut self.piece, arg.bytes(&mut DigitBuffer::default()));
         }
-        if self.piece.bytes() >= BATCH_BYTES || self.piece.len() >= MAX_PIECE_ARGS {
+        self.argc += args.len();
+        if self.piece.len() >= BATCH_BYTES || self.argc >= MAX_PIECE_ARGS {
             self.queue_piece()
         } else {
             Ok(())
@@ -179,8 +189,12 @@ impl Upload<'_> {
     }
 
     fn queue_piece(&mut self) -> Result<(), Failure> {
-        let piece = std::mem::take(&mut self.piece);
-        if piece.is_empty() { Ok(()) } else { self.queue(&Vec::from_iter(piece.as_args().iter())) }
+        if self.argc == 0 {
+            return Ok(());
+        }
+        self.queued.push_encoded(std::mem::take(&mut self.argc), &self.piece);
+        self.piece.clear();
+        self.renew_ttl()
     }
 
     fn set_field_ttls(&mut self, entry: &Entry) -> Result<(), Failure> {
@@ -198,16 +212,23 @@ impl Upload<'_> {
         ))
     }
 
-    /// Queues a command, and renews the TTL of the key that the command may create.
     fn queue(&mut self, args: &[&[u8]]) -> Result<(), Failure> {
         self.queued.push(args.iter().copied());
+        self.renew_ttl()
+    }
+
+    /// Must follow each queued command, which may create the key.
+    fn renew_ttl(&mut self) -> Result<(), Failure> {
         self.queued.push([b"PEXPIRE", self.temporary, TEMPORARY_TTL_MS].into_iter());
         if self.queued.len_bytes() >= WINDOW_BYTES { self.run_queued() } else { Ok(()) }
     }
 
     fn run_queued(&mut self) -> Result<(), Failure> {
-        let batch = std::mem::take(&mut self.queued);
-        self.run(&batch).map(drop)
+        let mut batch = std::mem::take(self.queued);
+        let result = self.run(&batch).map(drop);
+        batch.clear();
+        *self.queued = batch;
+        result
     }
 
     fn run(&mut self, batch: &Batch) -> Result<Value, Failure> {
