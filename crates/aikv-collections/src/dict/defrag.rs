@@ -82,7 +82,7 @@ impl<E: DictElement> Dict<E> {
         }
     }
 
-    fn prefetch_elements(&self, segment: Segment, index: u32) {
+    pub(super) fn prefetch_elements(&self, segment: Segment, index: u32) {
         if index < segment.length {
             let bucket = segment.bucket(index);
             for lane in bucket.occupied() {

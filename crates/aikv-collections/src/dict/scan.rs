@@ -257,7 +257,12 @@ impl<E: DictElement> Dict<E> {
         visit: &mut dyn FnMut(DictRef<'a, E>),
     ) {
         let Some(mut start) = self.iter_from_random(random) else { return };
-        // A sample is too short to benefit from prefetching.
+        // Only a sample of several buckets benefits from prefetching, and only up to its own end.
+        if let Some(segment) = self.segment_at(start.at.index).filter(|_| count > LANES as usize) {
+            for bucket in (start.at.bucket..segment.length).take(count / (LANES as usize - 2) + 1) {
+                self.prefetch_elements(segment, bucket);
+            }
+        }
         let to_end = std::iter::from_fn(|| start.advance(|_, _| {}));
         for item in to_end.chain(self).take(count.min(self.len)) {
             visit(item);

@@ -266,6 +266,10 @@ impl Keyspace {
             if let Some(victim) = self.take_from_pool(scope, order) {
                 return Some((victim.db, victim.hash));
             }
+            // The sample among blessed keys was large already.
+            if self.total_blessed() > 0 {
+                break;
+            }
         }
         // Sampling can miss the few eligible keys of a sparse database. Fall back to any eligible key.
         self.random_victim(scope)
@@ -277,6 +281,8 @@ impl Keyspace {
         let samples = match scope.count_in(database) {
             (_, 0) => samples,
             (keys, blessed) if keys == blessed => return,
+            // Even the largest sample would have no two keys to compare, and the sweep finds one faster.
+            (keys, blessed) if keys / (keys - blessed) > SWEEP_ENTRIES => samples,
             (keys, blessed) => {
                 samples * (keys / (keys - blessed)).min(MAX_SAMPLE_FACTOR * keys / database.len()).max(1)
             }
@@ -287,7 +293,11 @@ impl Keyspace {
             }
         };
         if scope == EvictionScope::AllKeys {
-            database.sample(rng, samples, &mut |e| consider(hash_key(e.key()), e));
+            database.sample(rng, samples, &mut |e| {
+                if !e.is_blessed() {
+                    consider(hash_key(e.key()), e);
+                }
+            });
         } else {
             sample_volatile(database, rng, samples, &mut consider);
         }
