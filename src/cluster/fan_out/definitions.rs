@@ -12,8 +12,8 @@
 //! command seems to fail or to change nothing, the node brings its topology up to date, and starts again.
 
 use super::coordinator::{ClusterCall, Completion, Continuation, FinishedCall};
-use super::dictionaries::{self, OtherWords};
 use super::shard::step_job;
+use super::word_lists;
 use crate::cluster::route_error::{DISABLED, topology_error};
 use crate::cluster::state::ClusterState;
 use crate::cluster::state::proposals::Purpose;
@@ -228,8 +228,8 @@ impl ClusterState {
             (ctx.keyspace.new_temp(ctx.config, ctx.time.now.wall_ms), Catalog::default());
         let before = definitions.select(self.entry_names(ctx, call));
         let (args, mut reply, mut run) = (call.args.as_args(), Reply::new(call.proto), None);
-        let mut named = before.clone();
-        let other_words = OtherWords::take_from(&mut named, args.iter());
+        let words = args.iter().collect();
+        let named = word_lists::select_named(&before, &words);
         impose_all(entries_of(&named), &mut catalog, &mut keyspace, ctx.config)
             .map_err(|error| CmdError::text(format!("ERR {error}")))?;
         let name = call.command.spec.name;
@@ -241,7 +241,7 @@ impl ClusterState {
             return Err(TEMPORARY);
         }
         let mut after = encode_catalog(&catalog);
-        other_words.return_to(&mut after);
+        word_lists::restore_others(&before, &words, &mut after);
         // An import must go on. Its source, too, would cover the older keys after a restart.
         let skips_scan = created_index(call, &catalog).is_some_and(CatalogEntry::skips_initial_scan);
         if skips_scan && after != before && !ctx.config.import_mode {
@@ -250,7 +250,7 @@ impl ClusterState {
         let change = (after != before).then(|| definitions.replacement(&before, after));
         let mut change = change.transpose().map_err(topology_error)?;
         if let Some(change) = &mut change {
-            change.shorten(&before, dictionaries::splices);
+            change.shorten(&before, word_lists::splices);
         }
         Ok(Draft { reply: reply.take(), change })
     }
@@ -313,11 +313,11 @@ fn impose_changes(applied: &Definitions, wanted: &Definitions, ctx: &mut Cluster
         return true;
     }
     let (mut old, mut new) = (applied.select(names.clone()), wanted.select(names));
-    dictionaries::remove_common_words(&mut old, &mut new);
+    word_lists::remove_common(&mut old, &mut new);
     let [Some(old), Some(new)] = [old, new].map(|entries| decode_catalog(entries_of(&entries))) else {
         return false;
     };
-    matches!(new.impose_entries_on(&old, ctx.search, ctx.keyspace, ctx.config), Ok(AliasUse::Unique))
+    new.impose_entries_on(&old, ctx.search, ctx.keyspace, ctx.config)
 }
 
 fn entries_of(map: &DefinitionMap) -> impl Iterator<Item = (&[u8], &ByteString)> {

@@ -4,15 +4,15 @@
 //! - `shard`: computes this primary's part.
 //! - `definitions`: changes the index definitions in the topology, and updates this node's search catalog to
 //!   match.
-//! - `dictionaries`: limits those changes to the words that differ.
+//! - `word_lists`: limits those changes to the words and synonym groups that differ.
 //!
 //! All messages, including those to this node, pass through a queue that is processed before the event loop
 //! sleeps. As a result, no message is handled in the middle of another client's command.
 
 pub(crate) mod coordinator;
 pub(crate) mod definitions;
-mod dictionaries;
 pub(crate) mod shard;
+mod word_lists;
 
 use super::{Cluster, ClusterCtx};
 use aikv_clients::client::{Client, ClientRole};

@@ -27,9 +27,13 @@ impl SavedCatalog {
         [INDEX_PREFIX, index].concat()
     }
 
-    /// Returns true if the entry `name` holds a dictionary, as a sorted list of its words.
-    pub fn is_dictionary_entry(name: &[u8]) -> bool {
-        name.starts_with(DICTIONARY_PREFIX)
+    /// Returns the size of the sorted list with which an entry ends: the words of a dictionary, or the ID and
+    /// the words of each synonym group of an index. Returns 0 for an entry of an unknown form.
+    pub fn list_bytes(name: &[u8], contents: &[u8]) -> usize {
+        if name.starts_with(DICTIONARY_PREFIX) {
+            return contents.len();
+        }
+        if let Some([_, _, _, _, synonyms]) = decode_list(contents).as_deref() { synonyms.len() } else { 0 }
     }
 
     /// Returns the names of the entries that an argument can refer to, as an index, an alias or a dictionary.
@@ -79,21 +83,21 @@ impl SavedCatalog {
         // collected below.
         catalog.sync(keyspace);
         catalog.dictionaries = self.dictionaries;
-        let old = catalog.iter().map(CatalogEntry::id).collect();
-        replace_indexes(old, &self.indexes, catalog, keyspace, config)
+        let old = Vec::from_iter(catalog.iter().map(SavedIndex::definition_of));
+        update_indexes(&old, &self.indexes, catalog, keyspace);
+        create_indexes(&self.indexes, catalog, keyspace, config)
     }
 
     /// Like [`SavedCatalog::impose_on`], but replaces only the indexes and words `old`, and keeps all others.
-    ///
-    /// # Errors
-    /// Returns an error that names the first index that cannot be created.
+    /// Both may leave out the words and synonym groups that they share. Returns false if an index must be
+    /// created again, is rejected or contests an alias. The caller must then impose all definitions.
     pub fn impose_entries_on(
         self,
         old: &SavedCatalog,
         catalog: &mut Catalog,
         keyspace: &mut Keyspace,
         config: &Config,
-    ) -> Result<AliasUse, RestoreError> {
+    ) -> bool {
         catalog.sync(keyspace);
         for (name, words) in old.dictionaries.iter() {
             catalog.dictionaries.remove(name, words.iter().map(Vec::as_slice));
@@ -101,29 +105,42 @@ impl SavedCatalog {
         for (name, words) in self.dictionaries.iter() {
             catalog.dictionaries.add(name, words.iter().map(Vec::as_slice));
         }
-        let old = old.indexes.iter().filter_map(|index| catalog.find_name(0, &index.name));
-        replace_indexes(old.collect(), &self.indexes, catalog, keyspace, config)
+        update_indexes(&old.indexes, &self.indexes, catalog, keyspace)
+            && matches!(create_indexes(&self.indexes, catalog, keyspace, config), Ok(AliasUse::Unique))
     }
 }
 
-fn replace_indexes(
-    old_ids: Vec<IndexId>,
+/// Extends or drops each index of `current`, and removes its aliases. Returns false if one that is still
+/// wanted is gone.
+fn update_indexes(
+    current: &[SavedIndex],
+    wanted: &[SavedIndex],
+    catalog: &mut Catalog,
+    keyspace: &mut Keyspace,
+) -> bool {
+    let by_name = BTreeMap::from_iter(wanted.iter().map(|index| (&index.name, index)));
+    for old in current {
+        let Some(id) = catalog.find_name(old.db, &old.name) else { continue };
+        for alias in &old.aliases {
+            catalog.remove_alias(old.db, alias);
+        }
+        let new = by_name.get(&old.name).filter(|new| new.extends(old));
+        if new.is_none_or(|new| new.add_difference(old, catalog, id).is_err()) {
+            catalog.remove(keyspace, id);
+        }
+    }
+    current
+        .iter()
+        .all(|old| !by_name.contains_key(&old.name) || catalog.find_name(old.db, &old.name).is_some())
+}
+
+/// Creates the missing indexes, and adds the aliases of all.
+fn create_indexes(
     wanted: &[SavedIndex],
     catalog: &mut Catalog,
     keyspace: &mut Keyspace,
     config: &Config,
 ) -> Result<AliasUse, RestoreError> {
-    let by_name = BTreeMap::from_iter(wanted.iter().map(|index| (&index.name, index)));
-    for id in old_ids {
-        let Some(old) = catalog.get(id).map(SavedIndex::definition_of) else { continue };
-        for alias in &old.aliases {
-            catalog.remove_alias(old.db, alias);
-        }
-        let new = by_name.get(&old.name).filter(|new| new.extends(&old));
-        if new.is_none_or(|new| new.add_difference(&old, catalog, id).is_err()) {
-            catalog.remove(keyspace, id);
-        }
-    }
     let mut alias_use = AliasUse::Unique;
     for index in wanted {
         let id = match catalog.find_name(index.db, &index.name) {
