@@ -5,6 +5,7 @@ use crate::query::PatternKind;
 
 /// The largest supported edit distance. Queries allow 3 and FT.SPELLCHECK allows 4.
 const MAX_DISTANCE: usize = 4;
+const MAX_SHORT_TERM_BYTES: usize = 48;
 /// The bytes of a wildcard pattern that do not stand for themselves.
 const WILDCARD_SYNTAX: &[u8] = b"*?\\";
 
@@ -73,12 +74,21 @@ impl Matcher {
                 PatternKind::Suffix => {
                     text.last().is_none_or(|last| term.last() == Some(last) && term.ends_with(text))
                 }
-                PatternKind::Infix => memchr::memmem::find(term, text).is_some(),
+                PatternKind::Infix => contains(term, text),
                 PatternKind::Wildcard => matches_wildcard(text, term),
             },
         };
         if is_match { FuzzyMatch::Yes } else { FuzzyMatch::No }
     }
+}
+
+/// `memmem` prepares each search, which takes longer than trying every position of a short term.
+#[inline]
+fn contains(term: &[u8], part: &[u8]) -> bool {
+    let Some(start) = part.first_chunk::<2>().filter(|_| term.len() <= MAX_SHORT_TERM_BYTES) else {
+        return memchr::memmem::find(term, part).is_some();
+    };
+    term.windows(part.len()).any(|window| window.first_chunk() == Some(start) && window == part)
 }
 
 /// Returns true if `text` matches `pattern`. In the pattern, `?` matches one character, `*` matches any
@@ -191,6 +201,16 @@ mod tests {
         assert!(is_match("h?l*o", "héllo") && is_match("*", "") && is_match("*ab*c", "aabxcc"));
         assert!(is_match(r"a\*", "a*") && !is_match(r"a\*", "ab"));
         assert!(!is_match("h??llo", "héllo") && !is_match("a*b", "abc") && !is_match("?", ""));
+    }
+
+    #[test]
+    fn infix_is_found_in_terms_of_any_length() {
+        let mut rng = Rng::from_seed(test_seed());
+        for _ in 0..2_000 {
+            let mut word = |max| Vec::from_iter((0..rng.below(max)).map(|_| b'a' + rng.below(3) as u8));
+            let (term, part) = (word(2 * MAX_SHORT_TERM_BYTES as u64), word(6));
+            assert_eq!(contains(&term, &part), memchr::memmem::find(&term, &part).is_some());
+        }
     }
 
     #[test]

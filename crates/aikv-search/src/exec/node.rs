@@ -142,7 +142,7 @@ impl Node {
         match &self.kind {
             Kind::Terms(leaf) => {
                 for it in leaf.occurrences(id) {
-                    out.extend(leaf.positions(it));
+                    leaf.posting(it).append_positions(out);
                 }
             }
             Kind::And(intersection) => {
@@ -164,6 +164,8 @@ impl Node {
 pub(super) struct Intersection {
     /// Never empty.
     children: Vec<Node>,
+    /// The positions in `children`, in the order in which they run: the most selective first.
+    order: Vec<usize>,
     finished: usize,
     /// The documents that match all finished children.
     candidates: RoaringBitmap,
@@ -176,7 +178,9 @@ pub(super) struct Intersection {
 impl Intersection {
     pub(super) fn new(children: Vec<Node>, proximity: Option<Proximity>) -> Intersection {
         let (candidates, filter) = Default::default();
-        Intersection { children, finished: 0, candidates, proximity, phrase: None, filter }
+        let mut order = Vec::from_iter(0..children.len());
+        order.sort_by_key(|position| children[*position].estimate);
+        Intersection { children, order, finished: 0, candidates, proximity, phrase: None, filter }
     }
 
     /// Keeps only the matches whose text has `phrase`.
@@ -186,7 +190,7 @@ impl Intersection {
     }
 
     fn run(&mut self, cx: &mut Context<'_>, within: &RoaringBitmap, out: &mut RoaringBitmap) -> Step {
-        while let Some(child) = self.children.get_mut(self.finished) {
+        while let Some(child) = self.order.get(self.finished).map(|position| &mut self.children[*position]) {
             let within = if self.finished == 0 { within } else { &self.candidates };
             if child.run(cx, within)? == Progress::Pending {
                 return Ok(Progress::Pending);

@@ -1,5 +1,7 @@
 //! Distances between the words of a document. Every list of positions is in ascending order.
 
+const FEW_CLAUSES: usize = 6;
+
 /// The condition of a phrase, or of SLOP and INORDER.
 #[derive(Clone, Copy)]
 pub(super) struct Proximity {
@@ -13,18 +15,20 @@ impl Proximity {
 
     /// `lists` has the positions of each clause. Clauses without positions, such as tags, are ignored.
     pub(super) fn holds(self, lists: &[Vec<u32>]) -> bool {
-        // Most phrases have two words, which need no allocation.
-        if let ([first, second], true) = (lists, self.in_order) {
-            return first.is_empty()
-                || second.is_empty()
-                || has_ordered_span(&mut [&first[..], &second[..]], u64::from(self.slop) + 1);
+        // Most phrases are short, and need no allocation.
+        let (mut few, mut len) = ([&[][..]; FEW_CLAUSES], 0);
+        let slots =
+            if lists.len() <= FEW_CLAUSES { &mut few[..] } else { &mut vec![&[][..]; lists.len()][..] };
+        for list in lists.iter().filter(|list| !list.is_empty()) {
+            slots[len] = list;
+            len += 1;
         }
-        let mut lists: Vec<&[u32]> = lists.iter().map(Vec::as_slice).filter(|it| !it.is_empty()).collect();
+        let lists = &mut slots[..len];
         if lists.len() < 2 {
             return true;
         }
         let max_span = u64::from(self.slop) + lists.len() as u64 - 1;
-        if self.in_order { has_ordered_span(&mut lists, max_span) } else { has_span(&mut lists, max_span) }
+        if self.in_order { has_ordered_span(lists, max_span) } else { has_span(lists, max_span) }
     }
 }
 
@@ -32,7 +36,11 @@ fn has_ordered_span(lists: &mut [&[u32]], max_span: u64) -> bool {
     for first in lists[0] {
         let mut last = *first;
         for list in &mut lists[1..] {
-            *list = &list[list.partition_point(|position| *position <= last)..];
+            while let [position, later @ ..] = *list
+                && *position <= last
+            {
+                *list = later;
+            }
             let Some(next) = list.first() else { return false };
             last = *next;
         }

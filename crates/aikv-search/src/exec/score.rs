@@ -292,7 +292,7 @@ impl Evaluation<'_> {
                 root.matching_children(id).map(positions).collect()
             }
             Kind::Terms(leaf) if leaf.scored_occurrences(id).len() > 1 => {
-                leaf.scored_occurrences(id).iter().map(|it| leaf.positions(it).collect()).collect()
+                leaf.scored_occurrences(id).iter().map(|it| leaf.posting(it).positions()).collect()
             }
             Kind::Tags(leaf) => {
                 let mut lists = Vec::new();
@@ -352,7 +352,7 @@ impl Evaluation<'_> {
         let score = |document: &Document| {
             leaf.scored_occurrences(document.id).iter().fold(0.0, |total, occurrence| {
                 let term = leaf.term(occurrence);
-                let score = self.term(*document, || &term.text, term.idf, occurrence.frequency, weight);
+                let score = self.term(*document, || &term.text, term.idf, leaf.frequency(occurrence), weight);
                 self.unite(total, score)
             })
         };

@@ -24,6 +24,8 @@ const POSITION_WORK: usize = 4;
 /// Selects how a posting list is intersected with a set of IDs. If the set has more than this many IDs per
 /// entry of the list, looking up each entry is faster than merging.
 const MERGED_IDS_PER_ENTRY: u64 = 4;
+/// [`Selection::Bits`] merges a block that spans more IDs than this.
+const MAX_BITS_PER_BLOCK: u32 = 1 << 15;
 /// Most blocks have at most this many entries.
 const ENTRIES_PER_BLOCK: u64 = 200;
 /// The work of one lookup in a B-tree.
@@ -46,7 +48,8 @@ impl Term {
 pub(super) struct Occurrence {
     id: u32,
     term: u32,
-    pub(super) frequency: u32,
+    /// Zero if the body has been copied without decoding it.
+    frequency: u32,
     body_offset: u32,
 }
 
@@ -136,9 +139,15 @@ impl TermsLeaf {
         if self.is_pattern { &occurrences[..occurrences.len().min(1)] } else { occurrences }
     }
 
+    /// The query must need positions.
+    #[inline(always)]
+    pub(super) fn posting(&self, occurrence: &Occurrence) -> Posting<'_> {
+        Posting::decode(&self.bodies[occurrence.body_offset as usize..])
+    }
+
     #[inline]
-    pub(super) fn positions(&self, occurrence: &Occurrence) -> impl Iterator<Item = u32> {
-        Posting::decode(&self.bodies[occurrence.body_offset as usize..]).positions()
+    pub(super) fn frequency(&self, occurrence: &Occurrence) -> u32 {
+        if self.bodies.is_empty() { occurrence.frequency } else { self.posting(occurrence).frequency }
     }
 
     pub(super) fn run(
@@ -268,6 +277,7 @@ impl TermsLeaf {
         let selection = match relevant.len() {
             len if len == documents && cx.index.has_exact_counts(cx.snapshot) => Selection::All,
             len if len > MERGED_IDS_PER_ENTRY * length => Selection::Lookup(relevant),
+            len if len * MERGED_IDS_PER_ENTRY > length => Selection::Bits(relevant),
             _ => Selection::Merge(relevant),
         };
         let mut entries = Vec::with_capacity(length.min(ENTRIES_PER_BLOCK) as usize);
@@ -277,6 +287,7 @@ impl TermsLeaf {
                 return Ok(Progress::Pending);
             }
             let block = postings.block_at(from);
+            let encoded = block.rest;
             let Some(last_id) = selection.read_block(block, from, &mut entries) else { break };
             cursor.next_id = last_id + 1;
             cx.work.spend(BLOCK_WORK + 2 * entries.len());
@@ -288,7 +299,7 @@ impl TermsLeaf {
                 let sizes = entries.iter().map(|entry| entry.body.len());
                 cursor.max_body_bytes = sizes.fold(cursor.max_body_bytes, usize::max);
             }
-            let bytes = self.add_entries(&entries, cx.needs, out);
+            let bytes = self.add_entries(encoded, &entries, cx.needs, out);
             cx.work.spend(bytes / 64);
             cx.budget.allocate(bytes)?;
         }
@@ -299,9 +310,15 @@ impl TermsLeaf {
         Ok(Progress::Done)
     }
 
-    /// Records each entry in which the current term occurs in one of the searched fields. Returns the memory
-    /// used for the records, in bytes.
-    fn add_entries(&mut self, entries: &[Entry<'_>], needs: Needs, out: &mut RoaringBitmap) -> usize {
+    /// Records each entry in which the current term occurs in one of the searched fields. The entries are
+    /// parts of `block`. Returns the memory used for the records, in bytes.
+    fn add_entries(
+        &mut self,
+        block: &[u8],
+        entries: &[Entry<'_>],
+        needs: Needs,
+        out: &mut RoaringBitmap,
+    ) -> usize {
         let (term, fields) = (self.finished_terms as u32, self.terms[self.finished_terms].fields);
         if !needs.any() {
             let is_in_fields = |entry: &&Entry<'_>| Posting::decode(entry.body).fields & fields != 0;
@@ -311,19 +328,26 @@ impl TermsLeaf {
         let (window_count, body_bytes) = (self.windows.len(), self.bodies.len());
         let needed = entries.last().map_or(0, |last| last.id as usize / WINDOW_IDS + 1);
         self.windows.resize_with(needed.max(window_count), Vec::new);
+        // One copy of all bodies, with the bytes between them, is faster than a copy of each.
+        let offset_of = |body: &[u8]| body.as_ptr().addr() - block.as_ptr().addr();
+        let start = entries.first().map_or(0, |first| offset_of(first.body));
+        if let Some(last) = entries.last().filter(|_| needs.positions) {
+            self.bodies.extend_from_slice(&block[start..offset_of(last.body) + last.body.len()]);
+        }
         let window_of = |entry: &Entry<'_>| entry.id as usize / WINDOW_IDS;
         for run in entries.chunk_by(|a, b| window_of(a) == window_of(b)) {
             let window = &mut self.windows[window_of(&run[0])];
             window.reserve(run.len());
             for Entry { id, body } in run.iter().copied() {
-                let posting = Posting::decode(body);
-                if posting.fields & fields == 0 {
-                    continue;
-                }
-                let (frequency, body_offset) = (posting.frequency, self.bodies.len() as u32);
-                window.push(Occurrence { id, term, frequency, body_offset });
-                if needs.positions {
-                    self.bodies.extend_from_slice(body);
+                let posting = (!needs.positions || fields != FieldMask::MAX).then(|| Posting::decode(body));
+                if posting.as_ref().is_none_or(|posting| posting.fields & fields != 0) {
+                    let body_offset = (body_bytes + offset_of(body) - start) as u32;
+                    window.push(Occurrence {
+                        id,
+                        term,
+                        frequency: posting.map_or(0, |it| it.frequency),
+                        body_offset,
+                    });
                 }
             }
         }
@@ -340,6 +364,9 @@ enum Selection<'a> {
     All,
     /// The set is much larger than the list, so each entry is looked up.
     Lookup(&'a RoaringBitmap),
+    /// The sizes are similar, so a merge would mispredict many branches. Each entry is tested in an array of
+    /// bits for the IDs of its block.
+    Bits(&'a RoaringBitmap),
     Merge(&'a RoaringBitmap),
 }
 
@@ -353,8 +380,23 @@ impl Selection<'_> {
         let entries = block.inspect(|entry| last_id = Some(entry.id)).filter(|entry| entry.id >= from);
         match self {
             Selection::All => out.extend(entries),
+            Selection::Bits(ids) if max_id - from < MAX_BITS_PER_BLOCK => {
+                let (mut bits, mut last_member) = (vec![0u64; (max_id - from) as usize / 64 + 1], from);
+                for id in ids.range(from..=max_id) {
+                    bits[(id - from) as usize / 64] |= 1 << ((id - from) % 64);
+                    last_member = id;
+                }
+                for entry in entries {
+                    let is_member = bits[(entry.id - from) as usize / 64] >> ((entry.id - from) % 64) & 1;
+                    out.push(entry);
+                    out.truncate(out.len() - 1 + is_member as usize);
+                    if entry.id >= last_member {
+                        break;
+                    }
+                }
+            }
             Selection::Lookup(ids) => out.extend(entries.filter(|entry| ids.contains(entry.id))),
-            Selection::Merge(ids) => {
+            Selection::Merge(ids) | Selection::Bits(ids) => {
                 let (mut member, mut later) = (from, ids.range(from + 1..));
                 for entry in entries {
                     if member < entry.id {

@@ -117,15 +117,28 @@ impl<'a> Posting<'a> {
         Posting { fields, frequency, only_position: None, position_deltas: bytes }
     }
 
-    #[inline]
-    pub(crate) fn positions(&self) -> impl Iterator<Item = u32> + use<'a> {
+    #[inline(always)]
+    pub(crate) fn append_positions(&self, out: &mut Vec<u32>) {
+        if let Some(position) = self.only_position {
+            return out.push(position);
+        }
         let (mut bytes, mut position) = (self.position_deltas, 0);
-        self.only_position.into_iter().chain(std::iter::from_fn(move || {
-            (!bytes.is_empty()).then(|| {
-                position += read_varint(&mut bytes) as u32;
-                position
-            })
-        }))
+        while !bytes.is_empty() {
+            position += read_varint(&mut bytes) as u32;
+            out.push(position);
+        }
+    }
+
+    pub(crate) fn positions(&self) -> Vec<u32> {
+        let mut positions = Vec::new();
+        self.append_positions(&mut positions);
+        positions
+    }
+
+    /// Each varint ends with a byte below 0x80.
+    pub(crate) fn position_count(&self) -> usize {
+        usize::from(self.only_position.is_some())
+            + self.position_deltas.iter().filter(|byte| **byte < 0x80).count()
     }
 }
 
@@ -138,7 +151,7 @@ pub(crate) struct Entry<'a> {
 
 /// Iterates over the entries of a block.
 pub(crate) struct Entries<'a> {
-    rest: &'a [u8],
+    pub(crate) rest: &'a [u8],
     id: u32,
     /// No entry has a higher ID.
     pub(crate) max_id: u32,
@@ -415,7 +428,7 @@ fn without(bytes: &[u8], dead: &RoaringBitmap, swept: &mut Swept) -> Option<Bloc
         swept.visited += 1;
         if dead.contains(entry.id) {
             swept.removed += 1;
-            swept.removed_positions += Posting::decode(entry.body).positions().count() as u64;
+            swept.removed_positions += Posting::decode(entry.body).position_count() as u64;
         }
     }
     let survivors = Entries::new(bytes).filter(|entry| !dead.contains(entry.id));
@@ -439,7 +452,7 @@ mod tests {
         draft.encode(&mut body);
         let posting = Posting::decode(&body);
         assert_eq!((posting.fields, posting.frequency), (draft.fields, draft.frequency));
-        assert_eq!(posting.positions().collect::<Vec<_>>(), draft.positions);
+        assert_eq!((posting.position_count(), posting.positions()), (draft.positions.len(), draft.positions));
         body
     }
 
