@@ -578,3 +578,18 @@ fn ten_restarts_after_few_deletions_keep_the_recall() {
     }
     assert_same_recall(&mut running, &mut restarted);
 }
+
+#[test]
+fn load_shows_the_original_value_whether_or_not_a_column_has_it() {
+    let mut session = Session::new(&[
+        "FT.CREATE i SCHEMA plain TAG sorted TAG SORTABLE",
+        "FT.CREATE j ON JSON SCHEMA $.t AS t TAG SORTABLE $.n AS n NUMERIC",
+        "HSET h plain A,~b sorted Cc late Dd",
+        r#"JSON.SET d $ {"t":"Ee","n":1.5,"late":"Ff"}"#,
+        "FT.ALTER i SKIPINITIALSCAN SCHEMA ADD late TAG",
+        "FT.ALTER j SKIPINITIALSCAN SCHEMA ADD $.late AS late TAG",
+    ]);
+    session
+        .expect("FT.AGGREGATE i * LOAD 3 plain sorted late", "plain $4 A, b $6 sorted $2 Cc $4 late $2 Dd");
+    session.expect("FT.AGGREGATE j * LOAD 3 t n late DIALECT 2", "t $2 Ee $1 n $3 1.5 $4 late $2 Ff");
+}

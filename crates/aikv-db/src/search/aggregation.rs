@@ -5,8 +5,8 @@
 //! has been deleted. For a changed one, they show the old version if the index has all values of the row.
 //! Otherwise the new version is tested, and skipped unless it matches.
 
-use super::{CatalogEntry, IndexId, JsonFormat, KeyDocument, KeyDocuments, ReturnedField};
-use crate::budget::{BYTES_PER_STEP, Budget, TemporaryMemory};
+use super::{CatalogEntry, IndexId, JsonFormat, KeyDocument, ReturnedField};
+use crate::budget::{BYTES_PER_STEP, Budget, NoTemporaryMemory, TemporaryMemory};
 use crate::keyspace::Keyspace;
 use crate::keyspace::snapshot::KeyView;
 use crate::value::json::{JsonView, NodeExt, parse};
@@ -153,14 +153,16 @@ impl Hits {
             if is_readable { Some(hit.id) } else { self.find_matching_version(hit, plan, dataset, work)? };
         self.position += 1;
         let Some(version) = id.map(|id| Version { hit, id }) else { return Ok(None) };
-        let mut documents = dataset.entry.documents(dataset.ks);
-        if let Some(view) = &self.view {
-            documents = documents.at(view).map_err(|_| ExecError::OutOfMemory)?;
-        }
-        let reader = DocumentReader { hits: self, dataset, documents, version, document: OnceCell::new() };
+        let reader = DocumentReader { hits: self, dataset, version, document: OnceCell::new() };
         let steps_left = dataset.budget.steps_left();
-        plan.read_row(row, |source| dataset.budget.status().ok().and_then(|()| reader.read(source)));
-        if reader.document.get().is_some() {
+        plan.read_row(row, |source, cell| match reader.column_value(source) {
+            Some(Some(ColumnValue::Number(number))) => *cell = Some(Value::Number(number)),
+            Some(Some(ColumnValue::String(bytes))) => *cell = reader.copy(bytes),
+            None if dataset.budget.status().is_ok() => *cell = reader.read(source),
+            _ => {}
+        });
+        if let Some(document) = reader.document.get() {
+            document.as_ref().map_err(|_| ExecError::OutOfMemory)?;
             work.spend(KEY_WORK + steps_left.saturating_sub(dataset.budget.steps_left()));
         }
         Ok(Some(version))
@@ -203,14 +205,19 @@ impl Hits {
             Source::MatchedTerms | Source::Path(_) | Source::AllFields => return false,
             Source::Field(id) | Source::SortValue(id) => *id,
         };
-        let is_implicit = matches!(source, Source::SortValue(_));
+        let (is_implicit, field) = (matches!(source, Source::SortValue(_)), entry.schema().field(id));
+        // After FT.ALTER with SKIPINITIALSCAN, a key can have a value that is missing from the column.
+        let has_value = || entry.index().value(document, id).is_some();
         let is_equivalent = match entry.schema().key_type {
             KeyType::Json => {
-                is_implicit
-                    && self.format == JsonFormat::FirstValue
+                self.format == JsonFormat::FirstValue
                     && entry.index().has_plain_value(document, id)
+                    && (is_implicit || has_value())
             }
-            KeyType::Hash => is_implicit || entry.schema().field(id).kind == FieldKind::Numeric,
+            // Only the string of a SORTABLE field is normalized.
+            KeyType::Hash => {
+                is_implicit || field.kind == FieldKind::Numeric || (!field.is_sortable() && has_value())
+            }
         };
         is_equivalent && entry.index().has_column(id)
     }
@@ -219,11 +226,10 @@ impl Hits {
 struct DocumentReader<'a> {
     hits: &'a Hits,
     dataset: Dataset<'a>,
-    documents: KeyDocuments<'a>,
     version: Version,
     /// The hash or JSON document. The key is opened only when a value cannot be read from a column of the
     /// index.
-    document: OnceCell<Option<KeyDocument<'a>>>,
+    document: OnceCell<Result<Option<KeyDocument<'a>>, NoTemporaryMemory>>,
 }
 
 impl<'a> DocumentReader<'a> {
@@ -231,21 +237,21 @@ impl<'a> DocumentReader<'a> {
         self.dataset.entry.index().key(self.version.id)
     }
 
+    /// Returns `None` unless a column of the index has the value of `source`, or tells that there is none.
     #[inline]
+    fn column_value(&self, source: &Source) -> Option<Option<ColumnValue<'a>>> {
+        let (Source::Field(field) | Source::SortValue(field)) = source else { return None };
+        let (entry, id) = (self.dataset.entry, self.version.id);
+        self.hits.is_in_index(entry, id, source).then(|| entry.index().value(id, *field))
+    }
+
+    #[inline(never)]
     fn read(&self, source: &Source) -> Option<Value> {
         match source {
             Source::Key => self.copy(self.key()),
             Source::Score => Some(Value::Number(self.version.hit.score)),
             Source::Yielded(position) => self.hits.distance(*position, self.version).map(Value::Number),
             Source::MatchedTerms => Some(self.matched_terms()),
-            Source::Field(field) | Source::SortValue(field)
-                if self.hits.is_in_index(self.dataset.entry, self.version.id, source) =>
-            {
-                match self.dataset.entry.index().value(self.version.id, *field)? {
-                    ColumnValue::Number(number) => Some(Value::Number(number)),
-                    ColumnValue::String(bytes) => self.copy(bytes),
-                }
-            }
             Source::Field(field) | Source::SortValue(field) => {
                 self.load(&self.dataset.entry.schema().field(*field).path)
             }
@@ -269,8 +275,12 @@ impl<'a> DocumentReader<'a> {
     }
 
     fn document(&self) -> Option<&KeyDocument<'a>> {
-        let open = || Some(self.documents.get(self.key())?.with_budget(self.dataset.budget));
-        self.document.get_or_init(open).as_ref()
+        let open = || {
+            let current = self.dataset.entry.documents(self.dataset.ks);
+            let documents = self.hits.view.as_ref().map_or(Ok(current), |view| current.at(view))?;
+            Ok(documents.get(self.key()).map(|document| document.with_budget(self.dataset.budget)))
+        };
+        self.document.get_or_init(open).as_ref().ok()?.as_ref()
     }
 
     fn load(&self, identifier: &[u8]) -> Option<Value> {

@@ -7,7 +7,7 @@
 use super::group::{Grouper, MAX_BYTES_PER_ROW};
 use super::plan::{BoundExpr, Operation};
 use super::sort::{Sorter, Window};
-use super::value::{cell, set_cell};
+use super::value::cell;
 use super::{AggregateError, Plan, Row, Value, row_bytes};
 use crate::work::Progress;
 use aikv_sys::budget::{Budget, Exceeded};
@@ -151,7 +151,7 @@ impl Pipeline {
     ///
     /// # Errors
     /// Fails if an expression fails or a limit is exceeded. The pipeline must not be used after that.
-    pub fn poll(&mut self, source: &mut impl RowSource, work: &Budget) -> Result<Output, AggregateError> {
+    pub fn poll(&mut self, source: &mut dyn RowSource, work: &Budget) -> Result<Output, AggregateError> {
         let mut row = Row::new();
         while !work.is_exhausted() {
             work.spend(STAGE_WORK);
@@ -179,7 +179,7 @@ impl Pipeline {
 
     fn read(
         &mut self,
-        source: &mut impl RowSource,
+        source: &mut dyn RowSource,
         row: &mut Row,
         work: &Budget,
     ) -> Result<bool, AggregateError> {
@@ -233,18 +233,21 @@ impl Pipeline {
             work.spend(STAGE_WORK);
             match stage {
                 Stage::Apply { expr, column } => {
-                    let value = evaluate(expr, row, work)?;
-                    bytes += value.size_bytes();
+                    row.resize_with(row.len().max(*column + 1), || None);
+                    match calculate(expr, row, work) {
+                        Some(number) => row[*column] = Some(Value::Number(number)),
+                        None => row[*column] = Some(evaluate(expr, row, work)?),
+                    }
+                    bytes += cell(row, *column).map_or(0, Value::size_bytes);
                     if bytes > self.memory.quota_bytes() {
                         return Err(AggregateError::OutOfMemory);
                     }
-                    set_cell(row, *column, Some(value));
                 }
-                Stage::Filter(expr) => {
-                    if !evaluate(expr, row, work)?.is_true() {
-                        return Ok(false);
-                    }
-                }
+                Stage::Filter(expr) => match calculate(expr, row, work) {
+                    Some(0.0) => return Ok(false),
+                    None if !evaluate(expr, row, work)?.is_true() => return Ok(false),
+                    _ => {}
+                },
                 Stage::Limit { window, input_rows } => {
                     *input_rows += 1;
                     if *input_rows <= window.offset || *input_rows > window.end() {
@@ -258,7 +261,7 @@ impl Pipeline {
                 Stage::Sort(sorter) => {
                     count_reads(sorter.columns(), row, bytes, work)?;
                     work.spend(SORT_WORK);
-                    return sorter.push(std::mem::take(row), &self.memory).map(|()| false);
+                    return sorter.push(row, &self.memory).map(|()| false);
                 }
             }
         }
@@ -283,6 +286,10 @@ fn count_reads(
         work.spend(columns.try_fold(0, add).ok_or(AggregateError::TooComplex)? / BYTES_PER_WORK_UNIT);
     }
     Ok(())
+}
+
+fn calculate(bound: &BoundExpr, row: &[Option<Value>], work: &Budget) -> Option<f64> {
+    bound.expr.calculate(&|position| cell(row, bound.columns[position]), work)
 }
 
 fn evaluate(bound: &BoundExpr, row: &[Option<Value>], work: &Budget) -> Result<Value, AggregateError> {

@@ -159,14 +159,15 @@ impl Plan {
         self.inputs.iter().map(|input| &input.source)
     }
 
-    /// Replaces `row` with the input row of one document.
+    /// Replaces `row` with the input row of one document. `read` fills each cell in place, because moving a
+    /// value that has just been written stalls the CPU.
     #[inline]
-    pub fn read_row(&self, row: &mut Row, mut read: impl FnMut(&Source) -> Option<Value>) {
+    pub fn read_row(&self, row: &mut Row, mut read: impl FnMut(&Source, &mut Option<Value>)) {
         row.clear();
+        // The inputs are in the order of their columns.
+        row.resize_with(self.inputs.last().map_or(0, |last| last.column + 1), || None);
         for input in &self.inputs {
-            // The inputs are in the order of their columns.
-            row.resize_with(input.column, || None);
-            row.push(read(&input.source));
+            read(&input.source, &mut row[input.column]);
         }
     }
 

@@ -184,14 +184,16 @@ impl Moments {
     const EMPTY: Moments =
         Moments { count: 0.0, sum: 0.0, min: f64::INFINITY, max: f64::NEG_INFINITY, mean: 0.0, squares: 0.0 };
 
-    fn add(&mut self, number: f64) {
+    fn add(&mut self, number: f64, function: Function) {
         self.count += 1.0;
         self.sum += number;
         self.min = self.min.min(number);
         self.max = self.max.max(number);
-        let deviation = number - self.mean;
-        self.mean += deviation / self.count;
-        self.squares += deviation * (number - self.mean);
+        if function == Function::StdDev {
+            let deviation = number - self.mean;
+            self.mean += deviation / self.count;
+            self.squares += deviation * (number - self.mean);
+        }
     }
 
     fn result(&self, function: Function) -> f64 {
@@ -256,7 +258,7 @@ impl Reducer<usize> {
             Accumulator::Count(count) => *count += 1,
             Accumulator::Moments(moments) => {
                 for number in numbers {
-                    moments.add(number);
+                    moments.add(number, self.function);
                 }
             }
             Accumulator::Numbers(all) => {
@@ -269,7 +271,8 @@ impl Reducer<usize> {
                 }
             }
             Accumulator::Rows(sorter) => {
-                sorter.push(self.columns().map(|column| cell(row, column).cloned()).collect(), memory)?;
+                sorter
+                    .push(&mut self.columns().map(|column| cell(row, column).cloned()).collect(), memory)?;
             }
             Accumulator::Sample { values, seen } => {
                 let Some(value) = value else { return Ok(()) };

@@ -139,14 +139,16 @@ impl Sorter {
         self.input_rows
     }
 
-    pub(super) fn push(&mut self, row: Row, memory: &Budget) -> Result<(), AggregateError> {
+    /// Takes `row` only if it is among the best so far, so that the caller can reuse the others.
+    pub(super) fn push(&mut self, row: &mut Row, memory: &Budget) -> Result<(), AggregateError> {
         self.input_rows += 1;
         if self.heap.len() >= self.window.end() {
-            if self.heap.peek().is_none_or(|worst| compare_rows(&self.keys, &row, &worst.row).is_ge()) {
+            if self.heap.peek().is_none_or(|worst| compare_rows(&self.keys, row, &worst.row).is_ge()) {
                 return Ok(());
             }
             memory.release(self.heap.pop().map_or(0, |worst| size_of::<Entry>() + row_bytes(&worst.row)));
         }
+        let row = std::mem::take(row);
         memory.allocate(size_of::<Entry>() + row_bytes(&row))?;
         self.heap.push(Entry { keys: self.keys.clone(), sequence: self.input_rows, row });
         Ok(())

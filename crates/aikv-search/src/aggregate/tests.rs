@@ -50,9 +50,9 @@ fn show(value: &Value) -> String {
     }
 }
 
-fn read_row(plan: &Plan, read: impl FnMut(&Source) -> Option<Value>) -> Row {
+fn read_row(plan: &Plan, mut read: impl FnMut(&Source) -> Option<Value>) -> Row {
     let mut row = Row::new();
-    plan.read_row(&mut row, read);
+    plan.read_row(&mut row, |source, cell| *cell = read(source));
     row
 }
 

@@ -1,5 +1,6 @@
 //! The values that expressions and the aggregation pipeline work with.
 
+use crate::index::small_bytes::Compact;
 use aikv_sys::util::num::parse_f64;
 use std::borrow::Cow;
 use std::cmp::Ordering;
@@ -21,7 +22,7 @@ pub enum Value {
     /// A number. Booleans are 0 and 1.
     Number(f64),
     /// Bytes that need not be valid UTF-8.
-    String(Arc<[u8]>),
+    String(Compact<Arc<[u8]>>),
     /// Several values, such as the result of TOLIST.
     Array(Arc<[Value]>),
     /// Named values, such as the fields of `LOAD *`.
@@ -36,7 +37,7 @@ pub struct JsonMatches {
     /// The first match, or the first element of that match if it is an array. Never a [`Value::Json`].
     pub first: Value,
     /// The JSON array of all matches.
-    pub text: Arc<[u8]>,
+    pub text: Compact<Arc<[u8]>>,
 }
 
 /// One named value of a [`Value::Map`].
@@ -50,8 +51,9 @@ pub struct MapEntry {
 
 impl Value {
     /// Copies `bytes` into a string value.
+    #[inline]
     pub fn string(bytes: impl AsRef<[u8]>) -> Value {
-        Value::String(bytes.as_ref().into())
+        Value::String(Compact::new(bytes.as_ref()))
     }
 
     /// Returns the value to compute with, which is never a [`Value::Json`].
@@ -172,8 +174,11 @@ impl PartialOrd for Value {
 impl PartialEq for Value {
     #[inline]
     fn eq(&self, other: &Value) -> bool {
-        matches!((self, other), (Value::Number(left), Value::Number(right)) if left == right)
-            || self.cmp(other).is_eq()
+        match (self, other) {
+            (Value::Number(left), Value::Number(right)) if left == right => true,
+            (Value::String(left), Value::String(right)) => left == right,
+            _ => self.cmp(other).is_eq(),
+        }
     }
 }
 
@@ -185,7 +190,7 @@ impl Hash for Value {
         match self {
             Value::Null => state.write_u8(0),
             Value::Number(number) => canonical(*number).to_bits().hash(state),
-            Value::String(bytes) => bytes.hash(state),
+            Value::String(bytes) => state.write(bytes),
             Value::Array(items) => hash_nested(items, state),
             Value::Map(entries) => hash_nested(entries, state),
             Value::Json(matches) => hash_nested(&matches.first, state),

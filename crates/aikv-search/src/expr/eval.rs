@@ -3,6 +3,7 @@
 use super::{Expr, ExprError, Function, Lookup, Missing, Node, Operation, Operator};
 use crate::aggregate::Value;
 use crate::query::lossy;
+use aikv_sys::budget::Budget;
 use std::cmp::Ordering;
 
 /// The limit for the total size of the operands and intermediate results of one evaluation.
@@ -86,35 +87,70 @@ impl<'a> Evaluation<'a> {
                 let branch = if self.evaluate(condition)?.is_true() { if_true } else { if_false };
                 self.evaluate(branch)
             }
+            (_, [a]) => function.call(&[self.evaluate(a)?], self),
+            (_, [a, b]) => function.call(&[self.evaluate(a)?, self.evaluate(b)?], self),
             _ => function
                 .call(&args.iter().map(|arg| self.evaluate(arg)).collect::<Result<Vec<_>, _>>()?, self),
         }
     }
 }
 
-fn apply(operator: Operator, left: &Value, right: &Value) -> Result<Value, ExprError> {
-    let arithmetic = |calculate: fn(f64, f64) -> f64| {
-        let operands = left.to_number().zip(right.to_number()).ok_or(ExprError::NotANumber);
-        operands.map(|(left, right)| Value::Number(calculate(left, right)))
+pub(super) fn calculate<'a>(
+    node: &Node,
+    lookup: &impl Fn(usize) -> Option<&'a Value>,
+    work: &Budget,
+) -> Option<f64> {
+    work.spend(1);
+    let value = match node {
+        Node::Literal(value) => value,
+        Node::Property(position) => lookup(*position)?,
+        Node::Chain { first, rest } => {
+            let step = |left, it: &Operation| {
+                Some(combine(it.operator, left, calculate(&it.operand, lookup, work)?))
+            };
+            return rest.iter().try_fold(calculate(first, lookup, work)?, step);
+        }
+        Node::Call { function, args } if args.len() == 1 => {
+            return function.calculate(calculate(&args[0], lookup, work)?);
+        }
+        _ => return None,
     };
-    let ordered = |test: fn(Ordering) -> bool| Ok(Value::from_bool(compare(left, right)?.is_some_and(test)));
-    let is_equal = || compare(left, right) == Ok(Some(Ordering::Equal));
+    if let Value::Number(number) = value { Some(*number) } else { None }
+}
+
+#[inline]
+fn combine(operator: Operator, left: f64, right: f64) -> f64 {
     match operator {
-        // `operate` has handled the short-circuit cases, so the right operand decides the result.
-        Operator::Or | Operator::And => Ok(Value::from_bool(right.is_true())),
-        Operator::Equal => Ok(Value::from_bool(is_equal())),
-        Operator::NotEqual => Ok(Value::from_bool(!is_equal())),
-        Operator::Less => ordered(Ordering::is_lt),
-        Operator::LessOrEqual => ordered(Ordering::is_le),
-        Operator::Greater => ordered(Ordering::is_gt),
-        Operator::GreaterOrEqual => ordered(Ordering::is_ge),
-        Operator::Add => arithmetic(|left, right| left + right),
-        Operator::Subtract => arithmetic(|left, right| left - right),
-        Operator::Multiply => arithmetic(|left, right| left * right),
-        Operator::Divide => arithmetic(|left, right| left / right),
-        Operator::Remainder => arithmetic(|left, right| left % right),
-        Operator::Power => arithmetic(f64::powf),
+        Operator::Or => f64::from(left != 0.0 || right != 0.0),
+        Operator::And => f64::from(left != 0.0 && right != 0.0),
+        Operator::Equal => f64::from(left == right),
+        Operator::NotEqual => f64::from(left != right),
+        Operator::Less => f64::from(left < right),
+        Operator::LessOrEqual => f64::from(left <= right),
+        Operator::Greater => f64::from(left > right),
+        Operator::GreaterOrEqual => f64::from(left >= right),
+        Operator::Add => left + right,
+        Operator::Subtract => left - right,
+        Operator::Multiply => left * right,
+        Operator::Divide => left / right,
+        Operator::Remainder => left % right,
+        Operator::Power => left.powf(right),
     }
+}
+
+fn apply(operator: Operator, left: &Value, right: &Value) -> Result<Value, ExprError> {
+    // An order compares with zero as the operands do with each other.
+    let sign = |order: Option<Ordering>| order.map_or(f64::NAN, |order| f64::from(order as i8));
+    let (left, right) = match operator {
+        // `operate` has handled the short-circuit cases, so the right operand decides the result.
+        Operator::Or | Operator::And => return Ok(Value::from_bool(right.is_true())),
+        Operator::Equal | Operator::NotEqual => (sign(compare(left, right).unwrap_or_default()), 0.0),
+        _ if operator.is_arithmetic() => {
+            left.to_number().zip(right.to_number()).ok_or(ExprError::NotANumber)?
+        }
+        _ => (sign(compare(left, right)?), 0.0),
+    };
+    Ok(Value::Number(combine(operator, left, right)))
 }
 
 /// Null is less than every other value. If one operand is a number, the other must be convertible to a

@@ -74,15 +74,7 @@ impl Function {
             .count(values.iter().filter_map(Value::as_bytes).map(|it| self.slowness(it) * it.len()).sum())?;
         let args = Arguments { function: self, values };
         let first = &values[0];
-        let math = |calculate: fn(f64) -> f64| Value::Number(first.to_number().map_or(f64::NAN, calculate));
         Ok(match self {
-            Function::Abs => math(f64::abs),
-            Function::Ceil => math(f64::ceil),
-            Function::Exp => math(f64::exp),
-            Function::Floor => math(f64::floor),
-            Function::Log => math(f64::ln),
-            Function::Log2 => math(f64::log2),
-            Function::Sqrt => math(f64::sqrt),
             Function::Lower => change_case(first, lowercase_chars, <[u8]>::to_ascii_lowercase),
             Function::Upper => change_case(first, str::to_uppercase, <[u8]>::to_ascii_uppercase),
             Function::Contains => {
@@ -107,11 +99,22 @@ impl Function {
                 time.and_then(|time| time.format(pattern)).map_or(Value::Null, Value::string)
             }
             Function::ParseTime => optional_integer(time::parse(args.string(0)?, args.string(1)?)),
-            _ => {
-                let time =
-                    first.to_number().filter(|seconds| *seconds >= 0.0).and_then(DateTime::from_seconds);
-                optional_integer(time.and_then(|time| self.time_part(&time)))
-            }
+            _ => self.calculate(first.to_number().unwrap_or(f64::NAN)).map_or(Value::Null, Value::Number),
+        })
+    }
+
+    /// Returns `None` unless the function takes one number, and has a number as its result for this one.
+    #[inline]
+    pub(super) fn calculate(self, number: f64) -> Option<f64> {
+        Some(match self {
+            Function::Abs => number.abs(),
+            Function::Ceil => number.ceil(),
+            Function::Exp => number.exp(),
+            Function::Floor => number.floor(),
+            Function::Log => number.ln(),
+            Function::Log2 => number.log2(),
+            Function::Sqrt => number.sqrt(),
+            _ => self.time_part(&DateTime::from_seconds(number).filter(|_| number >= 0.0)?)? as f64,
         })
     }
 

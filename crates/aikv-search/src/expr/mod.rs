@@ -67,6 +67,15 @@ impl Expr {
         result
     }
 
+    /// A shortcut for [`Expr::evaluate`]. Returns `None` unless all operands and results are numbers.
+    pub(crate) fn calculate<'a>(
+        &self,
+        lookup: &impl Fn(usize) -> Option<&'a Value>,
+        work: &Budget,
+    ) -> Option<f64> {
+        eval::calculate(&self.root, lookup, work)
+    }
+
     /// Returns true if the expression has a value and that value is true.
     ///
     /// # Errors

@@ -10,7 +10,33 @@ fn evaluate(text: &str) -> Result<Value, ExprError> {
         "n" => Some(Value::Number(1.5)),
         _ => None,
     };
-    expr.evaluate(&lookup, &Budget::unlimited())
+    let (result, values) = (
+        expr.evaluate(&lookup, &Budget::unlimited()),
+        Vec::from_iter((0..expr.properties().len()).map(lookup)),
+    );
+    if let Some(number) = expr.calculate(&|position| values[position].as_ref(), &Budget::unlimited()) {
+        assert_eq!(result, Ok(Value::Number(number)), "the shortcut for {text}");
+    }
+    result
+}
+
+#[test]
+fn shortcut_for_numbers_agrees_with_the_evaluation() {
+    let operands =
+        ["0", "-0", "@n", "-2", "(0/0)", "(1/0)", "log(@n)", "day(@n)", "day(-1)", "@t", "@missing"];
+    for operator in ["||", "&&", "==", "!=", "<", "<=", ">", ">=", "+", "-", "*", "/", "%", "^"] {
+        for (left, right) in operands.iter().flat_map(|left| operands.map(|right| (left, right))) {
+            let result = evaluate(&format!("{left} {operator} {right}"));
+            assert!(!matches!(result, Err(ExprError::Syntax { .. })), "{left} {operator} {right}");
+        }
+    }
+    check(&[
+        ("0/0 != 0/0", "1"),
+        ("0/0 <= 1", "0"),
+        ("@t != 1", "1"),
+        ("'a' < 'b'", "1"),
+        ("'a' >= 'b'", "0"),
+    ]);
 }
 
 #[track_caller]

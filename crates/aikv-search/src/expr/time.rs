@@ -26,24 +26,19 @@ const MONTHS: [&str; 12] = [
     "December",
 ];
 
-/// A point in time with its UTC date.
+/// A point in time.
 pub(super) struct DateTime {
     /// Unix time.
     seconds: i64,
-    civil: UtcTime,
 }
 
 impl DateTime {
     pub(super) fn from_seconds(seconds: f64) -> Option<DateTime> {
-        (seconds.abs() < MAX_SECONDS).then(|| DateTime::new(seconds as i64))
+        (seconds.abs() < MAX_SECONDS).then(|| DateTime { seconds: seconds as i64 })
     }
 
-    fn new(seconds: i64) -> DateTime {
-        DateTime { seconds, civil: UtcTime::from_unix_ms(seconds * 1000) }
-    }
-
-    pub(super) fn civil(&self) -> &UtcTime {
-        &self.civil
+    pub(super) fn civil(&self) -> UtcTime {
+        UtcTime::from_unix_ms(self.seconds * 1000)
     }
 
     pub(super) fn rounded_down(&self, unit_seconds: i64) -> i64 {
@@ -51,7 +46,8 @@ impl DateTime {
     }
 
     pub(super) fn start_of_month(&self) -> i64 {
-        first_day_of_month(self.civil.year, self.civil.month.into()) * SECONDS_PER_DAY
+        let UtcTime { year, month, .. } = self.civil();
+        first_day_of_month(year, month.into()) * SECONDS_PER_DAY
     }
 
     /// Sunday is 0.
@@ -61,7 +57,7 @@ impl DateTime {
 
     /// January 1 is 0.
     pub(super) fn day_of_year(&self) -> i64 {
-        self.seconds.div_euclid(SECONDS_PER_DAY) - first_day_of_month(self.civil.year, 1)
+        self.seconds.div_euclid(SECONDS_PER_DAY) - first_day_of_month(self.civil().year, 1)
     }
 
     fn days_since_monday(&self) -> i64 {
@@ -70,7 +66,7 @@ impl DateTime {
 
     /// Returns the Thursday of this week. An ISO 8601 week belongs to the year that contains its Thursday.
     fn thursday(&self) -> DateTime {
-        DateTime::new(self.seconds + (3 - self.days_since_monday()) * SECONDS_PER_DAY)
+        DateTime { seconds: self.seconds + (3 - self.days_since_monday()) * SECONDS_PER_DAY }
     }
 
     pub(super) fn format(&self, pattern: &[u8]) -> Option<Vec<u8>> {
@@ -86,7 +82,7 @@ impl DateTime {
     }
 
     fn convert(&self, conversion: u8) -> String {
-        let UtcTime { year, month, day, hour, minute, second, .. } = self.civil;
+        let UtcTime { year, month, day, hour, minute, second, .. } = self.civil();
         let (weekday_name, month_name) = (WEEKDAYS[self.day_of_week() as usize], MONTHS[month as usize - 1]);
         let hour_of_12 = (hour + 11) % 12 + 1;
         match conversion {
@@ -97,8 +93,8 @@ impl DateTime {
             b'C' => format!("{:02}", year.div_euclid(100)),
             b'd' => format!("{day:02}"),
             b'e' => format!("{day:2}"),
-            b'g' => format!("{:02}", self.thursday().civil.year.rem_euclid(100)),
-            b'G' => self.thursday().civil.year.to_string(),
+            b'g' => format!("{:02}", self.thursday().civil().year.rem_euclid(100)),
+            b'G' => self.thursday().civil().year.to_string(),
             b'H' => format!("{hour:02}"),
             b'I' => format!("{hour_of_12:02}"),
             b'j' => format!("{:03}", self.day_of_year() + 1),

@@ -263,6 +263,7 @@ impl Index {
     }
 
     /// Returns true if [`Index::value`] knows the values of a field.
+    #[inline]
     pub fn has_column(&self, field: FieldId) -> bool {
         match self.field(field).store {
             Store::Tags(_) | Store::Numbers(_) => true,

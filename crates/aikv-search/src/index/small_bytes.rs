@@ -11,35 +11,34 @@ use std::ops::Deref;
 
 const INLINE_BYTES: usize = 22;
 
-/// A byte string that needs no allocation if it is short.
+/// A byte string that needs no allocation if it is short. `H` holds a longer one.
 #[derive(Clone, Debug)]
-pub(crate) enum SmallBytes {
+pub struct Compact<H>(Storage<H>);
+
+pub(crate) type SmallBytes = Compact<Box<[u8]>>;
+
+/// The bytes after `len` are zero.
+#[derive(Clone, Debug)]
+enum Storage<H> {
     Inline { len: u8, bytes: [u8; INLINE_BYTES] },
-    Heap(Box<[u8]>),
+    Heap(H),
 }
 
-impl SmallBytes {
-    pub(crate) fn new(source: &[u8]) -> SmallBytes {
+impl<H: Deref<Target = [u8]> + for<'a> From<&'a [u8]>> Compact<H> {
+    #[inline]
+    pub(crate) fn new(source: &[u8]) -> Self {
         if source.len() > INLINE_BYTES {
-            return SmallBytes::Heap(source.into());
+            return Compact(Storage::Heap(source.into()));
         }
         let mut bytes = [0; INLINE_BYTES];
         bytes[..source.len()].copy_from_slice(source);
-        SmallBytes::Inline { len: source.len() as u8, bytes }
-    }
-
-    /// Returns the first eight bytes of an inline string, padded with zeros. If two heads differ, they
-    /// compare in the same order as their strings, which saves a call of `memcmp`.
-    #[inline]
-    fn head(&self) -> Option<u64> {
-        let SmallBytes::Inline { bytes, .. } = self else { return None };
-        bytes.first_chunk().copied().map(u64::from_be_bytes)
+        Compact(Storage::Inline { len: source.len() as u8, bytes })
     }
 
     pub(crate) fn heap_bytes(&self) -> usize {
-        match self {
-            SmallBytes::Inline { .. } => 0,
-            SmallBytes::Heap(bytes) => bytes.len().next_multiple_of(16),
+        match &self.0 {
+            Storage::Inline { .. } => 0,
+            Storage::Heap(bytes) => bytes.len().next_multiple_of(16),
         }
     }
 }
@@ -50,14 +49,14 @@ impl Default for SmallBytes {
     }
 }
 
-impl Deref for SmallBytes {
+impl<H: Deref<Target = [u8]>> Deref for Compact<H> {
     type Target = [u8];
 
     #[inline]
     fn deref(&self) -> &[u8] {
-        match self {
-            SmallBytes::Inline { len, bytes } => &bytes[..usize::from(*len)],
-            SmallBytes::Heap(bytes) => bytes,
+        match &self.0 {
+            Storage::Inline { len, bytes } => &bytes[..usize::from(*len)],
+            Storage::Heap(bytes) => bytes,
         }
     }
 }
@@ -69,27 +68,33 @@ impl Borrow<[u8]> for SmallBytes {
     }
 }
 
-impl PartialEq for SmallBytes {
-    fn eq(&self, other: &SmallBytes) -> bool {
-        **self == **other
+impl<H: Deref<Target = [u8]>> PartialEq for Compact<H> {
+    #[inline]
+    fn eq(&self, other: &Self) -> bool {
+        self.cmp(other).is_eq()
     }
 }
 
-impl Eq for SmallBytes {}
+impl<H: Deref<Target = [u8]>> Eq for Compact<H> {}
 
-impl Ord for SmallBytes {
+impl<H: Deref<Target = [u8]>> Ord for Compact<H> {
+    /// Compares inline strings as integers, which saves a call of `memcmp`.
     #[inline]
-    fn cmp(&self, other: &SmallBytes) -> Ordering {
-        match (self.head(), other.head()) {
-            (Some(left), Some(right)) if left != right => left.cmp(&right),
-            _ => (**self).cmp(&**other),
-        }
+    fn cmp(&self, other: &Self) -> Ordering {
+        let (Storage::Inline { len, bytes }, Storage::Inline { len: other_len, bytes: others }) =
+            (&self.0, &other.0)
+        else {
+            return (**self).cmp(&**other);
+        };
+        let word = |bytes: &[u8], at: usize| bytes[at..].first_chunk().copied().map(u64::from_be_bytes);
+        let compare = |at| word(bytes, at).cmp(&word(others, at));
+        compare(0).then_with(|| compare(8).then(compare(INLINE_BYTES - 8)).then(len.cmp(other_len)))
     }
 }
 
-impl PartialOrd for SmallBytes {
+impl<H: Deref<Target = [u8]>> PartialOrd for Compact<H> {
     #[inline]
-    fn partial_cmp(&self, other: &SmallBytes) -> Option<Ordering> {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
@@ -106,9 +111,9 @@ mod tests {
 
     #[test]
     fn order_is_that_of_the_bytes() {
-        let strings: [&[u8]; 8] =
-            [b"", b"\0", b"a", b"a\0", b"aaaaaaaa", &[b'a'; INLINE_BYTES + 1], b"aaaaaaaab", b"\xff"];
-        for (left, right) in strings.iter().flat_map(|left| strings.map(|right| (*left, right))) {
+        let with_ends = |len| [&b""[..], b"\0", b"b", b"\xff"].map(|end| [&vec![b'a'; len], end].concat());
+        let strings = Vec::from_iter((0..=INLINE_BYTES + 1).flat_map(with_ends));
+        for (left, right) in strings.iter().flat_map(|left| strings.iter().map(move |right| (left, right))) {
             assert_eq!(SmallBytes::new(left).cmp(&SmallBytes::new(right)), left.cmp(right));
         }
     }
