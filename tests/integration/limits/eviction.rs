@@ -169,7 +169,7 @@ fn value_that_cannot_move_evicts_idle_keys_on_disk_and_stays_near_the_limit() {
     let client = &mut server.connect();
     write_unread_keys(client, 0..60_000);
     for round in 0..60 {
-        let members: String = (0..1000).map(|member| format!(" 1 {round}:{member:040}")).collect();
+        let members: String = (0..1000).map(|member| format!(" 1 {round}:{member:064}")).collect();
         assert_eq!(client.line(&format!("ZADD board{members}")), Reply::Int(1000));
         let counted = number(client, "used_memory") - number(client, "mem_not_counted_for_evict");
         assert!(counted < (8 << 20) / 10 * 11, "{counted} bytes in round {round}");

@@ -34,7 +34,7 @@ pub(super) struct DateTime {
 
 impl DateTime {
     pub(super) fn from_seconds(seconds: f64) -> Option<DateTime> {
-        (seconds.abs() < MAX_SECONDS).then(|| DateTime { seconds: seconds as i64 })
+        (seconds.abs() < MAX_SECONDS).then_some(DateTime { seconds: seconds as i64 })
     }
 
     pub(super) fn civil(&self) -> UtcTime {
