@@ -125,13 +125,11 @@ impl Segment {
         at
     }
 
-    #[inline]
     fn position(&self, print: u32, leaf: LeafId) -> usize {
         let (start, pair) = (self.count_before(print), (self.suffix(print), leaf));
         start + self.pairs_from(start).position(|other| other == pair).expect("every member is in the index")
     }
 
-    #[inline]
     fn widen_for(&mut self, leaf: LeafId) {
         if u64::from(leaf.0) << self.suffix_bits > max_of_width(self.width.into()) {
             *self = Segment::new(self.suffix_bits, &Vec::from_iter(self.pairs_from(0)), leaf);
@@ -251,9 +249,7 @@ impl MemberIndex {
             segment.len += 1;
             segment.set(at, print, leaf);
         });
-        if self.len() > self.segments.len() * MAX_LOAD {
-            self.split_segment();
-        }
+        self.grow();
     }
 
     pub(super) fn remove(&mut self, Fingerprint(print): Fingerprint, leaf: LeafId) {
@@ -265,9 +261,28 @@ impl MemberIndex {
             packed::resize(&mut segment.pairs, end - width);
             segment.len -= 1;
         });
-        if self.len() < (self.segments.len() - 1) * MIN_LOAD {
-            self.merge_segment();
+        self.shrink();
+    }
+
+    /// Fills an empty index.
+    pub(super) fn fill(&mut self, mut pairs: Vec<(u32, LeafId)>) {
+        pairs.sort_unstable_by_key(|pair| pair.0);
+        self.len = pairs.len() as u32;
+        self.grow();
+        for own in Vec::from_iter(pairs.chunk_by(|a, b| self.place(a.0) == self.place(b.0))) {
+            self.edit(self.place(own[0].0), |part| *part = Segment::new(part.suffix_bits, own, LeafId(0)));
         }
+    }
+
+    /// Removes the pairs of all leaves that fail `keep`. Reads the whole index, but no member.
+    pub(super) fn retain(&mut self, keep: impl Fn(LeafId) -> bool) {
+        for place in 0..self.segments.len() {
+            let mut kept = Vec::from_iter(self.segments[place].pairs_from(0));
+            kept.retain(|pair| keep(pair.1));
+            self.len -= self.segments[place].len - kept.len() as u32;
+            self.edit(place, |segment| *segment = Segment::new(segment.suffix_bits, &kept, LeafId(0)));
+        }
+        self.shrink();
     }
 
     /// Records that a member has moved to another leaf.
@@ -278,29 +293,31 @@ impl MemberIndex {
         });
     }
 
-    #[cold]
-    fn split_segment(&mut self) {
-        let place = lower_half_of(self.segments.len());
-        let (pairs, bits) =
-            (Vec::from_iter(self.segments[place].pairs_from(0)), self.segments[place].suffix_bits - 1);
-        let (lower, upper) = pairs.split_at(pairs.partition_point(|(suffix, _)| suffix >> bits == 0));
-        self.edit(place, |segment| *segment = Segment::new(bits, lower, LeafId(0)));
-        let upper = Segment::new(bits, upper, LeafId(0));
-        self.segment_bytes += upper.memory_bytes();
-        self.segments.push(Shared::new(upper));
-        self.peak_depth = self.peak_depth.max(self.segments.len().ilog2() as u8);
+    fn grow(&mut self) {
+        while self.len() > self.segments.len() * MAX_LOAD {
+            let place = lower_half_of(self.segments.len());
+            let pairs = Vec::from_iter(self.segments[place].pairs_from(0));
+            let bits = self.segments[place].suffix_bits - 1;
+            let (lower, upper) = pairs.split_at(pairs.partition_point(|(suffix, _)| suffix >> bits == 0));
+            self.edit(place, |segment| *segment = Segment::new(bits, lower, LeafId(0)));
+            let upper = Segment::new(bits, upper, LeafId(0));
+            self.segment_bytes += upper.memory_bytes();
+            self.segments.push(Shared::new(upper));
+            self.peak_depth = self.peak_depth.max(self.segments.len().ilog2() as u8);
+        }
     }
 
-    #[cold]
-    fn merge_segment(&mut self) {
-        let upper = self.segments.pop().expect("the index has several segments");
-        self.segment_bytes -= upper.memory_bytes();
-        let bits = upper.suffix_bits;
-        self.edit(lower_half_of(self.segments.len()), |lower| {
-            let moved = upper.pairs_from(0).map(|(suffix, leaf)| (suffix | 1 << bits, leaf));
-            let pairs = Vec::from_iter(lower.pairs_from(0).chain(moved));
-            *lower = Segment::new(bits + 1, &pairs, LeafId(0));
-        });
+    fn shrink(&mut self) {
+        while self.len() < (self.segments.len() - 1) * MIN_LOAD {
+            let upper = self.segments.pop().expect("the index has several segments");
+            self.segment_bytes -= upper.memory_bytes();
+            let bits = upper.suffix_bits;
+            self.edit(lower_half_of(self.segments.len()), |lower| {
+                let moved = upper.pairs_from(0).map(|(suffix, leaf)| (suffix | 1 << bits, leaf));
+                let pairs = Vec::from_iter(lower.pairs_from(0).chain(moved));
+                *lower = Segment::new(bits + 1, &pairs, LeafId(0));
+            });
+        }
     }
 
     pub(super) fn cursor_format(&self) -> CursorFormat {

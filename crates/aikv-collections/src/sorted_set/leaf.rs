@@ -159,7 +159,6 @@ impl Leaf {
     }
 
     /// Prefetches everything that a write may move.
-    #[inline]
     pub(super) fn prefetch_all(&self) {
         prefetch_bytes(&self.columns);
     }
@@ -233,29 +232,33 @@ impl Leaf {
         (self.member_at(*at), self.key(at.slot).score())
     }
 
-    /// Iterates over the hashes, members and scores in `slots`.
+    /// Iterates over the hashes and members in `slots`.
     #[inline]
-    pub(super) fn rows(&self, slots: Range<usize>) -> impl Iterator<Item = (u64, &[u8], f64)> {
+    pub(super) fn rows(&self, slots: Range<usize>) -> impl Iterator<Item = (u64, &[u8])> {
         let mut at = self.cursor(slots.start);
         slots.map(move |_| {
-            let external = at.external;
-            let (member, score) = self.next(&mut at);
-            let hash = if at.external > external { self.externals[external].0 } else { hash_bytes(member) };
-            (hash, member, score)
+            let hash = self.hash_at(at);
+            (hash, self.next(&mut at).0)
         })
     }
 
-    /// Calls `accept` for the slots with this tag, until it returns true.
     #[inline(always)]
-    pub(super) fn find_tag(&self, tag: u8, mut accept: impl FnMut(usize) -> bool) -> Option<usize> {
-        let mut hits = packed::positions_of(&self.columns, tag);
-        loop {
-            let slot = Some(hits.trailing_zeros() as usize).filter(|slot| *slot < self.len())?;
-            if accept(slot) {
-                return Some(slot);
-            }
-            hits &= hits - 1;
+    pub(super) fn hash_at(&self, at: LeafCursor) -> u64 {
+        match self.stored_len(at.slot) {
+            0 => self.externals[at.external].0,
+            _ => hash_bytes(self.member_at(at)),
         }
+    }
+
+    /// Iterates over the slots with this tag.
+    #[inline(always)]
+    pub(super) fn slots_with(&self, tag: u8) -> impl Iterator<Item = usize> + Clone {
+        let mut hits = packed::positions_of(&self.columns, tag);
+        std::iter::from_fn(move || {
+            let slot = hits.trailing_zeros() as usize;
+            hits &= hits.wrapping_sub(1);
+            (slot < self.len()).then_some(slot)
+        })
     }
 
     /// Returns the slot of a member.
@@ -263,13 +266,19 @@ impl Leaf {
     pub(super) fn find(&self, tag: u8, member: &[u8]) -> Option<usize> {
         self.prefetch_lookup();
         let len = usize::from(inline_len(member));
-        self.find_tag(tag, |slot| self.stored_len(slot) == len && keys_equal(self.member(slot), member))
+        self.slots_with(tag).find(|&at| self.stored_len(at) == len && keys_equal(self.member(at), member))
     }
 
     /// Returns the likely place of a member, and prefetches its bytes and its score.
     #[inline]
     pub(super) fn guess(&self, tag: u8, member: &[u8]) -> LeafCursor {
-        let at = self.cursor(self.find_tag(tag, |slot| self.stored_len(slot) == member.len()).unwrap_or(0));
+        self.prefetch_slot(self.slots_with(tag).find(|&at| self.stored_len(at) == member.len()).unwrap_or(0))
+    }
+
+    /// Returns the place of the member in `slot`, and prefetches its bytes and its score.
+    #[inline(always)]
+    pub(super) fn prefetch_slot(&self, slot: usize) -> LeafCursor {
+        let at = self.cursor(slot);
         for offset in [self.score_offset(at.slot), at.offset, at.offset + self.stored_len(at.slot)] {
             prefetch(self.columns.as_ptr().wrapping_add(offset));
         }
@@ -277,14 +286,12 @@ impl Leaf {
     }
 
     /// Returns the number of members before `probe`.
-    #[inline]
     pub(super) fn count_before(&self, probe: Probe<'_>) -> usize {
         probe.count_before(self.len(), |slot| self.key(slot), |slot| self.member(slot))
     }
 
     /// Changes a score if the first member stays the same, the new score is inside the leaf's range, and the
     /// format fits. Returns true if so.
-    #[inline]
     pub(super) fn rescore(&mut self, slot: usize, member: &[u8], key: ScoreKey) -> bool {
         let stays = slot > 0 && self.key(0) < key && key < self.key(self.len() - 1);
         let Some(code) = self.format.encode(key).filter(|_| stays) else { return false };
@@ -404,6 +411,21 @@ impl Leaf {
     pub(super) fn merge(left: &mut Leaf, right: &mut Leaf) -> Leaf {
         let externals = take(&mut left.externals).into_iter().chain(take(&mut right.externals)).collect();
         Leaf::join(&[(&*left, 0..left.len()), (&*right, 0..right.len())], None, externals)
+    }
+
+    /// Copies the members in `slots` for another set. `tag_of` returns the tag there for each member's hash.
+    pub(super) fn copy(&self, slots: Range<usize>, mut tag_of: impl FnMut(u64) -> u8) -> Leaf {
+        let externals = &self.externals[self.cursor(slots.start).external..self.cursor(slots.end).external];
+        let mut copy = Leaf::join(&[(self, slots.clone())], None, externals.into());
+        for (tag, (hash, _)) in copy.columns.iter_mut().zip(self.rows(slots)) {
+            *tag = tag_of(hash);
+        }
+        copy
+    }
+
+    /// Returns the sum of [`external_bytes`] for all members.
+    pub(super) fn external_bytes(&self) -> usize {
+        self.externals.iter().map(|external| external_bytes(&external.1)).sum()
     }
 
     /// Builds a leaf from parts of others, in a format that also fits the score `coming`.

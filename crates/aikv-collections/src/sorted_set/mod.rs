@@ -31,6 +31,8 @@ use tree::{Node, Path};
 
 /// The average memory of the tree for each leaf.
 const TREE_BYTES_PER_LEAF: usize = 22;
+/// A scan looks up at most about this many members together.
+const SCAN_BATCH_SIZE: usize = 64;
 /// Defrag cursors below this value are ranks. Any other is this value plus a segment of the index.
 const INDEX_CURSOR_BASE: u64 = 1 << 63;
 
@@ -261,33 +263,44 @@ impl SortedSet {
         let start = format.decode(cursor, CursorScope::Table);
         let step = 1 << FINGERPRINT_BITS.saturating_sub(format.position_bits(CursorScope::Table));
         let (mut at, mut remaining) = ((start.cursor >> UNUSED_BITS) as u32, start.count(count).max(1));
-        let mut pairs = Vec::new();
+        let mut pairs = Vec::with_capacity(2 * SCAN_BATCH_SIZE);
         while remaining > 0 && at < 1 << FINGERPRINT_BITS {
-            let end = (at + 1).next_multiple_of(step);
+            // Even the densest fingerprints have fewer than the wanted members in this distance, on average.
+            let distance = (remaining.min(SCAN_BATCH_SIZE) as u64 * 5) << (FINGERPRINT_BITS - 3);
+            let distance = (distance / self.len().max(1) as u64).clamp(1, 1 << FINGERPRINT_BITS) as u32;
+            let end = (at + distance).next_multiple_of(step).min(1 << FINGERPRINT_BITS);
+            pairs.clear();
             self.index.collect(at..end, &mut pairs);
             (at, remaining) = (end, remaining.saturating_sub(pairs.len()));
             // Members with one fingerprint in one leaf are all found through the first of their pairs.
             pairs.sort_unstable();
             pairs.dedup();
-            for (_, id) in &pairs {
-                self.leaf(*id).prefetch_lookup();
-            }
-            for (print, id) in pairs.drain(..) {
-                self.visit_matches(Fingerprint(print), self.leaf(id), visit);
-            }
+            self.visit_pairs(&pairs, visit);
         }
         format.encode(start.at(u64::from(at % (1 << FINGERPRINT_BITS)) << UNUSED_BITS), CursorScope::Table)
     }
 
-    fn visit_matches(&self, print: Fingerprint, leaf: &Leaf, visit: &mut dyn FnMut(&[u8], f64)) {
-        leaf.find_tag(print.tag(), |slot| {
-            for (hash, member, score) in leaf.rows(slot..slot + 1) {
-                if self.index.fingerprint(hash) == print {
-                    visit(member, score);
-                }
+    /// Visits the members of distinct pairs. Works in stages, so that their cache misses overlap.
+    fn visit_pairs(&self, pairs: &[(u32, LeafId)], visit: &mut dyn FnMut(&[u8], f64)) {
+        for (_, id) in pairs {
+            self.leaf(*id).prefetch_lookup();
+        }
+        let mut candidates = Vec::with_capacity(2 * pairs.len());
+        for &(print, id) in pairs {
+            let (leaf, print) = (self.leaf(id), Fingerprint(print));
+            // The only member of the leaf with this tag needs no check of its fingerprint.
+            let slots = leaf.slots_with(print.tag());
+            let is_alone = slots.clone().nth(1).is_none();
+            for slot in slots {
+                candidates.push((leaf, leaf.prefetch_slot(slot), print, is_alone));
             }
-            false
-        });
+        }
+        for (leaf, at, print, is_alone) in candidates {
+            if is_alone || self.index.fingerprint(leaf.hash_at(at)) == print {
+                let (member, score) = leaf.next(&mut { at });
+                visit(member, score);
+            }
+        }
     }
 
     /// See [`Dict::is_last_restart`](crate::dict::Dict::is_last_restart).
@@ -327,7 +340,8 @@ impl SortedSet {
         self.leaf_bytes + self.index.memory_bytes() + tree + ids
     }
 
-    /// Makes a deep copy by inserting every member into a new set, which has its own scan cursors.
+    /// Makes a deep copy by inserting every member into a new set, which has its own scan cursors. Unlike
+    /// [`Self::copy_range`], needs no temporary memory.
     pub fn duplicate(&self) -> SortedSet {
         let mut copy = SortedSet::new();
         assert!(copy.load(self.range(0..self.len(), Direction::Backward)), "members are distinct");

@@ -46,7 +46,7 @@ impl SortedSet {
             let leaf = self.leaf(span.leaf);
             assert_eq!((leaf.key(0), leaf.len()), (span.key, span.len as usize));
             bytes += leaf.memory_bytes();
-            for (hash, member, _) in leaf.rows(0..leaf.len()) {
+            for (hash, member) in leaf.rows(0..leaf.len()) {
                 expected.push((self.index.fingerprint(hash).0, span.leaf));
                 bytes += leaf::external_bytes(member);
             }
@@ -172,10 +172,8 @@ fn run(random: &mut Random, style: u64, steps: u64) {
                 let end = start + random.below(if growing { 20 } else { 500 }) as usize;
                 let all = model.all();
                 let expected = &all[start.min(all.len())..end.min(all.len())];
-                let mut removed = vec![];
-                set.remove_range(start..end, &mut |bytes, score| removed.push((bytes.to_vec(), score)));
-                assert_eq!(removed, expected);
-                for (bytes, _) in &removed {
+                assert_eq!(set.remove_range(start..end), expected.len());
+                for (bytes, _) in expected {
                     assert!(model.remove(bytes).is_some());
                     scan.visits.remove(bytes);
                 }
@@ -212,6 +210,48 @@ fn random_operations_match_model() {
     }
 }
 
+/// Ranges of any size are copied and then removed, during a scan and under read views.
+#[test]
+fn copying_and_removing_ranges_match_model() {
+    let mut random = Random::from_env();
+    for round in 0..if cfg!(miri) { 1 } else { 20 } {
+        let (mut set, mut model) = (SortedSet::new(), Model::default());
+        for number in 0..if cfg!(miri) { 300 } else { random.below(4_000) } {
+            let bytes = member(number, [1, 3, 50, 10_000][round as usize % 4]);
+            let score = random_score(&mut random, round % 5);
+            assert_eq!(set.insert(hash_bytes(&bytes), &bytes, score), model.insert(&bytes, score));
+        }
+        let (mut readers, mut scan) = (Readers::default(), Scan::default());
+        while set.len() > 20 {
+            scan.step(&set, &model, 1 + random.below(set.len() as u64 / 2) as usize);
+            readers.step(&mut random, || take_read_view(&mut set, &model));
+            let len = random.below(set.len() as u64 + 1) as usize;
+            let last = set.len() - len;
+            let start = [0, last, random.below(last as u64 + 1) as usize][random.below(3) as usize];
+            let (mut copy, mut copied) = (set.copy_range(start..start + len), Model::default());
+            for (bytes, score) in &model.all()[start..start + len] {
+                model.remove(bytes);
+                scan.visits.remove(bytes);
+                copied.insert(bytes, *score);
+            }
+            assert_eq!(set.remove_range(start..start + len), len);
+            compare(&set, &model, &mut random);
+            for bytes in (9_000..9_050).map(|number| member(number, 50)) {
+                assert_eq!(copy.insert(hash_bytes(&bytes), &bytes, 0.0), copied.insert(&bytes, 0.0));
+            }
+            compare(&copy, &copied, &mut random);
+            assert_eq!(copy.remove_range(0..usize::MAX), copied.scores.len());
+            copy.check();
+        }
+        while scan.cursor != 0 {
+            scan.step(&set, &model, 10);
+        }
+        assert!(scan.visits.values().all(|visits| *visits == 1));
+        drop(set);
+        readers.end_all(&mut random);
+    }
+}
+
 #[test]
 fn ordered_insertion_fills_leaves() {
     for descending in [false, true] {
@@ -224,11 +264,16 @@ fn ordered_insertion_fills_leaves() {
         set.check();
         let per_member = set.memory_bytes() as f64 / set.len() as f64;
         assert!(per_member < 17.0 || cfg!(miri), "{per_member}");
+        // The set is large enough for pops to prefetch.
+        for count in (1..20).chain([1; if cfg!(miri) { 9 } else { 100 }]) {
+            assert_eq!(set.remove_range(0..count), count);
+            assert_eq!(set.remove_range(set.len() - count..usize::MAX), count);
+        }
         let all = set.len();
-        assert_eq!(set.remove_range(1..all - 1, &mut |_, _| {}), all - 2);
+        assert_eq!(set.remove_range(1..all - 1), all - 2);
         set.check();
         assert!(set.memory_bytes() < 8192, "{}", set.memory_bytes());
-        assert_eq!(set.remove_range(0..9, &mut |_, _| {}), 2);
+        assert_eq!(set.remove_range(0..9), 2);
         set.check();
     }
 }

@@ -142,7 +142,7 @@ impl Node {
         change
     }
 
-    fn summary(&self) -> Span {
+    pub(super) fn summary(&self) -> Span {
         Span { len: self.spans.iter().map(|span| span.len).sum(), ..self.spans[0] }
     }
 

@@ -11,6 +11,10 @@ use std::ops::Range;
 
 /// A smaller set is likely to be in the CPU's cache.
 const MIN_PREFETCHED_LEN: usize = 20_000;
+/// A pop prefetches for this many later ones at once, so that their cache misses overlap.
+const POP_BATCH: usize = 8;
+/// Removing one pair from the index takes about as long as filtering this many.
+const PAIRS_PER_REMOVAL: usize = 8;
 
 impl SortedSet {
     /// Adds a member or updates its score. Returns the previous score, or `None` if the member is new.
@@ -30,6 +34,7 @@ impl SortedSet {
             if new_id != id {
                 self.index.relocate(print, id, new_id);
             }
+            self.compact_ids();
         }
         Some(old.score())
     }
@@ -71,6 +76,32 @@ impl SortedSet {
         true
     }
 
+    /// Copies the members with these ranks, which must exist, leaf by leaf. The copy has its own scan
+    /// cursors. Needs 8 bytes of temporary memory per member.
+    pub fn copy_range(&self, mut ranks: Range<usize>) -> SortedSet {
+        let (mut copy, mut pairs) = (SortedSet::new(), Vec::with_capacity(ranks.len()));
+        while !ranks.is_empty() {
+            let (path, id) = (self.root.find_rank(ranks.end - 1), LeafId(copy.leaf_count));
+            let slots = ranks.start.saturating_sub(path.rank)..ranks.end - path.rank;
+            ranks.end = path.rank;
+            let leaf = self.leaf(path.leaf).copy(slots, |hash| {
+                let print = copy.index.fingerprint(hash);
+                pairs.push((print.0, id));
+                print.tag()
+            });
+            copy.leaf_bytes += leaf.external_bytes();
+            copy.add_leaf(leaf);
+            if copy.root.is_empty() {
+                *copy.root = Node::with_leaf(copy.span(id));
+            } else {
+                let first = copy.root.find_rank(0);
+                copy.root.replace(&first, &[copy.span(id), copy.span(first.leaf)]);
+            }
+        }
+        copy.index.fill(pairs);
+        copy
+    }
+
     /// Removes a member and returns its score.
     pub fn remove(&mut self, hash: u64, bytes: &[u8]) -> Option<f64> {
         let print = self.index.fingerprint(hash);
@@ -80,33 +111,43 @@ impl SortedSet {
         self.index.remove(print, id);
         self.leaf_bytes -= external_bytes(bytes);
         self.remove_slots(&self.path_to(key, bytes), slot..slot + 1);
+        self.compact_ids();
         Some(key.score())
     }
 
-    /// Removes the members with these ranks, and passes every member to `each` before freeing it. Returns how
-    /// many were removed.
-    pub fn remove_range(&mut self, ranks: Range<usize>, each: &mut dyn FnMut(&[u8], f64)) -> usize {
+    /// Removes the members with these ranks, and returns their number.
+    pub fn remove_range(&mut self, ranks: Range<usize>) -> usize {
         let count = ranks.end.min(self.len()).saturating_sub(ranks.start);
         let mut remaining = count;
+        // A large range leaves the pairs of whole leaves to one pass at the end. No ID is reused until then.
+        let filters_index = count >= MAX_MEMBERS.max(self.len() / PAIRS_PER_REMOVAL);
         while remaining > 0 {
             let path = self.root.find_rank(ranks.start);
             let leaf = self.leaves.get(path.leaf);
             let start = ranks.start - path.rank;
             let slots = start..leaf.len().min(start + remaining);
-            // The next pop takes a neighbor.
-            self.prefetch_pairs_of(leaf, start.saturating_sub(1)..leaf.len().min(slots.end + 1));
-            for (hash, member, score) in leaf.rows(slots.clone()) {
-                each(member, score);
-                self.index.remove(self.index.fingerprint(hash), path.leaf);
-                self.leaf_bytes -= external_bytes(member);
+            if filters_index && slots.len() == leaf.len() {
+                self.leaf_bytes -= leaf.external_bytes();
+            } else {
+                if leaf.len() % POP_BATCH < slots.len() {
+                    let end = leaf.len().min(slots.end + POP_BATCH);
+                    self.prefetch_pairs_of(leaf, start.saturating_sub(POP_BATCH)..end);
+                }
+                for (hash, member) in leaf.rows(slots.clone()) {
+                    self.index.remove(self.index.fingerprint(hash), path.leaf);
+                    self.leaf_bytes -= external_bytes(member);
+                }
             }
             remaining -= slots.len();
             self.remove_slots(&path, slots);
         }
+        if filters_index {
+            self.index.retain(|id| self.leaves.0[id.0 as usize].is_some());
+        }
+        self.compact_ids();
         count
     }
 
-    #[inline]
     fn prefetch_write(&self, id: LeafId) {
         if self.len() >= MIN_PREFETCHED_LEN {
             self.leaf(id).prefetch_all();
@@ -115,7 +156,7 @@ impl SortedSet {
 
     fn prefetch_pairs_of(&self, leaf: &Leaf, slots: Range<usize>) {
         if self.len() >= MIN_PREFETCHED_LEN {
-            for (hash, ..) in leaf.rows(slots) {
+            for (hash, _) in leaf.rows(slots) {
                 self.index.prefetch_pairs(self.index.fingerprint(hash));
             }
         }
@@ -148,8 +189,7 @@ impl SortedSet {
             let slot = leaf.count_before(Probe::after_member(key, bytes));
             if !leaf.is_full() {
                 self.edit_leaf(path.leaf, |leaf| insert(leaf, slot));
-                let span = self.span(path.leaf);
-                self.root.replace(&path, &[span]);
+                self.root.replace(&path, &[self.span(path.leaf)]);
                 return path.leaf;
             }
             // A new leaf at either end of the set lets insertion in order fill leaves, and move no member.
@@ -163,12 +203,11 @@ impl SortedSet {
             let right = self.edit_leaf(path.leaf, Leaf::split_off);
             let right = self.add_leaf(right);
             self.relocate_members(right, path.leaf, right);
-            let spans = [self.span(path.leaf), self.span(right)];
-            self.root.replace(&path, &spans);
+            self.root.replace(&path, &[self.span(path.leaf), self.span(right)]);
         }
     }
 
-    /// Takes members out of a leaf. The caller updates their pairs in the index.
+    /// Takes members out of a leaf. The caller updates their pairs in the index, and then compacts the IDs.
     fn remove_slots(&mut self, path: &Path, slots: Range<usize>) {
         if slots.len() == self.leaf(path.leaf).len() {
             self.root.replace(path, &[]);
@@ -179,7 +218,7 @@ impl SortedSet {
         self.root.replace(path, &[span]);
         // The leaves at the ends are left alone, because popping soon empties them.
         let end = path.rank + span.len as usize;
-        if self.leaf(path.leaf).is_sparse() && path.rank > 0 && end + 1 < self.len() {
+        if self.leaf(path.leaf).is_sparse() && path.rank > 0 && end < self.root.summary().len as usize {
             self.merge_leaf(path, [path.rank - 1, end]);
         }
     }
@@ -207,12 +246,11 @@ impl SortedSet {
     fn relocate_members(&mut self, id: LeafId, from: LeafId, to: LeafId) {
         let leaf = self.leaves.get(id);
         self.prefetch_pairs_of(leaf, 0..leaf.len());
-        for (hash, ..) in leaf.rows(0..leaf.len()) {
+        for (hash, _) in leaf.rows(0..leaf.len()) {
             self.index.relocate(self.index.fingerprint(hash), from, to);
         }
     }
 
-    #[inline]
     fn span(&self, id: LeafId) -> Span {
         let leaf = self.leaf(id);
         Span { key: leaf.key(0), leaf: id, len: leaf.len() as u32 }
@@ -244,13 +282,17 @@ impl SortedSet {
         LeafId(self.leaves.0.len() as u32 - 1)
     }
 
-    /// Frees a leaf that the tree no longer has. If under a quarter of the IDs are then in use, gives up the
-    /// highest ones, which takes at most four steps.
+    /// Frees a leaf that the tree no longer has.
     fn free_leaf(&mut self, id: LeafId) {
         self.leaf_bytes -= self.leaf(id).memory_bytes();
         self.leaf_count -= 1;
         self.leaves.0[id.0 as usize] = None;
         self.free_ids.push(id.0);
+    }
+
+    /// Gives up the highest IDs while under a quarter are in use: at most four for each freed leaf. The
+    /// index must be up to date.
+    fn compact_ids(&mut self) {
         while self.leaves.0.len() > 4 * self.leaf_count as usize {
             let last = LeafId(self.leaves.0.len() as u32 - 1);
             let path = self.leaves.0[last.0 as usize]
@@ -259,8 +301,7 @@ impl SortedSet {
             if let Some((leaf, path)) = self.leaves.0.pop().flatten().zip(path) {
                 let new = self.store_leaf(leaf);
                 self.relocate_members(new, last, new);
-                let span = self.span(new);
-                self.root.replace(&path, &[span]);
+                self.root.replace(&path, &[self.span(new)]);
             }
         }
     }

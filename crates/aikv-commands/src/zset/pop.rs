@@ -190,7 +190,7 @@ fn pop_key(
         reply.double(score);
     }
     reply.check_complete()?;
-    zset::remove_range(&mut entry, ranks, &mut |_, _| {});
+    zset::remove_range(&mut entry, ranks);
     drop(entry);
     report_removed(ctx, key, popped, len - popped, end.event);
     Ok(Some(popped))

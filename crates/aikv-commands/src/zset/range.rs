@@ -10,7 +10,7 @@ use aikv_db::command::spec::{
 };
 use aikv_db::command::{Ctx, DataFn, Outcome, check_type};
 use aikv_db::keyspace::change_log::{EventClass, KeyspaceEvent};
-use aikv_db::value::zset::{self, BoundSide, SortedBound};
+use aikv_db::value::zset::{self, BoundSide, SortedBound, ZsetView};
 use aikv_db::value::{Direction, ListpackValue, ValueType, empty_entry};
 use aikv_sys::util::num;
 use std::borrow::Cow;
@@ -251,7 +251,7 @@ impl<'a> RangeSpec<'a> {
     /// Returns the ranks of the members in this range. In the result, rank 0 is always the lowest member.
     /// `direction` affects only the interpretation of `Ranks(start, stop)`: with `Backward`, `start` and
     /// `stop` count from the highest member.
-    pub(crate) fn ranks(self, view: zset::ZsetView<'_>, direction: Direction) -> Range<usize> {
+    pub(crate) fn ranks(self, view: ZsetView<'_>, direction: Direction) -> Range<usize> {
         match self {
             RangeSpec::Ranks(start, stop) => {
                 let len = view.len() as i64;
@@ -340,7 +340,7 @@ impl<'a> Query<'a> {
     }
 
     /// Returns the ranks of the result, after applying LIMIT.
-    fn ranks(&self, view: zset::ZsetView<'_>) -> Range<usize> {
+    fn ranks(&self, view: ZsetView<'_>) -> Range<usize> {
         let ranks = self.range_spec.ranks(view, self.direction);
         if let RangeSpec::Ranks(..) = self.range_spec {
             return ranks;
@@ -406,14 +406,19 @@ fn zrangestore(ctx: &mut Ctx<'_>) -> CmdResult {
     if let Some(entry) = check_type(ctx.ks.read(ctx.db, from), ValueType::Zset)? {
         let view = zset::view(&entry);
         ranks = query.ranks(view);
-        let members = view.range(ranks.clone(), Direction::Forward).map(|(member, score)| match member {
+        let to_bytes = |(member, score)| match member {
             ListpackValue::Str(bytes) => (Cow::Borrowed(bytes), score),
             ListpackValue::Int(_) => (Cow::Owned(member.to_vec()), score),
-        });
+        };
+        let members = || view.range(ranks.clone(), Direction::Forward).map(to_bytes);
         ctx.budget.reserve(ranks.len() * size_of::<(Cow<'_, [u8]>, f64)>())?;
-        let members = Vec::from_iter(members);
-        ctx.budget.reserve(members.iter().map(|(member, _)| zset::member_bytes(member)).sum())?;
-        zset::fill(&mut built, &limits, &members);
+        ctx.budget.reserve(members().map(|(member, _)| zset::member_bytes(&member)).sum())?;
+        zset::prepare(&mut built, &limits, ranks.len(), 0);
+        if let (ZsetView::Skiplist(set), ZsetView::Skiplist(_)) = (view, zset::view(&built)) {
+            *zset::make_tree(&mut built) = set.copy_range(ranks.clone());
+        } else {
+            zset::fill(&mut built, &limits, &Vec::from_iter(members()));
+        }
     }
     if query.by == RangeType::Lex {
         let [first, last] = rank_arguments(&ranks);
@@ -438,7 +443,7 @@ fn remove(ctx: &mut Ctx<'_>, by: RangeType, event: KeyspaceEvent) -> CmdResult {
     let (mut removed, mut remaining, mut ranks) = (0, 0, 0..0);
     if let Some(mut entry) = check_type(ctx.ks.write(ctx.db, key), ValueType::Zset)? {
         ranks = range_spec.ranks(zset::view(&entry), Direction::Forward);
-        removed = zset::remove_range(&mut entry, ranks.clone(), &mut |_, _| {});
+        removed = zset::remove_range(&mut entry, ranks.clone());
         remaining = zset::view(&entry).len();
     }
     if by == RangeType::Lex {

@@ -150,7 +150,7 @@ fn move_selected(ctx: &mut Ctx<'_>, selection: &Selection<'_>) -> Result<bool, C
     let mut digits = DigitBuffer::default();
     let members = view.range(ranks.clone(), selection.direction);
     let moved: Moved = members.map(|(member, score)| (member.bytes(&mut digits).into(), score)).collect();
-    zset::remove_range(&mut entry, ranks, &mut |_, _| {});
+    zset::remove_range(&mut entry, ranks);
     let remaining = zset::view(&entry).len();
     drop(entry);
     Ok(finish_move(ctx, moved, remaining, selection.event))

@@ -110,7 +110,10 @@ fn sorted_set(operations: Vec<Operation>, defragger: &mut Defragger) {
             Action::Remove => assert_eq!(set.remove(hash, &key), model.remove(&key)),
             Action::Modify => {
                 let ranks = number..number + value.len();
-                set.remove_range(ranks, &mut |member, score| assert_eq!(model.remove(member), Some(score)));
+                for (member, score) in set.range(ranks.clone(), Direction::Forward) {
+                    assert_eq!(model.remove(member), Some(score));
+                }
+                set.remove_range(ranks);
             }
             Action::Defrag => cursor = set.defrag_step(cursor, defragger).unwrap_or(0),
         }

@@ -301,18 +301,11 @@ pub fn remove(entry: &mut Entry, member: &[u8]) -> Option<f64> {
     }
 }
 
-/// Removes the members with these ranks, passing each to `each` first. Returns the number removed.
-pub fn remove_range(
-    entry: &mut Entry,
-    ranks: Range<usize>,
-    each: &mut dyn FnMut(ListpackValue<'_>, f64),
-) -> usize {
-    let ZsetView::Listpack(bytes) = view(entry) else {
-        return make_tree(entry)
-            .remove_range(ranks, &mut |bytes, score| each(ListpackValue::Str(bytes), score));
-    };
+/// Removes the members with these ranks, and returns their number.
+pub fn remove_range(entry: &mut Entry, ranks: Range<usize>) -> usize {
+    let ZsetView::Listpack(bytes) = view(entry) else { return make_tree(entry).remove_range(ranks) };
     let front = pairs::seek(bytes, ranks.start);
-    let removed = view(entry).range(ranks, Direction::Forward).map(|(m, s)| each(m, s)).count();
+    let removed = ranks.end.min(view(entry).len()).saturating_sub(ranks.start);
     listpack::delete(&mut TaggedBuffer::new(entry), front, 2 * removed);
     removed
 }

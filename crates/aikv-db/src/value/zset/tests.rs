@@ -83,12 +83,7 @@ fn zset_matches_sorted_vec_model() {
                 6 => {
                     let start = random.below(model.len() as u64 + 1) as usize;
                     let end = model.len().min(start + random.below(4) as usize);
-                    let mut removed = vec![];
-                    let count = remove_range(&mut entry, start..end, &mut |member, score| {
-                        removed.push((score, member.to_vec()));
-                    });
-                    assert_eq!(removed.len(), count);
-                    assert_eq!(removed, model.drain(start..end).collect::<Vec<_>>());
+                    assert_eq!(remove_range(&mut entry, start..end), model.drain(start..end).count());
                 }
                 _ => {
                     let expected = pos.map(|i| (i, model[i].0));
