@@ -16,7 +16,7 @@ use aikv_sys::file::read_user_text;
 use std::sync::Arc;
 
 /// Maps a user name to its change: `None` if unchanged, `Some(None)` if deleted, or `Some(Some(new))`.
-type UserChanges<'a> = dyn Fn(&[u8]) -> Option<Option<Arc<User>>> + 'a;
+type UserChanges<'a> = dyn Fn(&Acl, &[u8]) -> Option<Option<Arc<User>>> + 'a;
 
 /// The parts of the server that a change of users can access.
 pub(super) struct UserAdmin<'a> {
@@ -67,7 +67,7 @@ impl UserAdmin<'_> {
             return self.refresh_members(role, running);
         }
         let Some(old) = old else { return };
-        let change_of = |name: &[u8]| (name == old.name.as_slice()).then(|| Some(new.clone()));
+        let change_of = |_: &Acl, name: &[u8]| (name == old.name.as_slice()).then(|| Some(new.clone()));
         self.refresh_users(running, &change_of);
     }
 
@@ -76,7 +76,7 @@ impl UserAdmin<'_> {
         let old = self.acl.users().clone();
         self.acl.replace_all(users, self.config);
         let new = self.acl.users().clone();
-        let change_of = |name: &[u8]| old.contains_key(name).then(|| new.get(name).cloned());
+        let change_of = |_: &Acl, name: &[u8]| old.contains_key(name).then(|| new.get(name).cloned());
         self.refresh_users(None, &change_of);
     }
 
@@ -87,15 +87,14 @@ impl UserAdmin<'_> {
         }
         match role_name(name) {
             Some(role) => self.refresh_members(role, running),
-            None => self.refresh_users(running, &|other: &[u8]| (other == name).then_some(None)),
+            None => self.refresh_users(running, &|_, other| (other == name).then_some(None)),
         }
         true
     }
 
     /// Applies a change of a role as a change of each user that holds the role.
     fn refresh_members(&mut self, role: &[u8], running: Option<&mut Client>) {
-        let members = Users::from_iter(self.acl.role_members(role).map(|it| (it.name.clone(), it.clone())));
-        self.refresh_users(running, &|name: &[u8]| members.get(name).cloned().map(Some));
+        self.refresh_users(running, &|acl, name| acl.user(name).filter(|it| it.has_role(role)).cloned().map(Some));
     }
 
     /// Applies user changes to all clients. The running client is closed only after its reply is sent.
@@ -126,14 +125,14 @@ impl UserAdmin<'_> {
         let new = self.acl.user(&old.name).cloned();
         let is_current =
             new.as_ref().is_some_and(|new| new == old && new.linked_roles() == old.linked_roles());
-        if !is_current && self.refresh_user(client, &|_| Some(new.clone())) == KeepClient::No {
+        if !is_current && self.refresh_user(client, &|_, _| Some(new.clone())) == KeepClient::No {
             client.close_after_reply();
         }
     }
 
     fn refresh_user(&mut self, client: &mut Client, change_of: &UserChanges<'_>) -> KeepClient {
         let Some(user) = client.user() else { return KeepClient::Yes };
-        match change_of(&user.name) {
+        match change_of(self.acl, &user.name) {
             None => KeepClient::Yes,
             // The leader may have acknowledged this change before the client connected to this follower.
             Some(Some(new))

@@ -160,6 +160,7 @@ pub struct Acl {
     /// Changes go through [`Acl::users_mut`].
     users: Users,
     digest: OnceCell<UsersDigest>,
+    lines: OnceCell<Vec<Vec<u8>>>,
     node: NodeSources,
     /// The users that were changed for the whole cluster. `users` already includes these changes.
     pub replicated: ReplicatedUsers,
@@ -178,6 +179,7 @@ impl Acl {
         let mut acl = Acl {
             users: Users::new(),
             digest: OnceCell::new(),
+            lines: OnceCell::new(),
             node: NodeSources::default(),
             replicated: ReplicatedUsers::default(),
             stored: StoredUsers::Current,
@@ -220,6 +222,7 @@ impl Acl {
 
     fn users_mut(&mut self) -> &mut Users {
         self.digest.take();
+        self.lines.take();
         &mut self.users
     }
 
@@ -288,8 +291,13 @@ impl Acl {
     /// Stores a user, replacing any user of the same name.
     pub fn replace(&mut self, user: User) -> Arc<User> {
         let user = Arc::new(user.linked_to(&self.users));
-        self.users_mut().insert(user.name.clone(), user.clone());
-        self.on_entry_changed(&user.name);
+        if self.users_mut().insert(user.name.clone(), user.clone()).is_some() && user.is_role() {
+            for member in self.users.values_mut() {
+                User::relink(member, &user);
+            }
+        } else {
+            self.on_entry_changed(&user.name);
+        }
         user
     }
 
@@ -340,12 +348,13 @@ impl Acl {
         user
     }
 
-    /// Returns one line per role and user, in the format of ACL files.
-    pub fn lines(&self) -> Vec<Vec<u8>> {
+    /// Returns one line per role and user, in the format of ACL files. Only the first call after a change
+    /// formats them.
+    pub fn lines(&self) -> &[Vec<u8>] {
         // The key of a role starts with its keyword.
         let keyword = |user: &User| if user.is_role() { &b""[..] } else { b"user " };
         let line = |user: &Arc<User>| [keyword(user), user.name.as_slice(), b" ", &user.describe()].concat();
-        self.declared_entries().iter().map(line).collect()
+        self.lines.get_or_init(|| self.declared_entries().iter().map(line).collect())
     }
 
     /// Adds the roles and users of the directives. Each line holds a name or key, followed by rules.

@@ -42,7 +42,7 @@ impl Acl {
         self.users.values().filter(move |user| user.has_role(name))
     }
 
-    /// Updates the members if `key` is that of a role.
+    /// Updates the members if `key` is that of a role that was added or removed.
     pub(super) fn on_entry_changed(&mut self, key: &[u8]) {
         if let Some(name) = role_name(key) {
             link_roles(&mut self.users, |user| user.has_role(name));
@@ -53,7 +53,8 @@ impl Acl {
     /// included as an empty one, because the file could not be loaded otherwise.
     pub(super) fn declared_entries(&self) -> Vec<Arc<User>> {
         let (mut roles, users): (Vec<_>, Vec<_>) = self.users.values().cloned().partition(|it| it.is_role());
-        let held = BTreeSet::from_iter(users.iter().flat_map(|user| user.roles()).map(|name| role_key(name)));
+        let incomplete = users.iter().filter(|user| user.linked_roles().len() < user.roles().len());
+        let held = BTreeSet::from_iter(incomplete.flat_map(|user| user.roles()).map(|name| role_key(name)));
         let missing = held.iter().filter(|key| !self.users.contains_key(*key));
         roles.extend(missing.map(|key| self.blank_user(key)));
         [roles, users].concat()

@@ -188,6 +188,26 @@ fn acl_file_declares_roles_in_any_order_and_a_missing_role_is_saved_as_empty() {
 }
 
 #[test]
+fn changed_role_reaches_its_members_and_the_listing_but_no_older_version_of_a_user() {
+    let mut acl = acl();
+    let text = b"role q +get ~q\nrole r +get ~a\nuser u role=q,r\nuser v role=r\nuser w role=q";
+    acl.replace_all(acl.parse_file("f", text, false).unwrap(), &aikv_config::Config::default());
+    let allowed = |user: &User| ["get a", "get b", "get q"].map(|line| denial(user, line).is_none());
+    let all_allowed = |acl: &Acl| [b"u", b"v", b"w"].map(|name| allowed(acl.user(name).unwrap()));
+    let expected = [[false, true, true], [false, true, false], [false, false, true]];
+    let old = acl.user(b"u").unwrap().clone();
+    assert_eq!(acl.lines()[1], b"role r ~a resetchannels -@all +get");
+    let role = acl.user_with_rules(b"role r", &[b"resetkeys", b"~b"], false).unwrap();
+    acl.replace(role.clone());
+    assert_eq!((all_allowed(&acl), allowed(&old)), (expected, [true, false, true]));
+    assert_eq!(acl.lines()[1], b"role r ~b resetchannels -@all +get");
+    acl.remove(b"role r");
+    assert_eq!(acl.lines()[1], b"role r resetchannels -@all");
+    acl.replace(role);
+    assert_eq!(all_allowed(&acl), expected);
+}
+
+#[test]
 fn override_of_a_role_grants_nothing_without_the_cluster() {
     let mut acl = acl();
     let users = acl.parse_file("f", b"role r +get ~a\nuser u on nopass role=r", false).unwrap();

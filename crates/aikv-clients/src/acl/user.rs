@@ -108,6 +108,14 @@ impl User {
         self
     }
 
+    /// Replaces the linked version of `role`, if `user` has one. Copies the user only if it is shared, as
+    /// with a client, which keeps the old version.
+    pub(super) fn relink(user: &mut Arc<User>, role: &Arc<User>) {
+        if let Some(at) = user.linked.0.iter().position(|old| old.name == role.name) {
+            Arc::make_mut(user).linked.0[at] = Arc::clone(role);
+        }
+    }
+
     /// Returns the SHA-256 digests of the passwords, in hex.
     pub fn passwords(&self) -> &[String] {
         &self.passwords
