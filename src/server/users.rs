@@ -94,7 +94,7 @@ impl UserAdmin<'_> {
 
     /// Applies a change of a role as a change of each user that holds the role.
     fn refresh_members(&mut self, role: &[u8], running: Option<&mut Client>) {
-        self.refresh_users(running, &|acl, name| acl.user(name).filter(|it| it.has_role(role)).cloned().map(Some));
+        self.refresh_users(running, &|acl, id| acl.user(id).filter(|u| u.has_role(role)).cloned().map(Some));
     }
 
     /// Applies user changes to all clients. The running client is closed only after its reply is sent.

@@ -33,6 +33,29 @@ fn large_values_arrive_in_pieces_with_their_expire_times() {
 }
 
 #[test]
+fn collections_of_many_small_members_arrive_in_pieces_and_with_restore() {
+    let (shell, source, target) = (Shell::new(), start(""), start(""));
+    let script = b"for key, count in pairs({medium = 2000, large = 132000}) do \
+        for first = 1, count, 1000 do local members = {} \
+        for i = first, first + 999 do members[#members + 1] = (i % 2 == 0 and '' or '0') .. i end \
+        redis.call('SADD', key .. ':set', unpack(members)) \
+        redis.call('HSET', key .. ':hash', unpack(members)) \
+        redis.call('HSET', key .. ':hash', '', unpack(members, 1, 999)) end end";
+    assert_eq!(source.connect().call(&[b"EVAL", script, b"0"]), Reply::Nil);
+    send(&source, "EXPIRE large:set 9999");
+    for (rule, has_pieces) in [("+eval", true), ("-eval", false)] {
+        let user = format!("ACL SETUSER u reset on nopass ~* +@all {rule}");
+        run_all(&mut target.connect(), &format!("FLUSHALL,CONFIG RESETSTAT,{user}"));
+        shell.run(&import_line(source.port, &target, "--to-user u"));
+        assert_eq!(digest(&target), digest(&source), "{rule}");
+        let Reply::Text(stats) = send(&target, "INFO commandstats") else { panic!("INFO gives text") };
+        for command in ["cmdstat_sadd", "cmdstat_hset"] {
+            assert_eq!(stats.contains(command), has_pieces, "{command} with {rule}");
+        }
+    }
+}
+
+#[test]
 fn expired_fields_do_not_fail_the_check_of_the_length() {
     let (source, target) = (start_filled("call('HSET', 'hash', i, v)"), start(""));
     run_all(&mut source.connect(), "DEBUG SET-ACTIVE-EXPIRE 0,HPEXPIRE hash 1 FIELDS 1 7");

@@ -441,6 +441,19 @@ pub fn prepare(entry: &mut Entry, limits: &SetLimits, first: &[u8], adding: usiz
     }
 }
 
+/// Appends `values` to the listpack of a set or hash without any lookup, and makes it a stand-in of any size,
+/// which must not enter a keyspace. Returns false if the entry has no listpack with room for them.
+pub fn append_unindexed(entry: &mut Entry, values: &[ListpackValue<'_>]) -> bool {
+    let added = values.iter().map(|value| value.len()).sum();
+    let Some(bytes) = packed::bytes(entry).filter(|bytes| listpack::can_grow_by(bytes, added)) else {
+        return false;
+    };
+    let end = listpack::end(packed::split_tag(bytes).0);
+    listpack::splice(&mut TaggedBuffer::new(entry), end, 0, values);
+    packed::tag_as_stand_in(entry);
+    true
+}
+
 /// Adds a member. Returns false if it already exists.
 pub fn add(entry: &mut Entry, limits: &SetLimits, member: &Probe<'_>) -> bool {
     match view(entry) {

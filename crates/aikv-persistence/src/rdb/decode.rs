@@ -1,7 +1,7 @@
 //! Decodes RDB values incrementally, so that a large collection can be built over several event-loop
 //! iterations. Every value is checked for invalid lengths, wrong ordering and duplicates, regardless of
 //! `sanitize-dump-payload`. The checks are either here or in each type's `load` function. The rest of the
-//! server can therefore trust loaded values.
+//! server can therefore trust loaded values. Only the import uses [`PartialValue::without_index`].
 
 use super::format::{RdbFlavor, RdbType, container, kind as types, score};
 use super::input::{RdbInput, RdbResult, RdbString};
@@ -24,6 +24,8 @@ pub(super) struct PartialValue {
     elements: ElementLayout,
     remaining: u64,
     rdb_type: u8,
+    /// See [`PartialValue::without_index`].
+    is_unindexed: bool,
     /// Scratch buffer that holds the most recently read string.
     scratch: Vec<u8>,
     /// The current batch of members, read but not yet inserted. Their bytes are in `strings`.
@@ -165,10 +167,21 @@ impl PartialValue {
             elements: ElementLayout::None,
             remaining: 0,
             rdb_type,
+            is_unindexed: false,
             scratch: Vec::new(),
             batch: Vec::new(),
             strings: Vec::new(),
         }
+    }
+
+    /// Makes a set or hash of many members without TTLs collect them in a listpack, unchecked for duplicates.
+    /// A value that outgrows the listpack continues as a table.
+    pub(super) fn without_index(mut self) -> PartialValue {
+        if matches!(self.elements, ElementLayout::Members | ElementLayout::Fields) && self.remaining >= 1024 {
+            self.is_unindexed = true;
+            self.entry.set_payload(self.entry.kind(), NewPayload::Inline(&listpack::EMPTY));
+        }
+        self
     }
 
     /// Reads elements until the value is complete or the input reaches offset `until`. Returns true if the
@@ -297,6 +310,14 @@ impl PartialValue {
             self.remaining -= 1;
             let member = self.read_member(input)?;
             self.batch.push(member);
+        }
+        if self.is_unindexed {
+            let stride = 1 + usize::from(self.elements.has_values());
+            let pairs = self.batch.iter().map(|it| [it.name(&self.strings), it.value(&self.strings)]);
+            let values = pairs.flat_map(|pair| pair.into_iter().take(stride)).map(ListpackValue::new);
+            if set::append_unindexed(&mut self.entry, &Vec::from_iter(values)) {
+                return Ok(());
+            }
         }
         if value::is_empty(&self.entry) {
             self.select_encoding(limits, count);

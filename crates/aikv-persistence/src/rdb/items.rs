@@ -58,6 +58,12 @@ impl<'a> ItemReader<'a> {
         ItemReader { loader: RdbLoader::new(source, limits, checksum), progress: Progress::default() }
     }
 
+    /// With true, a large set or hash is only a sequence of members, which is fit for forwarding but not for
+    /// lookups. Duplicates go undetected, so the RDB must come straight from a server.
+    pub fn set_skips_indexes(&mut self, skips_indexes: bool) {
+        self.loader.skips_indexes = skips_indexes;
+    }
+
     /// Reads about `budget_bytes`. A budget of 1 yields at most one item.
     ///
     /// # Errors

@@ -147,6 +147,7 @@ pub enum ChecksumMode {
 pub struct RdbLoader<R: Read> {
     pub(super) input: Input<R>,
     limits: EncodingLimits,
+    pub(super) skips_indexes: bool,
     /// `None` until the header has been read.
     format: Option<RdbFormat>,
     expiry: Option<i64>,
@@ -170,6 +171,7 @@ impl<R: Read> RdbLoader<R> {
         RdbLoader {
             input,
             limits,
+            skips_indexes: false,
             format: None,
             expiry,
             access,
@@ -326,7 +328,8 @@ impl<R: Read> RdbLoader<R> {
         if matches!(number, types::MODULE_PRE_GA | types::MODULE_2) {
             return self.read_module_value(visitor, number);
         }
-        self.partial = Some(read_value_of(key, || PartialValue::start(input, rdb_type, new_key, limits))?);
+        let partial = read_value_of(key, || PartialValue::start(input, rdb_type, new_key, limits))?;
+        self.partial = Some(if self.skips_indexes { partial.without_index() } else { partial });
         self.resume_value(visitor, until)
     }
 

@@ -172,7 +172,7 @@ impl<'a> Reader<'a> {
 
     fn read_rdb(&self, input: &mut dyn Read, census: &mut Census<'_>) -> ToolResult<RdbFacts> {
         let (mut created, mut sample) = (None, JsonSample::default());
-        let key_records = read_rdb(input, &mut |item| {
+        let key_records = read_rdb(input, false, &mut |item| {
             match item {
                 Item::Aux { name: b"ctime", value } => {
                     created = parse_i64(value).map(|seconds| UnixMs::from_ms(seconds.saturating_mul(1000)));

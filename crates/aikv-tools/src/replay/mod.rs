@@ -151,7 +151,7 @@ fn verify_without_load(config: &Config, path: &Path) -> Option<Verified> {
         Item::Search(catalog) => catalog.validate(config.databases as usize).is_ok(),
         Item::Library(_) | Item::ModuleData(_) => false,
     };
-    read_rdb(&mut file, &mut |item| accepts(item).then_some(()).ok_or_else(String::new)).ok()?;
+    read_rdb(&mut file, false, &mut |item| accepts(item).then_some(()).ok_or_else(String::new)).ok()?;
     names.sort_unstable();
     let expired = (names.len() - live.values().sum::<usize>()) as u64;
     (is_own && names.is_sorted_by(|a, b| a < b) && file::fsync(&file).is_ok())

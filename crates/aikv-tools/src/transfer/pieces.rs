@@ -58,8 +58,11 @@ impl Commands {
 }
 
 pub(super) fn is_needed_for(entry: &Entry) -> bool {
+    // A set or hash that was read without its table takes about 32 bytes more per member on the target.
+    let is_packed = entry.object().is_none() && value::entry_type(entry) != ValueType::String;
+    let index_bytes = if is_packed { 32 * value::len(entry) } else { 0 };
     // The sample spares most large values a visit of each element.
-    let exceeds = |samples| value::memory_bytes_sampled(entry, samples) > LARGE_BYTES;
+    let exceeds = |samples| value::memory_bytes_sampled(entry, samples) + index_bytes > LARGE_BYTES;
     Commands::of(entry).is_some() && (exceeds(value::DEFAULT_MEMORY_SAMPLES) || exceeds(0))
 }
 

@@ -23,13 +23,15 @@ pub(crate) fn can_be_queue(entry: &Entry) -> bool {
 }
 
 /// Reads `input` to its end, which must also be the end of the RDB. Returns [`ItemReader::key_records`].
-pub(crate) fn read_rdb(input: &mut dyn Read, consume: Consumer<'_>) -> ToolResult<u64> {
+/// `is_live` is true for a snapshot that a server is sending; see [`ItemReader::set_skips_indexes`].
+pub(crate) fn read_rdb(input: &mut dyn Read, is_live: bool, consume: Consumer<'_>) -> ToolResult<u64> {
     let describe = |error: RdbError| match error.kind {
         RdbErrorKind::Rejected(reason) => reason,
         _ => format!("Cannot read the RDB: {error}"),
     };
     let limits = EncodingLimits::from_config(&Config::default());
     let mut reader = ItemReader::new(input, limits, ChecksumMode::Verify);
+    reader.set_skips_indexes(is_live);
     reader.read_to_end(consume).map_err(describe)?;
     if reader.has_trailing_bytes().map_err(describe)? {
         return Err("The file has more data after the RDB, so it may be an AOF. Start a server on it, and \

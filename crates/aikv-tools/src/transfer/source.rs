@@ -291,7 +291,7 @@ impl RdbFile {
             }
             RdbFile::OfBackup(file) => Box::new(ProgressReader::new(self.open()?, file.bytes())),
         };
-        snapshot::read_rdb(&mut input, &mut |item| selection.pass(item, consume)).map(drop)
+        snapshot::read_rdb(&mut input, false, &mut |item| selection.pass(item, consume)).map(drop)
     }
 
     /// Copies the selected items. With `--skip-existing`, workers may be running, and they drop a job whose
@@ -688,7 +688,7 @@ impl ServerSource {
         if let Some(log) = watched {
             log.start_watching();
         }
-        snapshot::read_rdb(&mut rdb, &mut |item| match item {
+        snapshot::read_rdb(&mut rdb, true, &mut |item| match item {
             Item::Key { entry, .. } if !self.slots[usize::from(key_slot(entry.key()))] => Err(format!(
                 "The node has the key '{}' but does not own its slot. If the cluster is not resharding, run \
                  redis-cli --cluster fix --cluster-search-multiple-owners",
