@@ -227,6 +227,9 @@ fn describe_small_collections(client: &mut Client) -> Vec<Reply> {
 #[ignore = "needs redis-8"]
 fn stand_ins_go_to_redis_and_back_in_files_and_payloads() {
     let start_redis: StartFn = |dir| ServerProcess::program(&reference("redis-8"), dir, OPTIONS);
+    // The name of a large sorted set's encoding depends on the version.
+    let start_aikv: StartFn =
+        |dir| ServerProcess::program(AIKV, dir, &[OPTIONS, &["--announce-redis-version", "8.8.0"]].concat());
     let dirs = [(); 2].map(|()| TempDir::new().expect("create a temporary directory"));
     let servers = [start_aikv(dirs[0].path()), start_redis(dirs[1].path())];
     let [mut aikv, mut redis] = servers.each_ref().map(ServerProcess::connect);
