@@ -175,7 +175,7 @@ impl Keyspace {
         Ok(Some(self.commit_change(db, key, change, DeleteReason::Server)))
     }
 
-    #[inline]
+    #[inline(always)]
     fn commit_change<R>(
         &mut self,
         db: usize,
@@ -184,8 +184,10 @@ impl Keyspace {
         reason: DeleteReason,
     ) -> Modified<R> {
         // The removal subtracts the counts of the changed value, so they must be updated first.
-        let database = self.dbs.for_key_mut(db, key);
-        database.update_field_expiry(key.hash, change.old_expiry, change.new_expiry, self.now_ms);
+        if change.old_expiry.is_some() || change.new_expiry.is_some() {
+            let database = self.dbs.for_key_mut(db, key);
+            database.update_field_expiry(key.hash, change.old_expiry, change.new_expiry, self.now_ms);
+        }
         if change.is_empty {
             self.remove(db, key, reason);
         }

@@ -37,6 +37,7 @@ const INTEGER_LEN_MAX: usize = 20;
 static WERE_TTLS_USED: AtomicBool = AtomicBool::new(false);
 
 /// Returns true if a set of this process has ever had member TTLs; see `array::were_arrays_used`.
+#[inline]
 pub fn were_ttls_used() -> bool {
     WERE_TTLS_USED.load(Ordering::Relaxed)
 }
@@ -145,6 +146,12 @@ pub fn view_at(entry: &Entry, now_ms: i64) -> SetView<'_> {
 /// Returns the earliest expire time of any member.
 #[inline]
 pub fn next_expiry(entry: &Entry) -> Option<i64> {
+    // Each write calls this three times, which costs a server without such TTLs 6% of an SADD.
+    debug_assert!(were_ttls_used() || stored_expiry(entry).is_none());
+    if were_ttls_used() { stored_expiry(entry) } else { None }
+}
+
+fn stored_expiry(entry: &Entry) -> Option<i64> {
     match (entry.object(), view(entry)) {
         (Some(Object::Set(table)), _) => table.next_expiry(),
         (_, SetView::ListpackEx(bytes, _)) => listpack_ex::next_expiry::<SET>(bytes),
