@@ -488,16 +488,19 @@ pub fn overwrites(stage: &mut Stage<'_>) -> Option<Vec<Actor>> {
     stage.options.memory_limit.is_none().then(|| vec![actor])
 }
 
+/// About the memory of a key of [`full_cache`], without its value.
+pub const KEY_BYTES: usize = 100;
+
 /// Fills the memory with keys that are never read, beside a hot set of at most an eighth of it.
 pub fn full_cache(stage: &mut Stage<'_>) -> Option<Vec<Actor>> {
     let free_bytes = stage.options.memory_limit?.free_bytes;
     let value_bytes = stage.draw.size(4_000, 150..=20_000);
-    let indexes = stage.draw.within(100..=5_000).min(free_bytes / 8 / (value_bytes + 100));
+    let indexes = stage.draw.within(100..=5_000).min(free_bytes / 8 / (value_bytes + KEY_BYTES));
     let preloads = vec![Preload::new("SET hot:{i} {value} EX 9000", indexes)];
     let hot = Actor { role: Role::HotReader, depth: 200, ..Actor::sending("hot-set", "GET hot:{i}") };
     let filler = Actor::sending("filler", "SET a-page-that-is-never-read-back:{n} {value} EX 3000");
     // The filler replaces the free memory up to six times per second.
-    let keys_per_second = free_bytes * stage.draw.size(600, 50..=400) / 100 / (value_bytes + 100);
+    let keys_per_second = free_bytes * stage.draw.size(600, 50..=400) / 100 / (value_bytes + KEY_BYTES);
     Some(vec![
         Actor { value_bytes, indexes, preloads, rate: Some(100), ..hot },
         Actor { value_bytes, depth: keys_per_second.min(150_000).div_ceil(100), rate: Some(100), ..filler },

@@ -26,6 +26,8 @@ const HIT_POINTS: f64 = 40.0;
 const FILL_FACTOR: f64 = 2.0;
 /// Once the memory is full, each further write evicts, so the evictions are comparable only at the same rate.
 const EVICTION_FILL_FACTOR: f64 = 1.05;
+/// The hot set, the other actors and the allocator's size classes can take the rest of the free memory.
+const MIN_FILLED_SHARE: f64 = 0.5;
 /// A finding that exceeds its threshold this many times is printed even if it does not repeat.
 const VERY_LARGE: f64 = 5.0;
 
@@ -304,11 +306,14 @@ impl Comparison<'_> {
         if theirs.batches < MIN_ERROR_BATCHES && theirs.batches < ours.batches / 10 {
             return;
         }
+        // A control that has stored less does not show that the subject had room for more.
+        let is_full = self.subject.filled_share > self.control.filled_share.max(MIN_FILLED_SHARE);
         let is_new = |error: &&String| {
             let mut expected = self.control.actors.iter().flat_map(|actor| &actor.errors);
             // These depend on the instant at which a request arrives, on any server.
             let is_chance = ["LOADING", "BUSY"].contains(&error_kind(error)) || error.contains("in progress");
-            !is_chance && !expected.any(|other| error_kind(other) == error_kind(error))
+            let is_due = is_full && error_kind(error) == "OOM";
+            !is_chance && !is_due && !expected.any(|other| error_kind(other) == error_kind(error))
         };
         if let Some(error) = ours.errors.iter().find(is_new).filter(|_| !self.subject.evicted_dataset) {
             self.report_failure(Check::Error, &ours.name, 1.0, error.clone());

@@ -1,6 +1,6 @@
 //! Runs a scenario on one deployment, and reduces what the clients saw to a [`Measurement`].
 
-use crate::actors::{Actor, BALANCES, Habit, NO_SNAPSHOT, Node, Role};
+use crate::actors::{Actor, BALANCES, Habit, KEY_BYTES, NO_SNAPSHOT, Node, Role};
 use crate::clients::{ActorClient, Exchange, Record};
 use crate::disturbances::Effect;
 use crate::memory::{Memory, MemoryGauge};
@@ -66,6 +66,10 @@ pub struct Measurement {
     pub maxmemory_mb: u64,
     /// The memory above `maxmemory` that the primary still used after the run.
     pub overfill_mb: u64,
+    /// The share of the free memory that the filler's accepted keys take. 0 unless the policy is
+    /// `noeviction`.
+    #[serde(default)]
+    pub filled_share: f64,
     pub evicted_keys: u64,
     /// A lower bound for the expired keys that were still stored when the load ended.
     pub overdue_keys: u64,
@@ -140,6 +144,7 @@ pub fn measure(deployment: &mut Deployment<'_>, scenario: &Scenario, phase: Dura
         replica_lag_mb,
         maxmemory_mb: scenario.options.memory_limit.map_or(0, |limit| limit.maxmemory as u64 >> 20),
         overfill_mb: overfill_mb(deployment.server(Node::Primary)),
+        filled_share: filled_share(scenario, &records).unwrap_or(0.0),
         evicted_keys: sum(deployment, &["evicted_keys"]).saturating_sub(evicted_keys),
         overdue_keys: count_overdue_keys(scenario, &records, &timeline),
         took_snapshot: count_snapshots(deployment) != snapshots,
@@ -173,6 +178,13 @@ fn overfill_mb(server: &Server) -> u64 {
     eventually(|| !server.info().contains("_in_progress:1"));
     let allowed = server.info_sum(&["maxmemory", "mem_not_counted_for_evict"]);
     server.info_sum(&["used_memory"]).saturating_sub(allowed) >> 20
+}
+
+fn filled_share(scenario: &Scenario, records: &[Vec<Record>]) -> Option<f64> {
+    let limit = scenario.options.memory_limit.filter(|limit| limit.policy == "noeviction")?;
+    let (filler, records) = scenario.actors.iter().zip(records).find(|(actor, _)| actor.name == "filler")?;
+    let keys: usize = records.iter().map(|record| record.acknowledged).sum();
+    Some((keys * (filler.value_bytes + KEY_BYTES)) as f64 / limit.free_bytes as f64)
 }
 
 /// Returns the actors' keys whose TTL had passed at the end, minus all keys that the server had removed.
