@@ -94,7 +94,8 @@ impl<T: Share + Copy + Default> Rows<T> {
         let chunk = self.chunks[index].make_mut();
         if chunk.len() == chunk.capacity() {
             let missing = (self.width << self.shift) - chunk.len();
-            chunk.reserve_exact(chunk.len().max(self.width).min(missing));
+            // A large array gets whole chunks at once, which saves copying each row as its chunk grows.
+            chunk.reserve_exact(chunk.len().max(self.len.div_ceil(8).max(1) * self.width).min(missing));
         }
         chunk.resize(chunk.len() + self.width, T::default());
         self.len += 1;

@@ -13,6 +13,7 @@ use crate::code::Codes;
 use crate::graph::{Graph, MAX_LEVEL};
 use crate::{Metric, NodeId, VectorIndex, mix};
 use std::fmt;
+use std::hint::select_unpredictable;
 
 /// An import copies nothing if more than one in this many saved nodes has lost its vector. A repair cannot
 /// replace a path through several missing nodes, and such paths are then common.
@@ -223,12 +224,14 @@ pub(crate) fn is_consistent(nodes: &[SavedNode]) -> bool {
     let mut balance = 0u64;
     for (node, from) in nodes.iter().zip(0u32..) {
         for (level, links) in node.levels.iter().enumerate() {
+            let level_hash = mix(level as u64);
             for &to in links {
                 if to == from || nodes.get(to as usize).is_none_or(|target| target.levels.len() <= level) {
                     return false;
                 }
-                let hash = |a: u32, b: u32| mix(mix((u64::from(a) << 32) | u64::from(b)) ^ level as u64);
-                balance = balance.wrapping_add(hash(from, to)).wrapping_sub(hash(to, from));
+                let pair = (u64::from(from.min(to)) << 32) | u64::from(from.max(to));
+                let hash = mix(pair ^ level_hash);
+                balance = balance.wrapping_add(select_unpredictable(from < to, hash, hash.wrapping_neg()));
             }
         }
     }
@@ -240,14 +243,14 @@ pub(crate) fn is_consistent(nodes: &[SavedNode]) -> bool {
 /// are dropped.
 pub(crate) fn restore(graph: &mut Graph, codes: &Codes, saved: &[SavedNode]) {
     let nodes = || saved.iter().zip((0..).map(NodeId));
+    // The last list in which each node has occurred, by which a repeated link is recognized.
+    let mut last_list = vec![None; saved.len()];
     for (node, id) in nodes() {
         graph.add_node(id, node.levels.len());
         for (level, links) in node.levels.iter().enumerate() {
-            for link in links.iter().copied().map(NodeId) {
-                if graph.has_room(id, level) && !graph.has_link(id, link, level) {
-                    graph.push_link(id, link, level);
-                }
-            }
+            let list = Some((id, level as u8));
+            let is_new = |link: &NodeId| std::mem::replace(&mut last_list[link.index()], list) != list;
+            graph.push_links(id, links.iter().copied().map(NodeId).filter(is_new), level);
         }
     }
     for (node, id) in nodes() {

@@ -158,6 +158,7 @@ impl Graph {
     }
 
     /// Compares all links, which is faster than a search whose end the CPU cannot predict.
+    #[inline]
     pub(crate) fn has_link(&self, from: NodeId, to: NodeId, level: usize) -> bool {
         self.links(from, level).iter().fold(false, |is_found, link| is_found | (*link == to))
     }
@@ -166,11 +167,13 @@ impl Graph {
         self.links(id, level).len() < self.capacity(level)
     }
 
-    /// Adds one direction of a link. `from` must have room.
-    pub(crate) fn push_link(&mut self, from: NodeId, to: NodeId, level: usize) {
+    /// Adds one direction of as many links as `from` has room for.
+    pub(crate) fn push_links(&mut self, from: NodeId, to: impl IntoIterator<Item = NodeId>, level: usize) {
         let (row, degree) = self.row_mut(from, level);
-        row[usize::from(*degree)] = to;
-        *degree += 1;
+        for (slot, link) in row[usize::from(*degree)..].iter_mut().zip(to) {
+            *slot = link;
+            *degree += 1;
+        }
     }
 
     fn position(&self, from: NodeId, to: NodeId, level: usize) -> usize {
@@ -186,8 +189,9 @@ impl Graph {
     }
 
     pub(crate) fn connect(&mut self, a: NodeId, b: NodeId, level: usize) {
-        self.push_link(a, b, level);
-        self.push_link(b, a, level);
+        debug_assert!(self.has_room(a, level) && self.has_room(b, level));
+        self.push_links(a, [b], level);
+        self.push_links(b, [a], level);
     }
 
     fn disconnect(&mut self, a: NodeId, b: NodeId, level: usize) {

@@ -78,10 +78,10 @@ fn load_params(input: &mut dyn FieldReader) -> Option<SavedParams> {
     };
     let (id, header) = (next()?, next()?);
     let (top_level, version) = (header & 0xff, header >> 24);
-    let mut levels = Vec::new();
+    let mut levels = Vec::with_capacity(top_level as usize + 1);
     for _ in 0..=top_level {
         let (count, _capacity) = (next()?, next()?);
-        levels.push((0..count).map(|_| next()).collect::<Option<Vec<u64>>>()?);
+        levels.push(collect_all((0..usize::try_from(count).ok()?).map(|_| next()))?);
         if version == 1 {
             let _longest_link = next()?;
         }
@@ -99,19 +99,26 @@ fn resolve_links(params: Vec<SavedParams>) -> Option<Vec<SavedNode>> {
     if positions.len() < params.len() {
         return None;
     }
-    let resolve =
-        |ids: &Vec<u64>| ids.iter().map(|id| positions.get(id).copied()).collect::<Option<Vec<u32>>>();
-    let saved_node = |node: SavedParams| {
-        Some(SavedNode { levels: node.levels.iter().map(resolve).collect::<Option<_>>()? })
-    };
+    let resolve = |ids: &Vec<u64>| collect_all(ids.iter().map(|id| positions.get(id).copied()));
+    let saved_node =
+        |node: SavedParams| Some(SavedNode { levels: collect_all(node.levels.iter().map(resolve))? });
     params.into_iter().map(saved_node).collect()
+}
+
+/// Like `collect`, which would start without capacity, because any item may end it.
+fn collect_all<T>(items: impl ExactSizeIterator<Item = Option<T>>) -> Option<Vec<T>> {
+    let mut all = Vec::with_capacity(items.len().min(2 * MAX_M));
+    for item in items {
+        all.push(item?);
+    }
+    Some(all)
 }
 
 impl VectorSet {
     /// Loads an element without its links.
     fn load_element(&mut self, input: &mut dyn FieldReader, flags: u64) -> Option<SavedParams> {
         let Shape { dim, quantization, .. } = self.shape;
-        let name = input.string().filter(|name| self.find(name).is_none())?;
+        let name = input.string()?;
         let attributes = if flags & HAS_ATTRIBUTES == 0 { Vec::new() } else { input.string()? };
         let mut bytes = input.string().filter(|bytes| bytes.len() == quantization.code_bytes(dim))?;
         if quantization == Quantization::Int8 {
@@ -124,7 +131,8 @@ impl VectorSet {
         let id = self.index.insert_code(Code::new(&bytes, params.range, params.norm));
         self.push_element(&name, id);
         self.set_attributes(id, &attributes);
-        Some(params)
+        // A repeated name replaces its entry in `ids`.
+        (self.ids.len() == self.len()).then_some(params)
     }
 
     fn save_params(&self, id: NodeId, params: &mut Vec<u64>) {
