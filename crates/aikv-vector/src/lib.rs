@@ -87,6 +87,16 @@ impl PartialEq for Neighbor {
 
 impl Eq for Neighbor {}
 
+/// Returns the positions of the bits that are set, with a known length, which makes `extend` a plain loop.
+#[inline(always)]
+fn set_bits(mut bits: u64) -> impl Iterator<Item = usize> {
+    (0..bits.count_ones()).map(move |_| {
+        let position = bits.trailing_zeros();
+        bits &= bits - 1;
+        position as usize
+    })
+}
+
 /// Scrambles a number with the finalizer of SplitMix64.
 fn mix(seed: u64) -> u64 {
     let x = seed.wrapping_add(0x9e37_79b9_7f4a_7c15);

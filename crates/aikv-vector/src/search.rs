@@ -7,7 +7,7 @@
 
 use crate::axis::Axis;
 use crate::code::OwnedCode;
-use crate::code::estimate::{Measure, Precision, Probe};
+use crate::code::estimate::{Measure, Precision, Probe, SCAN_BATCH};
 use crate::traversal::{Nearest, Packed, Traversal};
 use crate::{Metric, Neighbor, NodeId, Quantization, VectorIndex};
 use std::cmp::Reverse;
@@ -16,14 +16,14 @@ use std::cmp::Reverse;
 pub const SCAN_LIMIT: usize = 5_000;
 /// Comparing two codes of this size is one unit of work.
 const BYTES_PER_WORK_UNIT: usize = 384;
+/// The error bound of a scanned row costs as much as comparing this many bytes.
+const SCAN_ROW_OVERHEAD: usize = 32;
 /// Computing one exact distance (rescoring a node) costs as much as this many comparisons of codes.
 const RESCORE_COST: usize = 20;
 /// Expanding one node in a traversal costs about as much as scanning this many nodes. A traversal is
 /// therefore replaced by a scan if its filter is expected to reject more than `index.len() / EXPANSION_COST`
 /// nodes.
 const EXPANSION_COST: usize = 64;
-/// A scan compares at most this many nodes with one cutoff.
-const SCAN_BATCH: usize = 256;
 /// A scan collects this many contenders per result, and then examines the most promising ones first. Their
 /// exact distances rule out most of the other contenders. Examining the contenders in scan order would need
 /// many more exact distances.
@@ -127,6 +127,7 @@ pub struct Search {
     axis: Axis,
     radius: f32,
     is_range: bool,
+    needs_distances: bool,
     phase: Phase,
     /// The nodes that were not in the graph when the traversal started. The search scans them after the
     /// traversal.
@@ -134,7 +135,7 @@ pub struct Search {
     /// The number of nodes that a traversal may still visit, if the caller has limited it.
     visits_left: Option<usize>,
     /// The nodes that a scan could not exclude, with the lower bounds of their distances.
-    contenders: Vec<Reverse<Packed>>,
+    contenders: Vec<Packed>,
     /// True while the scan pauses to examine `contenders`.
     is_examining: bool,
     /// The nodes to examine or rescore next, from the back.
@@ -154,6 +155,7 @@ impl Search {
             axis: index.codes().axes().current().clone(),
             radius: options.radius.unwrap_or(f32::INFINITY),
             is_range: options.radius.is_some() && options.limit >= index.len(),
+            needs_distances: true,
             phase: Phase::Scan { next: 0 },
             unlinked: Vec::new(),
             visits_left: None,
@@ -203,6 +205,12 @@ impl Search {
         self.precision = Precision::Double;
     }
 
+    /// States that only the IDs of the results are needed. A range search then returns the estimated distance
+    /// of a node that is certainly within the radius, and does not rescore that node.
+    pub fn allow_estimates(&mut self) {
+        self.needs_distances = !self.is_range;
+    }
+
     /// Continues the search until it is finished or `work` is used up, and returns true if it is finished.
     /// Each call makes progress. A unit of work is about 25 ns.
     pub fn step(&mut self, index: &VectorIndex, source: &mut dyn Source, work: &mut usize) -> bool {
@@ -250,27 +258,25 @@ impl Search {
         index.codes().lower_bound(query, code, estimate.distance, self.precision) <= self.cutoff()
     }
 
-    /// Scans up to `limit` nodes and returns the cost.
+    /// Scans as many nodes as cost up to `limit` comparisons, and returns the cost.
     fn scan(&mut self, index: &VectorIndex, limit: usize) -> usize {
         let measure = Measure::LowerBound(self.precision);
         let probe = Probe { query: self.query.as_code(), measure, cutoff: self.cutoff() };
-        let add = |bound: Neighbor| {
-            if index.contains(bound.id) {
-                self.contenders.push(Reverse(Packed::new(bound)));
-            }
-        };
         let count = match &mut self.phase {
             Phase::Scan { next } => {
-                let count = index.codes().probe_rows(probe, NodeId(*next), limit, add);
+                // Several short rows in sequence cost as much as one comparison.
+                let rows = (BYTES_PER_WORK_UNIT / (probe.query.bytes().len() + SCAN_ROW_OVERHEAD)).max(1);
+                let count =
+                    index.codes().probe_rows(probe, NodeId(*next), limit * rows, &mut self.contenders);
                 *next += count as u32;
-                count
+                count.div_ceil(rows)
             }
             Phase::Among(ids) => {
                 let mut batch = ids.split_off(ids.len().saturating_sub(limit));
                 let count = batch.len();
                 batch.retain(|id| index.contains(*id));
                 batch.reverse();
-                index.codes().probe_list(probe, &batch, add);
+                index.codes().probe_list(probe, &batch, &mut self.contenders);
                 count
             }
             _ => 1,
@@ -284,11 +290,12 @@ impl Search {
     /// among the results. Returns the cost.
     fn examine_next_contender(&mut self, index: &VectorIndex, source: &mut dyn Source) -> usize {
         if self.upcoming.is_empty() && !self.contenders.is_empty() {
-            let count = self.contenders.len() / CONTENDERS_PER_SORTED + PREFETCH_BATCH;
-            let first = self.contenders.len().saturating_sub(count);
-            self.contenders.select_nth_unstable(first);
-            self.contenders[first..].sort_unstable();
-            let nearest = self.contenders.drain(first..).map(|bound| bound.0.unpack()).collect();
+            let len = self.contenders.len();
+            let count = (len / CONTENDERS_PER_SORTED).max(self.results.limit().min(len)) + PREFETCH_BATCH;
+            let first = len.saturating_sub(count);
+            self.contenders.select_nth_unstable_by_key(first, |bound| Reverse(*bound));
+            self.contenders[first..].sort_unstable_by_key(|bound| Reverse(*bound));
+            let nearest = self.contenders.drain(first..).map(Packed::unpack).collect();
             self.set_upcoming(nearest);
         }
         match self.upcoming.pop() {
@@ -332,6 +339,12 @@ impl Search {
     ) -> Option<f32> {
         let distance = match (index.options().quantization, self.precision) {
             (Quantization::Float, Precision::Single) => estimate.distance,
+            (Quantization::Int8, Precision::Single)
+                if !self.needs_distances
+                    && index.codes().upper_bound(self.query.as_code(), estimate) <= self.radius =>
+            {
+                estimate.distance
+            }
             _ => {
                 if self.upcoming.len() < self.prefetched_from {
                     self.prefetched_from = self.upcoming.len().saturating_sub(PREFETCH_BATCH);

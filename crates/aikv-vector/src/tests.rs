@@ -3,6 +3,7 @@
 mod recall;
 
 use crate::code::estimate::{Measure, Precision, Probe};
+use crate::traversal::Packed;
 use crate::*;
 use aikv_sys::util::rng::{Rng, test_seed};
 use std::cell::Cell;
@@ -224,7 +225,7 @@ fn batches_give_the_same_values_as_single_comparisons() {
     for ((quantization, dim), metric) in shapes.flat_map(|shape| METRICS.map(|metric| (shape, metric))) {
         let mut index = VectorIndex::new(IndexOptions { dim, metric, quantization, graph: None });
         let mut vectors =
-            Vec::from_iter((0..70).map(|_| Vec::from_iter((0..dim).map(|_| 30.0 + rng.next_f64() as f32))));
+            Vec::from_iter((0..300).map(|_| Vec::from_iter((0..dim).map(|_| 30.0 + rng.next_f64() as f32))));
         vectors.extend([0.0, f32::MAX].map(|extreme| vec![extreme; dim]));
         let ids = Vec::from_iter(vectors.iter().map(|vector| index.insert(vector)));
         check_batches(&index, &vectors[0], &ids);
@@ -240,7 +241,8 @@ fn check_batches(index: &VectorIndex, query: &[f32], ids: &[NodeId]) {
     let (codes, query) = (index.codes(), index.codes().encode(query));
     let query = query.as_code();
     let mut links = Vec::new();
-    codes.probe_list(codes.link_probe(ids[0]), ids, |found| links.push(found.distance));
+    codes.probe_list(codes.link_probe(ids[0]), ids, &mut links);
+    let links = Vec::from_iter(links.iter().map(|link| link.unpack().distance));
     assert_eq!(links, Vec::from_iter(ids.iter().map(|id| codes.between(ids[0], *id))));
     for precision in [None, Some(Precision::Single), Some(Precision::Double)] {
         let single = |id: &NodeId| {
@@ -253,10 +255,12 @@ fn check_batches(index: &VectorIndex, query: &[f32], ids: &[NodeId]) {
             let probe =
                 Probe { query, measure: precision.map_or(Measure::Estimate, Measure::LowerBound), cutoff };
             let (mut listed, mut scanned, mut next) = (Vec::new(), Vec::new(), 0);
-            codes.probe_list(probe, ids, |found| listed.push(found));
+            codes.probe_list(probe, ids, &mut listed);
             while next < ids.len() {
-                next += codes.probe_rows(probe, ids[next], 50, |found| scanned.push(found));
+                next += codes.probe_rows(probe, ids[next], if next == 0 { 13 } else { 200 }, &mut scanned);
             }
+            let [listed, scanned] =
+                [listed, scanned].map(|all| Vec::from_iter(all.into_iter().map(Packed::unpack)));
             let expected = Vec::from_iter(ids.iter().map(single).filter(|found| found.distance <= cutoff));
             assert_eq!((&listed, &scanned), (&expected, &expected), "{:?}", index.options());
         }
@@ -338,6 +342,30 @@ fn range_searches_include_the_radius_and_unlinked_vectors() {
 }
 
 #[test]
+fn range_search_for_ids_rescores_only_the_nodes_near_the_radius() {
+    for metric in METRICS {
+        let mut model = Model::new(metric, 16, 1_000);
+        let query = model.random_vector();
+        let sorted = model.brute_force(&query, 400, 1);
+        // The second radius just excludes the farthest node.
+        for radius in [sorted[399].distance, sorted[399].distance.next_down()] {
+            for strategy in [Strategy::Scan, Strategy::Graph { ef: 100 }] {
+                let options = SearchOptions { limit: usize::MAX, radius: Some(radius), strategy };
+                let mut search = Search::new(&model.index, &query, options);
+                search.allow_estimates();
+                model.reads.set(0);
+                let mut source = Exact { model: &model, query: &query, divisor: 1 };
+                while !search.step(&model.index, &mut source, &mut 100) {}
+                let expected = sorted.iter().filter(|it| it.distance <= radius).map(|it| it.id);
+                let found = BTreeSet::from_iter(search.into_neighbors().iter().map(|it| it.id));
+                assert_eq!(found, expected.collect(), "{metric:?}");
+                assert!(model.reads.get() < 150, "{metric:?}: {:?}", model.reads);
+            }
+        }
+    }
+}
+
+#[test]
 fn vectors_far_from_the_origin_are_found() {
     for metric in [Metric::L2, Metric::Cosine] {
         let mut model = Model::new(metric, 8, 0);
@@ -415,7 +443,12 @@ fn scans_stay_exact_while_the_axis_and_the_vectors_change() {
                     let estimate = codes.neighbor(code.as_code(), *id).distance;
                     let bound =
                         codes.lower_bound(code.as_code(), codes.get(*id), estimate, Precision::Single);
-                    assert!(bound <= metric.distance(&query, vector), "{metric:?}, {offset}, {peak}");
+                    let exact = metric.distance(&query, vector);
+                    let upper = codes.upper_bound(code.as_code(), Neighbor { id: *id, distance: estimate });
+                    assert!(
+                        bound <= exact && (exact <= upper || upper.is_nan()),
+                        "{metric:?}, {offset}, {peak}"
+                    );
                 }
             }
             model.reads_per_scan();
@@ -646,6 +679,7 @@ fn inconsistent_links_are_rejected() {
     for invalid in [[&[1][..], &[]], [&[0], &[1]], [&[1, 2], &[0]]] {
         assert_eq!(model.index.restore_links(&nodes(invalid)), Err(InvalidGraph));
     }
-    assert_eq!(model.index.restore_links(&nodes([&[1], &[0]])), Ok(()));
+    // A repeated link is kept once.
+    assert_eq!(model.index.restore_links(&nodes([&[1, 1], &[0, 0]])), Ok(()));
     assert_eq!((check_graph(&model.index), model.index.unlinked_len()), (0, 0));
 }

@@ -3,9 +3,10 @@
 use crate::code::Codes;
 use crate::code::estimate::Probe;
 use crate::graph::Graph;
-use crate::{Neighbor, NodeId};
+use crate::{Neighbor, NodeId, set_bits};
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
+use std::hint::select_unpredictable;
 
 /// A [`Neighbor`] packed into an integer that sorts in the same order. A heap can compare two such integers
 /// in one instruction.
@@ -92,7 +93,10 @@ pub(crate) struct Traversal {
     level: usize,
     /// A bitmap of the nodes whose distance is known.
     seen: Vec<u64>,
-    frontier: BinaryHeap<Reverse<Packed>>,
+    /// The nodes to visit, in one *run* per expansion. Most are never visited, so they are not ordered.
+    runs: Vec<Packed>,
+    /// The nearest node of each run, and the range of the others in `runs`.
+    frontier: BinaryHeap<Reverse<(Packed, u32, u32)>>,
     /// Scratch space for the unseen neighbors of one node.
     batch: Vec<NodeId>,
 }
@@ -100,7 +104,8 @@ pub(crate) struct Traversal {
 impl Traversal {
     pub(crate) fn new(codes: &Codes, level: usize) -> Traversal {
         let seen = vec![0; codes.rows().div_ceil(64)];
-        Traversal { level, seen, frontier: BinaryHeap::with_capacity(512), batch: Vec::new() }
+        let (runs, frontier) = (Vec::with_capacity(1_024), BinaryHeap::with_capacity(256));
+        Traversal { level, seen, runs, frontier, batch: Vec::with_capacity(64) }
     }
 
     /// Marks a node as seen, and returns true if it was unseen. A node that was added after the traversal
@@ -116,8 +121,21 @@ impl Traversal {
 
     pub(crate) fn start_at(&mut self, start: Neighbor) {
         if self.mark(start.id) {
-            self.frontier.push(Reverse(Packed::new(start)));
+            self.frontier.push(Reverse((Packed::new(start), 0, 0)));
         }
+    }
+
+    /// Moves the nearest node of a run to the frontier.
+    #[inline]
+    fn advance(&mut self, start: u32, end: u32) {
+        let run = &mut self.runs[start as usize..end as usize];
+        let Some(&last) = run.last() else { return };
+        let mut nearest = (last, run.len() - 1);
+        for (position, node) in run.iter().enumerate() {
+            nearest = select_unpredictable(*node < nearest.0, (*node, position), nearest);
+        }
+        run[nearest.1] = last;
+        self.frontier.push(Reverse((nearest.0, start, end - 1)));
     }
 
     /// Removes the nearest node of the frontier, and returns it if it is closer than `threshold`. `None` ends
@@ -125,7 +143,9 @@ impl Traversal {
     /// that was inserted many times.
     #[inline]
     pub(crate) fn next_within(&mut self, threshold: f32) -> Option<Neighbor> {
-        let nearest = self.frontier.pop()?.0.unpack();
+        let Reverse((nearest, start, end)) = self.frontier.pop()?;
+        self.advance(start, end);
+        let nearest = nearest.unpack();
         (nearest.distance < threshold || threshold == f32::INFINITY).then_some(nearest)
     }
 
@@ -133,20 +153,18 @@ impl Traversal {
     /// Returns the number of distances computed.
     pub(crate) fn expand(&mut self, graph: &Graph, codes: &Codes, probe: Probe<'_>, id: NodeId) -> usize {
         let links = graph.links(id, self.level);
-        self.batch.resize(self.batch.len().max(links.len()), id);
-        // This loop avoids branching on whether a node is unseen. About half of the nodes are unseen, so such
-        // a branch would often be mispredicted.
-        let mut unseen = 0;
-        for &link in links {
-            self.batch[unseen] = link;
-            unseen += usize::from(self.mark(link));
+        self.batch.clear();
+        // About half of the nodes are unseen, so a branch for each node would often be mispredicted.
+        for links in links.chunks(64) {
+            let unseen = links.iter().rfold(0, |bits, link| 2 * bits + u64::from(self.mark(*link)));
+            self.batch.extend(set_bits(unseen).map(|position| links[position]));
         }
-        if let Some(Reverse(likely_next)) = self.frontier.peek() {
+        if let Some(Reverse((likely_next, ..))) = self.frontier.peek() {
             graph.prefetch_links(likely_next.unpack().id);
         }
-        codes.probe_list(probe, &self.batch[..unseen], |neighbor| {
-            self.frontier.push(Reverse(Packed::new(neighbor)));
-        });
-        unseen
+        let start = self.runs.len() as u32;
+        codes.probe_list(probe, &self.batch, &mut self.runs);
+        self.advance(start, self.runs.len() as u32);
+        self.batch.len()
     }
 }

@@ -142,7 +142,9 @@ impl VectorLeaf {
         cx.budget.allocate(self.distances.allocation_size().saturating_sub(bytes))?;
         if progress == Progress::Done {
             self.select();
-            *out = self.distances.keys().map(|id| id.0).collect();
+            let mut ids = Vec::from_iter(self.distances.keys().map(|id| id.0));
+            ids.sort_unstable();
+            *out = RoaringBitmap::from_sorted_iter(ids).expect("the keys of a map are distinct");
         }
         Ok(progress)
     }
@@ -184,6 +186,8 @@ impl VectorLeaf {
                 let mut search = Search::new(vectors.index(), &self.query.floats, options);
                 if self.query.doubles.is_some() {
                     search.allow_for_doubles();
+                } else if self.name_index.is_none() && radius.is_some() {
+                    search.allow_estimates();
                 }
                 search
             });
@@ -217,14 +221,16 @@ impl VectorLeaf {
         // documents. Otherwise a graph search is faster, even in a small graph.
         if within.len() <= max_listed && within.len() < cx.snapshot.live.len() * 9 / 10 {
             cx.work.spend(within.len() as usize);
-            return Strategy::Among(within.iter().flat_map(|id| vectors.nodes(DocId(id))).copied().collect());
+            let mut nodes = Vec::with_capacity(within.len() as usize);
+            nodes.extend(within.iter().flat_map(|id| vectors.nodes(DocId(id))));
+            return Strategy::Among(nodes);
         }
         Strategy::Graph { ef: self.ef }
     }
 
     /// Keeps the first `wanted` live documents.
     fn collect(&mut self, index: &Index, neighbors: &[Neighbor], within: &RoaringBitmap, wanted: usize) {
-        self.distances.clear();
+        self.distances = HashMap::with_capacity(neighbors.len());
         let Some(vectors) = index.field(self.field).vectors() else { return };
         for neighbor in neighbors {
             // The node may belong to a newer document by now.

@@ -251,7 +251,12 @@ pub(crate) fn blobs<'a>(
         Value::Floats(floats) => array_to_blob(floats.iter().map(Some), options),
         _ => Err(IndexingError::VectorComponent),
     };
-    values.into_iter().filter(|value| !matches!(value, Value::Null)).map(blob).collect()
+    // `collect` would shrink the allocation of `values`, which is slower than a new one.
+    let mut blobs = Vec::with_capacity(values.len());
+    for value in values.into_iter().filter(|value| !matches!(value, Value::Null)) {
+        blobs.push(blob(value)?);
+    }
+    Ok(blobs)
 }
 
 /// Returns true if a packed array is stored exactly as the binary form of a field's vector.

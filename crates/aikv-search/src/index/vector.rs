@@ -1,6 +1,7 @@
 //! VECTOR fields: the mapping between documents and the nodes of a vector index.
 
 use aikv_sys::budget::Budget;
+use aikv_sys::prefetch::prefetch_bytes;
 use aikv_vector::{GraphOptions, IndexOptions, Metric, MovedRow, NodeId, Quantization, Rows, VectorIndex};
 use half::slice::HalfFloatSliceExt;
 use half::{bf16, f16};
@@ -140,6 +141,8 @@ impl VectorField {
     /// Returns the exact distance between a query and a stored vector.
     pub(crate) fn distance(&self, query: &[f32], blob: &[u8]) -> f32 {
         let metric = self.index.options().metric;
+        // The sum would wait for a few cache lines at a time.
+        prefetch_bytes(blob);
         match self.element_type {
             VectorType::Float32 => metric.distance(query, blob.as_chunks::<4>().0),
             _ => metric.distance(query, &self.decode(blob)),

@@ -3,10 +3,12 @@
 
 use super::{COORDINATE_ROUNDING, Code, Codes, Metric, Quantization, Scale, without_nan};
 use crate::kernels::INT8_MAX;
-use crate::{Neighbor, NodeId};
+use crate::traversal::Packed;
+use crate::{Neighbor, NodeId, set_bits};
 use aikv_sys::prefetch::{LINE, prefetch, prefetch_bytes};
 use aikv_sys::simd::{self, Term, vectorized};
 use fearless_simd::{f32x8, f32x16, prelude::*};
+use std::borrow::Borrow;
 use std::ops::{Add, Div, Mul, Neg, Sub};
 
 /// Error bounds are widened by this fraction, to allow for the rounding of `f32` arithmetic.
@@ -15,15 +17,18 @@ const ROUNDING: f32 = 1e-5;
 const PREFETCHED_BYTES: usize = 512;
 /// While comparing one node of a list, the code of the node this many positions ahead is prefetched.
 const PREFETCH_DISTANCE: usize = 3;
-/// A scan prefetches this far ahead. The hardware prefetcher stops at the end of each page.
+/// A scan prefetches this far ahead. The hardware prefetcher stops at the end of each page. Floats are the
+/// exception, because they are read so fast that the hints only delay the loads.
 const SCAN_PREFETCH_BYTES: usize = 4_096;
 /// For 8-bit codes up to this size, the loop around a dot product costs more than its multiplications.
 const MAX_SHORT_ROW: usize = 128;
 /// Added to a squared length before a division, so that the zero vector has a finite link distance.
 const MIN_SQUARED_LENGTH: f32 = 1e-30;
 const LANES: usize = 16;
-/// The most nodes that are compared with a query at once. Each has one bit in a `u32`.
-const BATCH: usize = 32;
+/// The most nodes of a list that are compared with a query at once.
+const LIST_BATCH: usize = 32;
+/// The most rows of a scan that are compared with a query at once.
+pub(crate) const SCAN_BATCH: usize = 256;
 
 /// The type of the exact vectors, from which the index has received floats.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -54,46 +59,6 @@ pub(crate) struct Probe<'a> {
 impl Probe<'_> {
     pub(crate) fn estimates(query: Code<'_>, cutoff: f32) -> Probe<'_> {
         Probe { query, measure: Measure::Estimate, cutoff }
-    }
-}
-
-/// Up to [`BATCH`] nodes, with the parts of their codes.
-#[derive(Clone, Copy)]
-struct Batch<'a> {
-    ids: &'a [NodeId],
-    rows: &'a [&'a [u8]],
-    /// The scales after those of the nodes are arbitrary.
-    scales: &'a [Scale; BATCH],
-    layout: Layout,
-}
-
-/// Where the rows of a [`Batch`] are in memory.
-#[derive(Clone, Copy)]
-enum Layout {
-    Consecutive,
-    Scattered,
-}
-
-impl Batch<'_> {
-    /// Starts to load the rows that are due soon after `count` rows from `position` on.
-    #[inline(always)]
-    fn prefetch_after(self, position: usize, count: usize) {
-        match self.layout {
-            Layout::Consecutive => {
-                let (row, mut offset) = (self.rows[position], 0);
-                while offset < count * row.len() {
-                    prefetch(row.as_ptr().wrapping_add(SCAN_PREFETCH_BYTES + offset));
-                    offset += LINE;
-                }
-            }
-            Layout::Scattered => {
-                for later in
-                    position + PREFETCH_DISTANCE..self.rows.len().min(position + PREFETCH_DISTANCE + count)
-                {
-                    prefetch_start(self.rows[later]);
-                }
-            }
-        }
     }
 }
 
@@ -150,7 +115,7 @@ impl Floats for f32 {
 impl<S: Simd> Floats for f32x16<S> {
     #[inline(always)]
     fn at_least_zero(self) -> Self {
-        self.max_precise(0.0)
+        self.simd_gt(0.0).select(self, f32x16::splat(self.simd, 0.0))
     }
 
     #[inline(always)]
@@ -243,6 +208,12 @@ impl<T: Floats> Pair<T> {
         self.a.error * b_norm + (a_norm + self.a.error) * self.b.error + a_norm * b_norm * ROUNDING
     }
 
+    /// Returns a limit for the rounding error of an estimate of [`Metric::L2`].
+    #[inline(always)]
+    fn squared_rounding(self) -> T {
+        (self.squared_norms() + (self.a.coordinate - self.b.coordinate).squared()) * ROUNDING
+    }
+
     /// Returns a lower bound on the exact distance between two 8-bit codes on one axis.
     #[inline(always)]
     fn lower_bound(self, metric: Metric, estimate: T) -> T {
@@ -251,8 +222,8 @@ impl<T: Floats> Pair<T> {
         let bound = match metric {
             Metric::L2 => {
                 // The triangle inequality applies to the distance before it is squared.
-                let rounding = (self.squared_norms() + gap.squared()) * ROUNDING;
-                ((estimate - rounding).at_least_zero().root() - a.error - b.error).at_least_zero().squared()
+                let root = (estimate - self.squared_rounding()).at_least_zero().root();
+                (root - a.error - b.error).at_least_zero().squared()
             }
             Metric::Cosine if self.has_axis => {
                 let rounding =
@@ -306,21 +277,6 @@ impl Codes {
             (Quantization::Binary, _) => {
                 simd::hamming_distance(simd, a, b) as u32 as f32 * 2.0 / self.dim as f32
             }
-        }
-    }
-
-    #[inline(always)]
-    fn compare_rows<S: Simd>(
-        &self,
-        simd: S,
-        quantization: Quantization,
-        query: &[u8],
-        batch: Batch<'_>,
-        out: &mut [f32],
-    ) {
-        for (position, (row, out)) in batch.rows.iter().zip(out).enumerate() {
-            batch.prefetch_after(position, 1);
-            *out = self.compare_bytes(simd, quantization, query, &row[..query.len()]);
         }
     }
 
@@ -415,59 +371,86 @@ impl Codes {
         }
     }
 
-    /// Visits each of `ids` that is within the cutoff, in their order. Prefetches their codes, because in a
+    /// Returns an upper bound on the exact distance of an 8-bit code, in single precision, or NaN.
+    pub(crate) fn upper_bound(&self, a: Code<'_>, estimate: Neighbor) -> f32 {
+        let (b, estimate) = (self.get(estimate.id), estimate.distance);
+        if self.metric != Metric::L2 || a.placement.is_outdated != b.placement.is_outdated {
+            // These errors are the same in both directions.
+            return 2.0 * estimate - self.lower_bound(a, b, estimate, Precision::Single);
+        }
+        ((estimate + self.pair(a, b).squared_rounding()).root() + a.scale.error + b.scale.error).squared()
+    }
+
+    /// Appends each of `ids` that is within the cutoff, in their order. Prefetches their codes, because in a
     /// large index most of the time is spent waiting for memory.
-    #[inline]
-    pub(crate) fn probe_list(&self, probe: Probe<'_>, ids: &[NodeId], mut visit: impl FnMut(Neighbor)) {
-        let (mut rows, mut scales) = ([&[][..]; BATCH], [Scale::default(); BATCH]);
-        for ids in ids.chunks(BATCH) {
+    pub(crate) fn probe_list(&self, probe: Probe<'_>, ids: &[NodeId], out: &mut Vec<Packed>) {
+        if self.axes.last_outdated().is_some() {
+            return self.probe_singly(probe, ids.iter().copied(), out);
+        }
+        let (mut rows, mut scales) = ([&[][..]; LIST_BATCH], [&probe.query.scale; LIST_BATCH]);
+        let needs_scales = self.needs_scales(probe.measure);
+        for ids in ids.chunks(LIST_BATCH) {
             // Start by prefetching only the first cache line of every code, so that the address translations
             // overlap. Prefetching all cache lines of all codes at once would be slower, because the CPU
             // tracks only a few outstanding loads.
-            for (row, id) in rows.iter_mut().zip(ids) {
+            for ((row, scale), id) in rows.iter_mut().zip(&mut scales).zip(ids) {
                 *row = self.components.row(*id);
                 prefetch(row.as_ptr());
-            }
-            for row in &rows[..ids.len().min(PREFETCH_DISTANCE)] {
-                prefetch_start(row);
-            }
-            if self.needs_scales(probe.measure) {
-                for (scale, id) in scales.iter_mut().zip(ids) {
-                    *scale = self.scales.row(*id)[0];
+                if needs_scales {
+                    *scale = &self.scales.row(*id)[0];
+                    prefetch(*scale);
                 }
             }
-            let batch = Batch { ids, rows: &rows[..ids.len()], scales: &scales, layout: Layout::Scattered };
-            self.probe_batch(probe, batch, &mut visit);
+            let (rows, scales, mut values) = (&rows[..ids.len()], scales.as_chunks().0, [0.0; LIST_BATCH]);
+            let prefetch_rows = move |first, count| {
+                for row in rows.iter().skip(first).take(count) {
+                    prefetch_start(row);
+                }
+            };
+            prefetch_rows(0, PREFETCH_DISTANCE);
+            let prefetch_later = move |first, count| prefetch_rows(first + PREFETCH_DISTANCE, count);
+            self.compare_rows(probe.query, rows.iter().copied(), prefetch_later, &mut values[..ids.len()]);
+            self.select(probe, &mut values, ids.len(), move |group| &scales[group], move |at| ids[at], out);
         }
     }
 
     /// Like [`Codes::probe_list`], for at least one and at most `limit` rows from `first` on, including those
     /// of removed nodes. Returns the number of these rows.
-    #[inline]
     pub(crate) fn probe_rows(
         &self,
         probe: Probe<'_>,
         first: NodeId,
         limit: usize,
-        mut visit: impl FnMut(Neighbor),
+        out: &mut Vec<Packed>,
     ) -> usize {
-        let mut bytes = self.components.rest_of_chunk(first).chunks_exact(probe.query.bytes.len());
-        let scales = self.scales.rest_of_chunk(first);
-        let count = bytes.len().min(scales.len()).min(limit);
-        let (mut rows, mut padded) = ([&[][..]; BATCH], [Scale::default(); BATCH]);
-        for (scales, start) in scales[..count].chunks(BATCH).zip((first.0..).step_by(BATCH)) {
-            let ids: [NodeId; BATCH] = std::array::from_fn(|at| NodeId(start.wrapping_add(at as u32)));
-            for (row, bytes) in rows.iter_mut().zip(&mut bytes) {
-                *row = bytes;
-            }
-            let (ids, rows) = (&ids[..scales.len()], &rows[..scales.len()]);
-            let scales = scales.try_into().unwrap_or_else(|_| {
-                padded[..scales.len()].copy_from_slice(scales);
-                &padded
-            });
-            self.probe_batch(probe, Batch { ids, rows, scales, layout: Layout::Consecutive }, &mut visit);
+        let (bytes, scales) = (self.components.rest_of_chunk(first), self.scales.rest_of_chunk(first));
+        let (width, id) = (probe.query.bytes.len(), move |at| NodeId(first.0 + at as u32));
+        let count = (bytes.len() / width).min(scales.len()).min(limit).min(SCAN_BATCH);
+        if self.axes.last_outdated().is_some() {
+            self.probe_singly(probe, (0..count).map(id), out);
+            return count;
         }
+        let prefetched_width = if self.quantization == Quantization::Float { 0 } else { width };
+        let prefetch_later = move |first: usize, count: usize| {
+            let (row, mut offset) = (bytes.as_ptr().wrapping_add(first * width), 0);
+            while offset < count * prefetched_width {
+                prefetch(row.wrapping_add(SCAN_PREFETCH_BYTES + offset));
+                offset += LINE;
+            }
+        };
+        let mut values = [0.0; SCAN_BATCH];
+        self.compare_rows(probe.query, bytes.chunks_exact(width), prefetch_later, &mut values[..count]);
+        let ((groups, rest), padded) = (scales.as_chunks(), &mut [Scale::default(); LANES]);
+        padded[..rest.len()].copy_from_slice(rest);
+        let padded = &*padded;
+        self.select(probe, &mut values, count, move |group| groups.get(group).unwrap_or(padded), id, out);
         count
+    }
+
+    /// The lanes of a batch cannot hold codes on different axes.
+    fn probe_singly(&self, probe: Probe<'_>, ids: impl Iterator<Item = NodeId>, out: &mut Vec<Packed>) {
+        let values = ids.map(|id| self.probe_one(probe, id));
+        out.extend(values.filter(|value| value.distance <= probe.cutoff).map(Packed::new));
     }
 
     #[inline]
@@ -476,89 +459,112 @@ impl Codes {
             || matches!(measure, Measure::Inverted | Measure::LowerBound(Precision::Double))
     }
 
-    #[inline(always)]
-    fn probe_batch(&self, probe: Probe<'_>, batch: Batch<'_>, visit: &mut impl FnMut(Neighbor)) {
-        let mut values = [0.0; BATCH];
-        let mut within = self.measure(probe, batch, &mut values) & (u32::MAX >> (BATCH - batch.ids.len()));
-        while within != 0 {
-            let position = within.trailing_zeros() as usize;
-            visit(Neighbor { id: batch.ids[position], distance: values[position] });
-            within &= within - 1;
-        }
+    /// Applies [`Codes::compare_bytes`] to one row for each of `values`. Before it reads some rows, passes
+    /// the position of the first and their number to `prefetch_later`.
+    #[inline]
+    fn compare_rows<'a>(
+        &self,
+        query: Code<'a>,
+        rows: impl Iterator<Item = &'a [u8]>,
+        prefetch_later: impl Fn(usize, usize),
+        values: &mut [f32],
+    ) {
+        vectorized!(simd => {
+            // The compiler keeps the kernel's own copies in registers.
+            let (query, mut rows, prefetch_later) = (query.bytes, rows, prefetch_later);
+            let is_short = self.quantization == Quantization::Int8 && self.dim <= MAX_SHORT_ROW;
+            if is_short && values.len().is_multiple_of(8) {
+                for (number, values) in values.as_chunks_mut().0.iter_mut().enumerate() {
+                    let mut group = [query; 8];
+                    for row in &mut group {
+                        *row = &rows.next().expect("each value has a row")[..query.len()];
+                    }
+                    prefetch_later(number * group.len(), group.len());
+                    simd::short_dots_i8(simd, query, &group).to_float::<f32x8<_>>().store_array(values);
+                }
+                return;
+            }
+            let (rows, ahead) = (values.iter_mut().zip(rows), prefetch_later);
+            // A constant argument gives each quantization a loop of its own.
+            match self.quantization {
+                Quantization::Float => self.compare_each(simd, Quantization::Float, query, rows, ahead),
+                Quantization::Int8 => self.compare_each(simd, Quantization::Int8, query, rows, ahead),
+                Quantization::Binary => self.compare_each(simd, Quantization::Binary, query, rows, ahead),
+            }
+        })
     }
 
-    /// Computes the value of each node, and returns a bit for each value that is within the cutoff.
-    fn measure(&self, probe: Probe<'_>, batch: Batch<'_>, values: &mut [f32; BATCH]) -> u32 {
-        if self.axes.last_outdated().is_none() {
-            return vectorized!(simd => self.measure_on_one_axis(simd, probe, batch, values));
-        }
-        let mut within = 0;
-        for (position, (id, value)) in batch.ids.iter().zip(values).enumerate() {
-            *value = self.probe_one(probe, *id).distance;
-            within |= u32::from(*value <= probe.cutoff) << position;
-        }
-        within
-    }
-
     #[inline(always)]
-    fn measure_on_one_axis<S: Simd>(
+    fn compare_each<'a, 'b, S: Simd>(
         &self,
         simd: S,
+        quantization: Quantization,
+        query: &[u8],
+        rows: impl Iterator<Item = (&'a mut f32, &'b [u8])>,
+        prefetch_later: impl Fn(usize, usize),
+    ) {
+        for (position, (value, row)) in rows.enumerate() {
+            prefetch_later(position, 1);
+            *value = self.compare_bytes(simd, quantization, query, &row[..query.len()]);
+        }
+    }
+
+    /// Converts the first `count` results of [`Codes::compare_rows`] to the measure of the probe, and appends
+    /// those within the cutoff. `scales` returns the scales of one group of [`LANES`] nodes. The scales and
+    /// values after the last node are arbitrary.
+    #[inline]
+    fn select<'a, B: Borrow<Scale> + 'a>(
+        &self,
         probe: Probe<'_>,
-        batch: Batch<'_>,
-        values: &mut [f32; BATCH],
-    ) -> u32 {
-        let has_axis = self.axes.current().is_set();
-        let mut coordinates = [0.0; BATCH];
-        if has_axis {
-            for (coordinate, id) in coordinates.iter_mut().zip(batch.ids) {
-                *coordinate = self.axes.placement(*id).coordinate;
-            }
-        }
-        // The constant argument gives 8-bit codes, which are the most common, a loop of their own.
-        match self.quantization {
-            Quantization::Int8 if batch.rows.len() == BATCH && self.dim <= MAX_SHORT_ROW => {
-                for (group, (rows, out)) in
-                    batch.rows.as_chunks::<8>().0.iter().zip(values.as_chunks_mut().0).enumerate()
-                {
-                    batch.prefetch_after(group * rows.len(), rows.len());
-                    simd::short_dots_i8(simd, probe.query.bytes, rows)
-                        .to_float::<f32x8<S>>()
-                        .store_array(out);
+        values: &mut [f32],
+        count: usize,
+        scales: impl Fn(usize) -> &'a [B; LANES],
+        id: impl Fn(usize) -> NodeId + Copy,
+        out: &mut Vec<Packed>,
+    ) {
+        vectorized!(simd => {
+            let (probe, count, scales, id) = (probe, count, scales, id);
+            let (a, has_axis) = (Numbers::of(probe.query).splat(simd), self.axes.current().is_set());
+            let (values, mut coordinates) = (&mut values[..count.next_multiple_of(LANES)], [0.0; LANES]);
+            let groups = if self.needs_scales(probe.measure) { values.as_chunks_mut().0 } else { &mut [] };
+            for (group, values) in groups.iter_mut().enumerate() {
+                if has_axis {
+                    for (coordinate, at) in coordinates.iter_mut().zip(group * LANES..count) {
+                        *coordinate = self.axes.placement(id(at)).coordinate;
+                    }
                 }
-            }
-            Quantization::Int8 => {
-                self.compare_rows(simd, Quantization::Int8, probe.query.bytes, batch, values)
-            }
-            other => self.compare_rows(simd, other, probe.query.bytes, batch, values),
-        }
-        let (a, mut within) = (Numbers::of(probe.query).splat(simd), 0);
-        for group in 0..batch.ids.len().div_ceil(LANES) {
-            let scales = &batch.scales.as_chunks::<LANES>().0[group];
-            let b = Numbers {
-                range: f32x16::from_fn(simd, |lane| scales[lane].range),
-                norm: f32x16::from_fn(simd, |lane| scales[lane].norm),
-                error: f32x16::from_fn(simd, |lane| scales[lane].error),
-                coordinate: f32x16::load_array(simd, coordinates.as_chunks().0[group]),
-            };
-            let pair = Pair { a, b, has_axis };
-            let values = &mut values[group * LANES..][..LANES];
-            let mut lanes = f32x16::from_slice(simd, values);
-            if self.quantization == Quantization::Int8 {
-                lanes = pair.estimate(self.metric, lanes);
-                lanes = match probe.measure {
-                    Measure::LowerBound(_) => pair.lower_bound(self.metric, lanes),
-                    _ => lanes.is_nan().select(f32x16::splat(simd, f32::INFINITY), lanes),
+                let scales = scales(group);
+                let b = Numbers {
+                    range: f32x16::from_fn(simd, |lane| scales[lane].borrow().range),
+                    norm: f32x16::from_fn(simd, |lane| scales[lane].borrow().norm),
+                    error: f32x16::from_fn(simd, |lane| scales[lane].borrow().error),
+                    coordinate: f32x16::load_array(simd, coordinates),
                 };
+                let (pair, mut lanes) = (Pair { a, b, has_axis }, f32x16::load_array(simd, *values));
+                if self.quantization == Quantization::Int8 {
+                    lanes = pair.estimate(self.metric, lanes);
+                    lanes = match probe.measure {
+                        Measure::LowerBound(_) => pair.lower_bound(self.metric, lanes),
+                        _ => lanes.is_nan().select(f32x16::splat(simd, f32::INFINITY), lanes),
+                    };
+                }
+                if probe.measure == Measure::LowerBound(Precision::Double) {
+                    lanes = pair.widen_for_doubles(self.metric, self.dim, lanes);
+                } else if probe.measure == Measure::Inverted {
+                    lanes = pair.inverted_distance(lanes);
+                }
+                lanes.store_array(values);
             }
-            if probe.measure == Measure::LowerBound(Precision::Double) {
-                lanes = pair.widen_for_doubles(self.metric, self.dim, lanes);
-            } else if probe.measure == Measure::Inverted {
-                lanes = pair.inverted_distance(lanes);
+            // In the loop above, a mispredicted branch would have to wait for a division and a root.
+            for (values, start) in values.chunks(64).zip((0..).step_by(64)) {
+                let mut within = 0;
+                for (lanes, shift) in values.as_chunks().0.iter().zip([0, 16, 32, 48]) {
+                    within |= f32x16::load_array(simd, *lanes).simd_le(probe.cutoff).to_bitmask() << shift;
+                }
+                let positions = set_bits(within & (u64::MAX >> (64 - (count - start).min(64))));
+                let neighbor = move |at| Neighbor { id: id(start + at), distance: values[at] };
+                out.extend(positions.map(neighbor).map(Packed::new));
             }
-            lanes.store_slice(values);
-            within |= (lanes.simd_le(probe.cutoff).to_bitmask() as u32) << (group * LANES);
-        }
-        within
+        })
     }
 }

@@ -4,7 +4,7 @@
 use super::Graph;
 use crate::code::Codes;
 use crate::code::estimate::Probe;
-use crate::traversal::{Nearest, Traversal};
+use crate::traversal::{Nearest, Packed, Traversal};
 use crate::{Neighbor, NodeId};
 
 /// Links are chosen from at most this many candidates, which bounds the cost of a very large `ef`.
@@ -37,18 +37,16 @@ impl Graph {
     /// Moves greedily from the entry node down to `level`, and returns the nearest node that it found.
     pub(crate) fn descend(&self, codes: &Codes, probe: Probe<'_>, level: usize) -> Option<Neighbor> {
         let mut nearest = codes.probe_one(probe, self.entry()?);
+        let mut nearer = Vec::new();
         for level in (level + 1..self.levels(nearest.id)).rev() {
             loop {
-                let current = nearest.id;
-                codes.probe_list(
-                    Probe { cutoff: nearest.distance, ..probe },
-                    self.links(current, level),
-                    |next| {
-                        if next.distance < nearest.distance {
-                            nearest = next;
-                        }
-                    },
-                );
+                let (current, probe) = (nearest.id, Probe { cutoff: nearest.distance, ..probe });
+                codes.probe_list(probe, self.links(current, level), &mut nearer);
+                for next in nearer.drain(..).map(Packed::unpack) {
+                    if next.distance < nearest.distance {
+                        nearest = next;
+                    }
+                }
                 if nearest.id == current {
                     break;
                 }
@@ -140,11 +138,10 @@ impl Graph {
             return true;
         }
         let mut longer = Vec::with_capacity(self.capacity(level));
-        codes.probe_list(codes.link_probe(candidate.id), self.links(candidate.id, level), |link| {
-            longer.extend((link.distance > candidate.distance).then_some(link));
-        });
+        codes.probe_list(codes.link_probe(candidate.id), self.links(candidate.id, level), &mut longer);
+        longer.retain(|link| link.unpack().distance > candidate.distance);
         longer.sort_unstable();
-        let redundant = longer.iter().rev().find(|link| {
+        let redundant = longer.into_iter().rev().map(Packed::unpack).find(|link| {
             self.links(link.id, level).len() > self.min_degree() && codes.between(id, link.id) < link.distance
         });
         let Some(redundant) = redundant else { return false };
