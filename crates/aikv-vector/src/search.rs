@@ -266,8 +266,9 @@ impl Search {
             Phase::Scan { next } => {
                 // Several short rows in sequence cost as much as one comparison.
                 let rows = (BYTES_PER_WORK_UNIT / (probe.query.bytes().len() + SCAN_ROW_OVERHEAD)).max(1);
-                let count =
-                    index.codes().probe_rows(probe, NodeId(*next), limit * rows, &mut self.contenders);
+                // The smallest step is still one row, so that tests can write between any two rows.
+                let limit = 1 + (limit - 1) * rows;
+                let count = index.codes().probe_rows(probe, NodeId(*next), limit, &mut self.contenders);
                 *next += count as u32;
                 count.div_ceil(rows)
             }
