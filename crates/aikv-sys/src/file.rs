@@ -10,7 +10,7 @@ mod lock;
 mod sync_probe;
 mod user_text;
 
-pub use crate::platform::is_on_tmpfs;
+pub use crate::platform::{identity_at, is_on_tmpfs};
 pub use capability::{
     Capability, DiskSpace, PRIVATE_MODE, copy_durably, disk_space, hard_link, is_at_path, link_or_copy,
     make_private, make_umask_private, privileged_free_bytes, set_mode, socket_mode,

@@ -94,9 +94,7 @@ impl AofWriter {
     pub(crate) fn check_path(&self) -> io::Result<()> {
         let path = self.path.lock().unwrap_or_else(PoisonError::into_inner);
         // This runs for each commit, so the usual case takes only one system call.
-        let is_same =
-            std::fs::metadata(&*path).is_ok_and(|found| (found.dev(), found.ino()) == self.identity);
-        if is_same || file::is_at_path(&self.file, &path) {
+        if file::identity_at(&path) == Some(self.identity) || file::is_at_path(&self.file, &path) {
             return Ok(());
         }
         self.broken.store(true, Ordering::Release);

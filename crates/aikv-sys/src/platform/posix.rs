@@ -38,6 +38,10 @@ pub fn suits_journal(_: &Path) -> bool {
     false
 }
 
+pub fn identity_at(path: &Path) -> Option<(u64, u64)> {
+    path.metadata().ok().map(|found| (found.dev(), found.ino()))
+}
+
 /// Rounds up to a millisecond.
 pub fn wait_readable(fd: RawFd, timeout: Duration) {
     let mut source = libc::pollfd { fd, events: libc::POLLIN, revents: 0 };

@@ -10,7 +10,7 @@ pub use uring::UringBatch;
 
 use super::NameClaim;
 use crate::process::{self, check};
-use rustix::fs::{Advice, OFlags};
+use rustix::fs::{Advice, AtFlags, OFlags, StatxFlags};
 use rustix::thread::CpuSet;
 use std::fs::{self, File};
 use std::io;
@@ -56,6 +56,15 @@ pub fn suits_journal(path: &Path) -> bool {
         OVERLAYFS_MAGIC => stats.f_files > 0,
         _ => false,
     })
+}
+
+/// Returns the device and the inode of the file at `path`, or `None` after any error.
+///
+/// Unlike `stat`, this does not ask for the file's times. Since Linux 6.13, a time that was read makes the
+/// next write store a finer one. The fsync of any file in the same block of inodes may then write that block.
+pub fn identity_at(path: &Path) -> Option<(u64, u64)> {
+    let found = rustix::fs::statx(rustix::fs::CWD, path, AtFlags::empty(), StatxFlags::INO).ok()?;
+    Some((rustix::fs::makedev(found.stx_dev_major, found.stx_dev_minor), found.stx_ino))
 }
 
 /// Sleeps until `fd` is readable, for at most `timeout`. Unlike a poll of mio, this does not round up to a
@@ -191,6 +200,15 @@ mod tests {
     fn transfer_pipe_holds_a_mebibyte() {
         let (reader, _writer) = crate::fork::transfer_pipe().unwrap();
         assert_eq!(rustix::pipe::fcntl_getpipe_size(&reader), Ok(1 << 20));
+    }
+
+    #[test]
+    fn identity_is_that_of_the_metadata() {
+        use std::os::unix::fs::MetadataExt;
+        let dir = tempfile::tempdir().unwrap();
+        let expected = dir.path().metadata().unwrap();
+        assert_eq!(identity_at(dir.path()), Some((expected.dev(), expected.ino())));
+        assert_eq!(identity_at(&dir.path().join("missing")), None);
     }
 
     #[test]
