@@ -486,8 +486,9 @@ pub fn set_background_thread(on: bool) -> bool {
     }
     // The purge thread inherits its creator's priority, so create it from a low-priority thread. At normal
     // priority, the purge thread would stall the event loop for milliseconds if the two shared a core.
+    const NICE_STEPS: i32 = 10;
     let set = move || {
-        crate::platform::lower_thread_priority();
+        crate::platform::lower_thread_priority(NICE_STEPS);
         // This thread frees memory that the spawning thread allocated. Calling `publish` once makes the
         // thread publish again when it exits, so that those frees are subtracted from the used memory.
         publish();

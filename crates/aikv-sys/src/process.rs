@@ -29,6 +29,14 @@ pub(crate) fn kernel_text(path: &str) -> String {
     platform::read_kernel_file(path.as_ref()).unwrap_or_default()
 }
 
+/// If the calling thread may use only one core, leaves three quarters of that core to a busy event loop.
+pub fn lower_priority_on_single_core() {
+    const NICE_STEPS: i32 = 5;
+    if std::thread::available_parallelism().is_ok_and(|cores| cores.get() == 1) {
+        platform::lower_thread_priority(NICE_STEPS);
+    }
+}
+
 /// Returns true under a seccomp filter. The Redis units of distributions have one that kills the process for
 /// a change of priority or ownership, and nothing reveals what a filter allows.
 pub(crate) fn has_syscall_filter() -> bool {

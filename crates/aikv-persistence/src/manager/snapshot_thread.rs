@@ -165,7 +165,10 @@ impl Persistence {
         }
         let cpus = kind.cpu_list(ctx.config).to_owned();
         background::spawn_thread("aikv-snapshot", move || {
-            if !cpus.is_empty() {
+            if cpus.is_empty() {
+                // The event loop needs more than half of a shared core, because it also runs the scan.
+                process::lower_priority_on_single_core();
+            } else {
                 // Failing to set the CPU affinity is harmless.
                 let _ = process::set_cpu_list(&cpus);
             }

@@ -82,7 +82,7 @@ pub(crate) fn set_cpu_affinity(_: &[usize]) -> io::Result<()> {
     Err(unsupported())
 }
 
-pub(crate) fn lower_thread_priority() {}
+pub(crate) fn lower_thread_priority(_: i32) {}
 
 /// No signal reports the end of the parent, so a thread checks for it. A restarted server deletes the child's
 /// temporary file only if the child has ended, so the interval is shorter than a restart.

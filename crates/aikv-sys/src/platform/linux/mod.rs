@@ -116,11 +116,10 @@ pub(crate) fn set_cpu_affinity(cpus: &[usize]) -> io::Result<()> {
     Ok(rustix::thread::sched_setaffinity(None, &set)?)
 }
 
-/// Lowers the scheduling priority of the calling thread. Only on Linux does each thread have a nice value.
-pub(crate) fn lower_thread_priority() {
-    const NICE: i32 = 10;
+/// Adds `steps` to the nice value of the calling thread. Only on Linux does each thread have such a value.
+pub(crate) fn lower_thread_priority(steps: i32) {
     if !process::has_syscall_filter() {
-        let _best_effort = rustix::process::setpriority_process(None, NICE);
+        let _best_effort = rustix::process::nice(steps);
     }
 }
 
@@ -209,6 +208,23 @@ mod tests {
         let expected = dir.path().metadata().unwrap();
         assert_eq!(identity_at(dir.path()), Some((expected.dev(), expected.ino())));
         assert_eq!(identity_at(&dir.path().join("missing")), None);
+    }
+
+    #[test]
+    fn thread_loses_priority_only_if_it_has_a_single_core() {
+        let nice = || rustix::process::getpriority_process(None).unwrap();
+        let (before, has_several) = (nice(), std::thread::available_parallelism().unwrap().get() > 1);
+        let thread = std::thread::spawn(move || {
+            if has_several {
+                process::lower_priority_on_single_core();
+                assert_eq!(nice(), before);
+            }
+            set_cpu_affinity(&[rustix::thread::sched_getcpu()]).unwrap();
+            process::lower_priority_on_single_core();
+            nice()
+        });
+        assert_eq!(thread.join().unwrap() > before, before < 19 && !process::has_syscall_filter());
+        assert_eq!(nice(), before);
     }
 
     #[test]
