@@ -1,6 +1,6 @@
 //! The GROUPBY stage. Groups are returned in the order of their first row.
 
-use super::reducer::{Accumulator, Reducer};
+use super::reducer::{Accumulator, DistinctValue, Reducer};
 use super::sort::Sorter;
 use super::value::{cell, row_bytes};
 use super::{AggregateError, Limits, Row, Value};
@@ -60,7 +60,7 @@ pub(super) struct Grouper {
     key: Vec<Value>,
     /// The sets of distinct values from the group that was popped last. They are freed in steps, because they
     /// may be too large to free at once.
-    garbage: Vec<btree_set::IntoIter<Value>>,
+    garbage: Vec<btree_set::IntoIter<DistinctValue>>,
     max_groups: usize,
     rng: Rng,
 }
@@ -98,6 +98,7 @@ impl Grouper {
         self.push_combinations(row, memory, work)
     }
 
+    #[inline(never)]
     fn push_combinations(&mut self, row: &Row, memory: &Budget, work: &Budget) -> Result<(), AggregateError> {
         let mut lengths = self.grouping.keys.iter().map(|column| key_values(row, *column).len());
         let combinations =
@@ -106,6 +107,11 @@ impl Grouper {
         let passes = combinations * (1 + self.grouping.reducers.len());
         if combinations > 1 && passes.saturating_mul(row_bytes(row)) > MAX_BYTES_PER_ROW {
             return Err(AggregateError::TooComplex);
+        }
+        if let [column] = self.grouping.keys[..] {
+            return key_values(row, column)
+                .chunks(1)
+                .try_for_each(|key| self.add_to_group(key, row, memory, work));
         }
         let mut key = std::mem::take(&mut self.key);
         for mut combination in 0..combinations {
@@ -141,13 +147,16 @@ impl Grouper {
         work.spend(LOOKUP_WORK + key.len());
         let accumulators = &mut self.groups[position].accumulators;
         for (reducer, accumulator) in self.grouping.reducers.iter().zip(accumulators) {
-            reducer.add(accumulator, row, memory, &mut self.rng)?;
+            if !reducer.try_add(accumulator, row) {
+                reducer.add(accumulator, row, memory, &mut self.rng)?;
+            }
             let is_distinct = matches!(accumulator, Accumulator::Distinct(_));
             work.spend(1 + reducer.width() + if is_distinct { 4 * ALLOCATION_WORK } else { 0 });
         }
         Ok(())
     }
 
+    #[cold]
     fn add_group(&mut self, key: &[Value], hash: u32, memory: &Budget) -> Result<usize, AggregateError> {
         let position = self.groups.len();
         if position >= self.max_groups {

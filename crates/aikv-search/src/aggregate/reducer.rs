@@ -8,7 +8,9 @@ use crate::args::ArgError::{self, Malformed};
 use crate::args::{Arguments, Code};
 use aikv_sys::budget::Budget;
 use aikv_sys::util::rng::Rng;
+use foldhash::fast::FixedState;
 use std::collections::{BTreeSet, btree_set};
+use std::hash::BuildHasher;
 use std::sync::Arc;
 
 const MAX_SAMPLE_SIZE: usize = 1000;
@@ -155,12 +157,16 @@ impl Reducer<String> {
     }
 }
 
+/// A value after its hash, which decides most comparisons. The hash is 0 for TOLIST, whose result is sorted.
+/// A hash table would block all clients while it grows.
+pub(super) type DistinctValue = (u64, Value);
+
 /// The state of one reducer for one group.
 pub(super) enum Accumulator {
     Count(u64),
     Moments(Moments),
     Numbers(Vec<f64>),
-    Distinct(BTreeSet<Value>),
+    Distinct(BTreeSet<DistinctValue>),
     /// Each row holds the values of the reducer's `inputs`, followed by the values of its sort keys.
     Rows(Box<Sorter>),
     Sample {
@@ -239,7 +245,18 @@ impl Reducer<usize> {
         }
     }
 
-    #[inline]
+    /// A shortcut for [`Reducer::add`]. Returns false unless the reducer counts rows or takes a plain number.
+    #[inline(always)]
+    pub(super) fn try_add(&self, accumulator: &mut Accumulator, row: &[Option<Value>]) -> bool {
+        match (accumulator, self.inputs.first().and_then(|column| cell(row, *column))) {
+            (Accumulator::Count(count), _) => *count += 1,
+            (Accumulator::Moments(it), Some(Value::Number(number))) => it.add(*number, self.function),
+            _ => return false,
+        }
+        true
+    }
+
+    #[inline(never)]
     pub(super) fn add(
         &self,
         accumulator: &mut Accumulator,
@@ -266,10 +283,12 @@ impl Reducer<usize> {
                 all.extend(numbers);
             }
             Accumulator::Distinct(set) => {
-                for item in items.iter().filter(|item| set.insert((*item).clone())) {
-                    memory.allocate(item.size_bytes())?;
+                let hash = |item| if self.is_counting() { FixedState::default().hash_one(item) } else { 0 };
+                for item in items.iter().filter(|item| set.insert((hash(*item), (*item).clone()))) {
+                    memory.allocate(size_of::<u64>() + item.size_bytes())?;
                 }
             }
+            Accumulator::Rows(sorter) if sorter.rejects(|key| cell(row, self.order[key].property)) => {}
             Accumulator::Rows(sorter) => {
                 sorter
                     .push(&mut self.columns().map(|column| cell(row, column).cloned()).collect(), memory)?;
@@ -301,7 +320,7 @@ impl Reducer<usize> {
     pub(super) fn finish(
         &self,
         accumulator: Accumulator,
-        garbage: &mut Vec<btree_set::IntoIter<Value>>,
+        garbage: &mut Vec<btree_set::IntoIter<DistinctValue>>,
     ) -> Value {
         match accumulator {
             Accumulator::Count(count) => Value::Number(count as f64),
@@ -317,7 +336,7 @@ impl Reducer<usize> {
                 garbage.push(set.into_iter());
                 count
             }
-            Accumulator::Distinct(set) => Value::Array(set.into_iter().collect()),
+            Accumulator::Distinct(set) => Value::Array(set.into_iter().map(|(_, value)| value).collect()),
             Accumulator::Sample { values, .. } => Value::Array(values.into()),
             Accumulator::Rows(sorter) if self.function == Function::Collect => {
                 self.collect(sorter.into_rows())

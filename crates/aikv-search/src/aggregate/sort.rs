@@ -74,10 +74,14 @@ impl Window {
 
 /// A row that lacks the sort property comes last, for both ASC and DESC. Null is different: it counts as a
 /// value, and is less than all other values. GROUPBY uses null as the key for rows that lack the grouped
-/// property.
-fn compare_rows(keys: &[SortKey<usize>], left: &[Option<Value>], right: &[Option<Value>]) -> Ordering {
-    let mut orderings = keys.iter().map(|key| {
-        let (left, right) = (cell(left, key.property), cell(right, key.property));
+/// property. `left` returns the value for a position in `keys`.
+fn compare_rows<'a>(
+    keys: &[SortKey<usize>],
+    left: impl Fn(usize) -> Option<&'a Value>,
+    right: &Row,
+) -> Ordering {
+    let mut orderings = keys.iter().enumerate().map(|(position, key)| {
+        let (left, right) = (left(position), cell(right, key.property));
         match (left, right, key.direction) {
             (Some(left), Some(right), Direction::Ascending) => left.cmp(right),
             (Some(left), Some(right), Direction::Descending) => right.cmp(left),
@@ -97,7 +101,8 @@ struct Entry {
 
 impl Ord for Entry {
     fn cmp(&self, other: &Entry) -> Ordering {
-        compare_rows(&self.keys, &self.row, &other.row).then(self.sequence.cmp(&other.sequence))
+        let left = |key: usize| cell(&self.row, self.keys[key].property);
+        compare_rows(&self.keys, left, &other.row).then(self.sequence.cmp(&other.sequence))
     }
 }
 
@@ -139,13 +144,19 @@ impl Sorter {
         self.input_rows
     }
 
+    /// Returns true if a row is not among the best so far. `value` returns its value for the nth sort key.
+    pub(super) fn rejects<'a>(&self, value: impl Fn(usize) -> Option<&'a Value>) -> bool {
+        self.heap.len() >= self.window.end()
+            && self.heap.peek().is_none_or(|worst| compare_rows(&self.keys, value, &worst.row).is_ge())
+    }
+
     /// Takes `row` only if it is among the best so far, so that the caller can reuse the others.
     pub(super) fn push(&mut self, row: &mut Row, memory: &Budget) -> Result<(), AggregateError> {
         self.input_rows += 1;
+        if self.rejects(|key| cell(row, self.keys[key].property)) {
+            return Ok(());
+        }
         if self.heap.len() >= self.window.end() {
-            if self.heap.peek().is_none_or(|worst| compare_rows(&self.keys, row, &worst.row).is_ge()) {
-                return Ok(());
-            }
             memory.release(self.heap.pop().map_or(0, |worst| size_of::<Entry>() + row_bytes(&worst.row)));
         }
         let row = std::mem::take(row);

@@ -1,7 +1,7 @@
 //! The values that expressions and the aggregation pipeline work with.
 
 use crate::index::small_bytes::Compact;
-use aikv_sys::util::num::parse_f64;
+use aikv_sys::util::num::{parse_f64, push_fixed};
 use std::borrow::Cow;
 use std::cmp::Ordering;
 use std::hash::{Hash, Hasher};
@@ -105,14 +105,17 @@ impl Value {
     /// Returns the size that the value would have if none of its parts were shared.
     #[inline]
     pub(crate) fn size_bytes(&self) -> usize {
-        size_of::<Value>()
-            + if matches!(self, Value::Null | Value::Number(_)) { 0 } else { self.heap_bytes() }
+        match self {
+            Value::Null | Value::Number(_) => size_of::<Value>(),
+            Value::String(bytes) => size_of::<Value>() + bytes.len(),
+            _ => size_of::<Value>() + self.nested_bytes(),
+        }
     }
 
-    fn heap_bytes(&self) -> usize {
+    #[inline(never)]
+    fn nested_bytes(&self) -> usize {
         match self {
-            Value::Null | Value::Number(_) => 0,
-            Value::String(bytes) => bytes.len(),
+            Value::Null | Value::Number(_) | Value::String(_) => 0,
             Value::Array(items) => items.iter().map(Value::size_bytes).sum(),
             Value::Map(entries) => entries.iter().map(|it| it.name.len() + it.value.size_bytes()).sum(),
             Value::Json(matches) => matches.first.size_bytes() + matches.text.len(),
@@ -172,7 +175,7 @@ impl PartialOrd for Value {
 }
 
 impl PartialEq for Value {
-    #[inline]
+    #[inline(always)]
     fn eq(&self, other: &Value) -> bool {
         match (self, other) {
             (Value::Number(left), Value::Number(right)) if left == right => true,
@@ -185,7 +188,7 @@ impl PartialEq for Value {
 impl Eq for Value {}
 
 impl Hash for Value {
-    #[inline]
+    #[inline(always)]
     fn hash<H: Hasher>(&self, state: &mut H) {
         match self {
             Value::Null => state.write_u8(0),
@@ -212,6 +215,16 @@ pub fn format_number(number: f64) -> String {
     }
     if !number.is_finite() {
         return number.to_string().to_ascii_lowercase();
+    }
+    // The product is off by less than 0.001, so it rounds like the exact one unless it is near a half.
+    let decimals = (SIGNIFICANT_DIGITS - 1 - number.abs().log10().floor() as i32).clamp(0, 15) as u32;
+    let digits = number.abs() * 10u64.pow(decimals) as f64;
+    if (1e11..1e12 - 1.0).contains(&digits) && (digits.fract() - 0.5).abs() > 0.001 {
+        let mut text = Vec::with_capacity(24);
+        push_fixed(&mut text, number, decimals);
+        let mut text = String::from_utf8(text).expect("a number is ASCII");
+        text.truncate(trim_fraction(&text).len());
+        return text;
     }
     let scientific = format!("{number:.*e}", SIGNIFICANT_DIGITS as usize - 1);
     let (mantissa, exponent) = scientific.split_once('e').unwrap_or((&scientific, "0"));

@@ -89,6 +89,7 @@ impl<'a> Evaluation<'a> {
             }
             (_, [a]) => function.call(&[self.evaluate(a)?], self),
             (_, [a, b]) => function.call(&[self.evaluate(a)?, self.evaluate(b)?], self),
+            (_, [a, b, c]) => function.call(&[self.evaluate(a)?, self.evaluate(b)?, self.evaluate(c)?], self),
             _ => function
                 .call(&args.iter().map(|arg| self.evaluate(arg)).collect::<Result<Vec<_>, _>>()?, self),
         }

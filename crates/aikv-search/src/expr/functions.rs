@@ -175,9 +175,9 @@ fn optional_integer(number: Option<i64>) -> Value {
 }
 
 fn change_case(value: &Value, of_text: fn(&str) -> String, of_bytes: fn(&[u8]) -> Vec<u8>) -> Value {
-    value.as_bytes().map_or(Value::Null, |bytes| match str::from_utf8(bytes) {
-        Ok(text) => Value::string(of_text(text)),
-        Err(_) => Value::string(of_bytes(bytes)),
+    value.as_bytes().map_or(Value::Null, |bytes| match (!bytes.is_ascii()).then(|| str::from_utf8(bytes)) {
+        Some(Ok(text)) => Value::string(of_text(text)),
+        _ => Value::string(of_bytes(bytes)),
     })
 }
 
@@ -222,7 +222,7 @@ fn split(text: &[u8], separators: &[u8], padding: &[u8]) -> Value {
 }
 
 fn format(pattern: &[u8], args: &[Value]) -> Result<Value, ExprError> {
-    let (mut bytes, mut args, mut result) = (pattern.iter(), args.iter(), Vec::new());
+    let (mut bytes, mut args, mut result) = (pattern.iter(), args.iter(), Vec::with_capacity(64));
     while let Some(&byte) = bytes.next() {
         if byte != b'%' {
             result.push(byte);

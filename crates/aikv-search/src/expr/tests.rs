@@ -102,6 +102,21 @@ fn numbers_have_twelve_significant_digits() {
 }
 
 #[test]
+fn numbers_are_rounded_like_their_exact_decimal_expansion() {
+    let mut rng = Rng::from_seed(test_seed());
+    for _ in 0..20_000 {
+        // The first 13 digits often end in a half, or round up to the next power of ten.
+        let digits =
+            [rng.below(10u64.pow(13)), rng.below(10u64.pow(12)) * 10 + 5, 10u64.pow(13) - rng.below(20)];
+        let magnitude = digits[rng.below(3) as usize] as f64 / 10f64.powi(1 + rng.below(19) as i32);
+        let number = if rng.below(2) == 0 { magnitude } else { -magnitude };
+        let (text, expected) = (crate::aggregate::format_number(number), format!("{number:.11e}"));
+        assert_eq!(text.parse::<f64>(), expected.parse(), "{number}");
+        assert!(text.contains('e') || !text.contains('.') || !text.ends_with(['0', '.']), "{text}");
+    }
+}
+
+#[test]
 fn string_and_geo_functions_match_redis() {
     check(&[
         ("UPPER(@t)", "HELLO"),

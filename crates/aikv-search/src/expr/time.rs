@@ -71,7 +71,7 @@ impl DateTime {
 
     pub(super) fn format(&self, pattern: &[u8]) -> Option<Vec<u8>> {
         let pattern = expand(pattern)?;
-        let (mut bytes, mut result) = (pattern.iter(), Vec::new());
+        let (mut bytes, mut result) = (pattern.iter(), Vec::with_capacity(32));
         while let Some(&byte) = bytes.next() {
             match if byte == b'%' { bytes.next() } else { None } {
                 Some(&conversion) => result.extend(self.convert(conversion).bytes()),
@@ -135,7 +135,7 @@ fn expand(mut pattern: &[u8]) -> Option<Vec<u8>> {
     if pattern.len() > MAX_PATTERN_BYTES {
         return None;
     }
-    let mut result = Vec::new();
+    let mut result = Vec::with_capacity(32);
     while !pattern.is_empty() {
         let (piece, rest) = pattern.split_at(if pattern[0] == b'%' { pattern.len().min(2) } else { 1 });
         result.extend_from_slice(match piece {

@@ -71,7 +71,12 @@ impl Borrow<[u8]> for SmallBytes {
 impl<H: Deref<Target = [u8]>> PartialEq for Compact<H> {
     #[inline]
     fn eq(&self, other: &Self) -> bool {
-        self.cmp(other).is_eq()
+        match (&self.0, &other.0) {
+            (Storage::Inline { len, bytes }, Storage::Inline { len: other_len, bytes: others }) => {
+                len == other_len && bytes == others
+            }
+            _ => **self == **other,
+        }
     }
 }
 
@@ -114,6 +119,7 @@ mod tests {
         let with_ends = |len| [&b""[..], b"\0", b"b", b"\xff"].map(|end| [&vec![b'a'; len], end].concat());
         let strings = Vec::from_iter((0..=INLINE_BYTES + 1).flat_map(with_ends));
         for (left, right) in strings.iter().flat_map(|left| strings.iter().map(move |right| (left, right))) {
+            assert_eq!(SmallBytes::new(left) == SmallBytes::new(right), left == right);
             assert_eq!(SmallBytes::new(left).cmp(&SmallBytes::new(right)), left.cmp(right));
         }
     }
