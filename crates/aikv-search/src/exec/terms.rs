@@ -2,7 +2,9 @@
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
 
+use aikv_sys::prefetch::prefetch_bytes;
 use roaring::RoaringBitmap;
 
 use super::ExecError;
@@ -21,11 +23,11 @@ const WINDOW_IDS: usize = 2_048;
 const BLOCK_WORK: usize = 80;
 /// The work of collecting and sorting one word position.
 const POSITION_WORK: usize = 4;
-/// Selects how a posting list is intersected with a set of IDs. If the set has more than this many IDs per
-/// entry of the list, looking up each entry is faster than merging.
-const MERGED_IDS_PER_ENTRY: u64 = 4;
-/// [`Selection::Bits`] merges a block that spans more IDs than this.
+/// If a set has more than this many IDs per entry of a posting list, each entry is looked up in the set.
+const IDS_PER_ENTRY: u64 = 4;
+/// [`Selection::Bits`] looks up the entries of a block whose candidates span more IDs than this.
 const MAX_BITS_PER_BLOCK: u32 = 1 << 15;
+const MAX_PREFETCHED_BYTES: usize = 512;
 /// Most blocks have at most this many entries.
 const ENTRIES_PER_BLOCK: u64 = 200;
 /// The work of one lookup in a B-tree.
@@ -172,7 +174,10 @@ impl TermsLeaf {
             self.cursor = None;
             self.finished_terms += 1;
         }
-        while let Some(window) = self.windows.get_mut(self.sorted_windows) {
+        for (number, window) in self.windows.iter_mut().enumerate().skip(self.sorted_windows) {
+            if window.is_empty() {
+                continue;
+            }
             if cx.work.is_exhausted() {
                 return Ok(Progress::Pending);
             }
@@ -180,7 +185,7 @@ impl TermsLeaf {
             let appended = out.append(window.chunk_by(|a, b| a.id == b.id).map(|same| same[0].id));
             debug_assert!(appended.is_ok(), "the windows are in ascending order");
             cx.work.spend(window.len());
-            self.sorted_windows += 1;
+            self.sorted_windows = number + 1;
         }
         Ok(Progress::Done)
     }
@@ -276,9 +281,8 @@ impl TermsLeaf {
         let relevant = if cursor.counted.is_some() { &*cx.snapshot.live } else { within };
         let selection = match relevant.len() {
             len if len == documents && cx.index.has_exact_counts(cx.snapshot) => Selection::All,
-            len if len > MERGED_IDS_PER_ENTRY * length => Selection::Lookup(relevant),
-            len if len * MERGED_IDS_PER_ENTRY > length => Selection::Bits(relevant),
-            _ => Selection::Merge(relevant),
+            len if len > IDS_PER_ENTRY * length => Selection::Lookup(relevant),
+            _ => Selection::Bits(relevant),
         };
         let mut entries = Vec::with_capacity(length.min(ENTRIES_PER_BLOCK) as usize);
         while let Some(from) = relevant.range(cursor.next_id..).next() {
@@ -288,6 +292,7 @@ impl TermsLeaf {
             }
             let block = postings.block_at(from);
             let encoded = block.rest;
+            prefetch_bytes(&encoded[..encoded.len().min(MAX_PREFETCHED_BYTES)]);
             let Some(last_id) = selection.read_block(block, from, &mut entries) else { break };
             cursor.next_id = last_id + 1;
             cx.work.spend(BLOCK_WORK + 2 * entries.len());
@@ -364,10 +369,9 @@ enum Selection<'a> {
     All,
     /// The set is much larger than the list, so each entry is looked up.
     Lookup(&'a RoaringBitmap),
-    /// The sizes are similar, so a merge would mispredict many branches. Each entry is tested in an array of
-    /// bits for the IDs of its block.
+    /// Each entry is tested in an array of bits for the IDs of its block. A merge would mispredict many
+    /// branches.
     Bits(&'a RoaringBitmap),
-    Merge(&'a RoaringBitmap),
 }
 
 impl Selection<'_> {
@@ -375,47 +379,48 @@ impl Selection<'_> {
     /// `from`. The set must contain `from`. Returns the last ID that was read, after which the block has
     /// no member of the set. Returns `None` if that ID is below `from`.
     fn read_block<'a>(self, block: Entries<'a>, from: u32, out: &mut Vec<Entry<'a>>) -> Option<u32> {
-        out.clear();
-        let (mut last_id, max_id) = (None, block.max_id);
-        let entries = block.inspect(|entry| last_id = Some(entry.id)).filter(|entry| entry.id >= from);
-        match self {
-            Selection::All => out.extend(entries),
-            Selection::Bits(ids) if max_id - from < MAX_BITS_PER_BLOCK => {
-                let (mut bits, mut last_member) = (vec![0u64; (max_id - from) as usize / 64 + 1], from);
-                for id in ids.range(from..=max_id) {
-                    bits[(id - from) as usize / 64] |= 1 << ((id - from) % 64);
-                    last_member = id;
-                }
-                for entry in entries {
-                    let is_member = bits[(entry.id - from) as usize / 64] >> ((entry.id - from) % 64) & 1;
-                    out.push(entry);
-                    out.truncate(out.len() - 1 + is_member as usize);
-                    if entry.id >= last_member {
-                        break;
-                    }
-                }
-            }
-            Selection::Lookup(ids) => out.extend(entries.filter(|entry| ids.contains(entry.id))),
-            Selection::Merge(ids) | Selection::Bits(ids) => {
-                let (mut member, mut later) = (from, ids.range(from + 1..));
-                for entry in entries {
-                    if member < entry.id {
-                        member = later.next().unwrap_or(u32::MAX);
-                    }
-                    if member < entry.id {
-                        later.advance_to(entry.id);
-                        member = later.next().unwrap_or(u32::MAX);
-                    }
-                    if member == entry.id {
-                        out.push(entry);
-                        member = later.next().unwrap_or(u32::MAX);
-                    }
-                    if member > max_id {
-                        break;
-                    }
-                }
+        let ids = match self {
+            Selection::All => return select(block, from..=u32::MAX, out, |_| true),
+            Selection::Lookup(ids) => return select(block, from..=u32::MAX, out, |id| ids.contains(id)),
+            Selection::Bits(ids) => ids,
+        };
+        let mut members = ids.range(from..=block.max_id);
+        let last = members.clone().next_back()?;
+        if !(1..MAX_BITS_PER_BLOCK).contains(&(last - from)) {
+            return select(block, from..=last, out, |id| ids.contains(id));
+        }
+        let (mut bits, mut batch) = (vec![0u64; (last - from) as usize / 64 + 1], [0; 64]);
+        while let some @ [_, ..] = &*members.next_many(&mut batch) {
+            for id in some {
+                bits[(id - from) as usize / 64] |= 1 << ((id - from) % 64);
             }
         }
-        last_id.filter(|id| *id >= from)
+        let bit = |offset: u32| bits.get(offset as usize / 64).map_or(0, |word| word >> (offset % 64) & 1);
+        select(block, from..=last, out, |id| bit(id - from) == 1)
     }
+}
+
+/// Reads a block up to the first entry at or after the end of `range`. Iterator adapters would pass each
+/// entry through memory, which stalls the CPU.
+#[inline(never)]
+fn select<'a>(
+    block: Entries<'a>,
+    range: RangeInclusive<u32>,
+    out: &mut Vec<Entry<'a>>,
+    is_member: impl Fn(u32) -> bool,
+) -> Option<u32> {
+    out.clear();
+    let mut last_id = None;
+    for entry in block {
+        if entry.id < *range.start() {
+            continue;
+        }
+        last_id = Some(entry.id);
+        out.push(entry);
+        out.truncate(out.len() - 1 + usize::from(is_member(entry.id)));
+        if entry.id >= *range.end() {
+            break;
+        }
+    }
+    last_id
 }

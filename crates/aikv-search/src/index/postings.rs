@@ -174,9 +174,8 @@ impl<'a> Iterator for Entries<'a> {
         self.id += read_varint(&mut self.rest) as u32;
         let start = self.rest;
         let head = read_varint(&mut self.rest) as u64;
-        if head & 1 == 0 {
-            self.rest = &self.rest[(head >> 1) as usize..];
-        }
+        // The two forms alternate unpredictably in the list of a frequent word.
+        self.rest = &self.rest[std::hint::select_unpredictable(head & 1 == 0, head >> 1, 0) as usize..];
         Some(Entry { id: self.id, body: &start[..start.len() - self.rest.len()] })
     }
 }
