@@ -188,12 +188,14 @@ impl Suggestions {
         let mut variants = vec![typed.to_owned()];
         for (at, current) in typed.char_indices() {
             let (head, tail) = (&typed[..at], &typed[at + current.len_utf8()..]);
-            variants.push(format!("{head}{tail}"));
-            for other in self.next_characters(head) {
-                variants.extend([format!("{head}{other}{tail}"), format!("{head}{other}{current}{tail}")]);
+            variants.push([head, tail].concat());
+            // Without the last character, the prefix covers all other edits at that position.
+            for other in if tail.is_empty() { Vec::new() } else { self.next_characters(head) } {
+                let other = other.to_string();
+                variants.extend([tail, &typed[at..]].map(|rest| [head, &other, rest].concat()));
             }
         }
-        variants.sort();
+        variants.sort_unstable();
         variants.dedup_by(|later, earlier| later.starts_with(earlier.as_str()));
         variants
     }

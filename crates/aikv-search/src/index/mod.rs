@@ -296,12 +296,17 @@ impl Index {
         vocabulary: &Vocabulary,
         work: &Budget,
     ) -> u64 {
-        let Some(fields) = fields else { return self.live_postings(word, vocabulary, work).count() as u64 };
+        let is_exact = self.has_exact_counts(&vocabulary.snapshot) && !self.documents.has_expiries();
+        let count = || match self.text.postings(word) {
+            Some(postings) if is_exact && vocabulary.keys.is_none() => postings.len(),
+            _ => self.live_postings(word, vocabulary, work).count() as u64,
+        };
+        let Some(fields) = fields else { return count() };
         work.spend(fields.len());
         let mask = fields.iter().fold(0, |mask, field| mask | self.field(*field).text_mask());
         let is_in_fields =
             self.live_postings(word, vocabulary, work).any(|posting| posting.fields & mask != 0);
-        if is_in_fields { self.live_postings(word, vocabulary, work).count() as u64 } else { 0 }
+        if is_in_fields { count() } else { 0 }
     }
 
     /// Returns true if a live document has the word.
