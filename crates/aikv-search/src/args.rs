@@ -103,6 +103,7 @@ impl<'a> Arguments<'a> {
     }
 
     /// Consumes the next argument if it is `keyword`, ignoring case.
+    #[inline(always)]
     pub fn take_keyword(&mut self, keyword: &str) -> bool {
         self.rest.first().is_some_and(|arg| arg.eq_ignore_ascii_case(keyword.as_bytes()))
             && self.take().is_some()

@@ -5,7 +5,7 @@
 use super::index_entry;
 use super::merge::merge_rows;
 use super::query::{SearchPage, SearchRow, parse_search, start_search};
-use super::reply::{FOR_CLIENT, PageFormat, PageWriter};
+use super::reply::{FOR_CLIENT, PageFormat};
 use super::request::SearchRequest;
 use super::rows::EncodedRows;
 use aikv_db::command::cluster_scope::{Distributed, INVALID_PART};
@@ -44,7 +44,8 @@ fn part(ctx: &mut Ctx<'_>) -> CmdResult {
 fn merge(ctx: &mut Ctx<'_>, parts: &[Bytes]) -> CmdResult {
     let (id, request) = parse_search(ctx)?;
     let knn = knn_clause(ctx, id, &request)?;
-    let (mut page, mut lists) = (SearchPage::default(), Vec::new());
+    let mut page = SearchPage { total: 0, rows: EncodedRows::new(ctx), is_partial: false };
+    let mut lists = Vec::new();
     for part in parts {
         let items = decode_list(part).ok_or(INVALID_PART)?;
         let [total, is_partial, rows, ..] = items[..] else { return Err(INVALID_PART) };
@@ -52,13 +53,12 @@ fn merge(ctx: &mut Ctx<'_>, parts: &[Bytes]) -> CmdResult {
         page.is_partial |= is_partial != [0];
         lists.push(part.slice_ref(rows));
     }
-    merge_rows(lists, decode_row, move |ctx, mut rows| {
+    merge_rows(lists, decode_row, move |_, mut rows| {
         sort_rows(&mut rows, &request, knn.as_ref());
         page.total = page.total.min(knn.map_or(u64::MAX, |knn| knn.k as u64));
         let mut unwanted = rows.split_off(rows.len().min(request.offset + request.limit));
         unwanted.extend(rows.drain(..rows.len().min(request.offset)));
-        let writer = PageWriter::new(ctx, SearchPage { rows, ..page }, &FOR_CLIENT);
-        continue_with(MergedPage { request, unwanted, writer })
+        continue_with(MergedPage { request, unwanted, rows: rows.into_iter(), page })
     })
 }
 
@@ -80,7 +80,9 @@ fn sort_rows(rows: &mut Vec<SearchRow>, request: &SearchRequest, knn: Option<&Kn
 struct MergedPage {
     request: SearchRequest,
     unwanted: Vec<SearchRow>,
-    writer: PageWriter,
+    /// The rows that `page` still lacks.
+    rows: std::vec::IntoIter<SearchRow>,
+    page: SearchPage,
 }
 
 impl Task for MergedPage {
@@ -88,17 +90,30 @@ impl Task for MergedPage {
         const FREE_ROW_WORK: usize = 40;
         let kept = self.unwanted.len().saturating_sub(ctx.search.step_work().div_ceil(FREE_ROW_WORK));
         self.unwanted.truncate(kept);
-        if kept > 0 { Ok(Progress::Pending) } else { self.writer.step(ctx, &self.request) }
+        let work = ctx.search.work();
+        while kept == 0
+            && !work.is_exhausted()
+            && let Some(row) = self.rows.next()
+        {
+            self.page
+                .rows
+                .push(ctx.budget, &work, |reply| (FOR_CLIENT.write_row)(reply, &self.request, &row))?;
+        }
+        if kept > 0 || self.rows.len() > 0 {
+            return Ok(Progress::Pending);
+        }
+        (FOR_CLIENT.write_page)(ctx.reply, &self.request, &self.page);
+        Ok(Progress::Done)
     }
 }
 
 // A shard's partial result is encoded as nested lists of byte strings. An optional value is a list of at most
 // one item.
 
-fn write_page(reply: &mut Reply, _: &SearchRequest, page: &SearchPage, rows: &EncodedRows) {
+fn write_page(reply: &mut Reply, _: &SearchRequest, page: &SearchPage) {
     reply.raw(&encode_list([&page.total.to_le_bytes()[..], &[page.is_partial.into()]]));
-    reply.raw(&item_header(rows.size_bytes()));
-    rows.write(reply);
+    reply.raw(&item_header(page.rows.size_bytes()));
+    page.rows.write(reply);
 }
 
 fn write_row(reply: &mut Reply, _: &SearchRequest, row: &SearchRow) {

@@ -1,10 +1,11 @@
-//! FT.SEARCH on the local index. A search has three phases: it finds the hits, reads their documents and
-//! writes the reply. Each phase takes as many steps as it needs. The result shows the documents as they were
-//! when the first phase began.
+//! FT.SEARCH on the local index. A search has two phases: it finds the hits, and then reads and encodes their
+//! documents. Each phase takes as many steps as it needs. The result shows the documents as they were when
+//! the first phase began.
 
 use super::options::{ValueFormat, engine_error, query_error};
-use super::reply::{FOR_CLIENT, PageFormat, PageWriter};
+use super::reply::{FOR_CLIENT, PageFormat};
 use super::request::{Content, SearchRequest};
+use super::rows::EncodedRows;
 use super::{
     OldError, READ_ACL, READS_INDEX, allow_partial_result, find_index, index_entry, open_view, prepare_index,
     start_query, timeout_ms,
@@ -25,6 +26,7 @@ use aikv_search::exec::{Counting, Execution, Explanation, Hit, Order, Request, R
 use aikv_search::highlight::Highlighter;
 use aikv_search::query::{Node, NodeKind, Query};
 use aikv_search::schema::{KeyType, Schema};
+use std::ops::Range;
 
 pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[(
     Spec {
@@ -50,15 +52,14 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[(
 
 /// The work of looking up one field of a document.
 const FIELD_STEPS: usize = 4;
-/// The work of opening a key and allocating its row.
+/// The work of opening a key and filling its row.
 const ROW_WORK: usize = 80;
 
 /// The requested part of a result.
-#[derive(Debug, Default)]
 pub(crate) struct SearchPage {
     /// Number of matches, including those outside the page.
     pub(crate) total: u64,
-    pub(crate) rows: Vec<SearchRow>,
+    pub(crate) rows: EncodedRows,
     /// True if the query ran out of time.
     pub(crate) is_partial: bool,
 }
@@ -118,7 +119,6 @@ enum Phase {
     Waiting,
     Matching(Box<Execution>, KeyView),
     Loading(Box<PageLoader>),
-    Writing(PageWriter),
 }
 
 impl Task for SearchTask {
@@ -135,8 +135,15 @@ impl Task for SearchTask {
                     let progress = execution.step(entry.index(), &documents, &ctx.search.work());
                     progress.map_err(|error| query_error(ctx.budget, error))?
                 }
-                Phase::Loading(loader) => loader.step(ctx, index_entry(ctx, self.id)?, &self.request)?,
-                Phase::Writing(writer) => return writer.step(ctx, &self.request),
+                Phase::Loading(loader) => {
+                    if loader.step(ctx, index_entry(ctx, self.id)?, &self.request, self.format)?
+                        == Progress::Pending
+                    {
+                        return Ok(Progress::Pending);
+                    }
+                    (self.format.write_page)(ctx.reply, &self.request, &loader.page);
+                    return Ok(Progress::Done);
+                }
             };
             if progress == Progress::Pending {
                 return Ok(Progress::Pending);
@@ -151,17 +158,12 @@ impl Task for SearchTask {
 
     /// Ends the matching. The hits that are known by then are still read and written.
     fn on_timeout(&mut self, ctx: &mut Ctx<'_>) -> Result<Progress, CmdError> {
-        if matches!(self.phase, Phase::Writing(_)) {
-            return Ok(Progress::Pending);
-        }
         allow_partial_result(ctx)?;
         self.is_partial = true;
-        match std::mem::replace(&mut self.phase, Phase::Waiting) {
-            Phase::Loading(loader) => self.start_writing(ctx, loader.into_page()),
-            Phase::Matching(execution, view) => {
-                self.phase = Phase::Loading(self.loader(ctx, *execution, view)?)
-            }
-            _ => return Err(SearchError::Building.into()),
+        match &mut self.phase {
+            Phase::Waiting => return Err(SearchError::Building.into()),
+            Phase::Matching(..) => self.enter_next_phase(ctx)?,
+            Phase::Loading(loader) => (loader.unread, loader.page.is_partial) = (0..0, true),
         }
         Ok(Progress::Pending)
     }
@@ -179,15 +181,9 @@ impl SearchTask {
             Phase::Matching(execution, view) => {
                 self.phase = Phase::Loading(self.loader(ctx, *execution, view)?)
             }
-            Phase::Loading(loader) => self.start_writing(ctx, loader.into_page()),
-            writing @ Phase::Writing(_) => self.phase = writing,
+            loading @ Phase::Loading(_) => self.phase = loading,
         }
         Ok(())
-    }
-
-    fn start_writing(&mut self, ctx: &Ctx<'_>, page: SearchPage) {
-        let page = SearchPage { is_partial: self.is_partial, ..page };
-        self.phase = Phase::Writing(PageWriter::new(ctx, page, self.format));
     }
 
     fn loader(
@@ -206,9 +202,10 @@ impl SearchTask {
             highlighter = Some(Highlighter::new(request.markup.clone(), query, language));
         }
         let results = execution.finish();
-        let len = results.hits().len().saturating_sub(request.offset);
-        let (position, rows) = (request.offset, Vec::with_capacity(len));
-        Ok(Box::new(PageLoader { results, view, highlighter, position, rows }))
+        let unread = request.offset..results.hits().len();
+        let page =
+            SearchPage { total: results.total(), rows: EncodedRows::new(ctx), is_partial: self.is_partial };
+        Ok(Box::new(PageLoader { results, view, highlighter, unread, page }))
     }
 
     fn engine_request(&self, ctx: &Ctx<'_>, entry: &CatalogEntry) -> Result<Request, CmdError> {
@@ -253,14 +250,14 @@ impl SearchTask {
     }
 }
 
-/// Reads the documents of a page in steps.
+/// Reads and encodes the documents of a page in steps.
 struct PageLoader {
     results: Results,
     view: KeyView,
     highlighter: Option<Highlighter>,
-    /// The position of the next hit in `results`.
-    position: usize,
-    rows: Vec<SearchRow>,
+    /// The positions in `results` of the hits that `page` still lacks.
+    unread: Range<usize>,
+    page: SearchPage,
 }
 
 impl PageLoader {
@@ -269,6 +266,7 @@ impl PageLoader {
         ctx: &Ctx<'_>,
         entry: &CatalogEntry,
         request: &SearchRequest,
+        format: &PageFormat,
     ) -> Result<Progress, CmdError> {
         let (results, work) = (&self.results, ctx.search.work());
         let columns = plan_columns(request, entry.schema(), results.distance_names());
@@ -280,25 +278,20 @@ impl PageLoader {
             format: request.options.json_format(ctx.config),
             value_format: request.options.format,
         };
-        while self.position < results.hits().len() {
-            if work.is_exhausted() {
-                return Ok(Progress::Pending);
-            }
-            let (position, steps_left) = (self.position, ctx.budget.steps_left());
-            self.position += 1;
+        let mut row = SearchRow::default();
+        while !work.is_exhausted()
+            && let Some(position) = self.unread.next()
+        {
+            let steps_left = ctx.budget.steps_left();
             work.spend(ROW_WORK);
-            let mut row = loader.load_row(position, request, &columns, &work)?;
+            loader.load_row(&mut row, position, request, &columns, &work)?;
             if let Some(highlighter) = &mut self.highlighter {
                 loader.highlight(highlighter, &mut row)?;
             }
             work.spend(steps_left.saturating_sub(ctx.budget.steps_left()));
-            self.rows.push(row);
+            self.page.rows.push(ctx.budget, &work, |reply| (format.write_row)(reply, request, &row))?;
         }
-        Ok(Progress::Done)
-    }
-
-    fn into_page(self) -> SearchPage {
-        SearchPage { total: self.results.total(), rows: self.rows, is_partial: false }
+        Ok(if self.unread.is_empty() { Progress::Done } else { Progress::Pending })
     }
 }
 
@@ -370,27 +363,31 @@ struct RowLoader<'a> {
 }
 
 impl RowLoader<'_> {
-    /// Reads the hit at `position`. The work of reading its fields is charged to the request budget.
+    /// Replaces `row` with the hit at `position`, and charges the request budget for reading its fields.
     fn load_row(
         &self,
+        row: &mut SearchRow,
         position: usize,
         request: &SearchRequest,
         columns: &[Column<'_>],
         work: &Budget,
-    ) -> Result<SearchRow, CmdError> {
+    ) -> Result<(), CmdError> {
         let (index, results) = (self.entry.index(), self.results);
         let hit = &results.hits()[position];
         // If the query has a KNN clause, its distance comes first in `distance_names`.
         let knn_position = (!results.distance_names().is_empty()).then_some(0);
-        Ok(SearchRow {
-            key: index.key(hit.id).to_vec(),
-            score: hit.score,
-            knn_distance: knn_position.and_then(|at| results.distance(at, hit.id)).unwrap_or_default(),
-            explanation: request.explains_scores.then(|| results.explain(index, hit.id, work)),
-            payload: index.payload(hit.id).filter(|_| request.with_payloads).map(<[u8]>::to_vec),
-            sort_key: results.sort_key(position).cloned(),
-            fields: self.load_fields(hit, columns)?,
-        })
+        index.key(hit.id).clone_into(&mut row.key);
+        row.score = hit.score;
+        row.knn_distance = knn_position.and_then(|at| results.distance(at, hit.id)).unwrap_or_default();
+        row.explanation = request.explains_scores.then(|| results.explain(index, hit.id, work));
+        row.payload = request.with_payloads.then(|| index.payload(hit.id)).flatten().map(<[u8]>::to_vec);
+        row.sort_key = results.sort_key(position).cloned();
+        row.fields.clear();
+        if columns.is_empty() {
+            return Ok(());
+        }
+        self.documents.prefetch_hits(index, results.hits(), position);
+        self.load_fields(hit, columns, &mut row.fields)
     }
 
     fn highlight(&self, highlighter: &mut Highlighter, row: &mut SearchRow) -> Result<(), CmdError> {
@@ -405,12 +402,13 @@ impl RowLoader<'_> {
         Ok(budget.charge(budget.steps_left() - allowance.steps_left())?)
     }
 
-    fn load_fields(&self, hit: &Hit, columns: &[Column<'_>]) -> Result<Vec<ReturnedField>, CmdError> {
-        let (mut fields, budget) = (Vec::new(), self.ctx.budget);
-        if columns.is_empty() {
-            return Ok(fields);
-        }
-        let key = self.entry.index().key(hit.id);
+    fn load_fields(
+        &self,
+        hit: &Hit,
+        columns: &[Column<'_>],
+        fields: &mut Vec<ReturnedField>,
+    ) -> Result<(), CmdError> {
+        let (key, budget) = (self.entry.index().key(hit.id), self.ctx.budget);
         let document = self.documents.get(key).map(|it| it.with_budget(budget));
         for column in columns {
             let loaded = fields.len();
@@ -435,7 +433,7 @@ impl RowLoader<'_> {
                 }
                 Column::Remaining => {
                     if let Some(it) = &document {
-                        self.load_remaining(it, &mut fields);
+                        self.load_remaining(it, fields);
                     }
                 }
             }
@@ -443,7 +441,7 @@ impl RowLoader<'_> {
             budget.charge(FIELD_STEPS + fields[loaded..].iter().map(size).sum::<usize>() / BYTES_PER_STEP)?;
             budget.status()?;
         }
-        Ok(fields)
+        Ok(())
     }
 
     fn load_remaining(&self, document: &KeyDocument<'_>, fields: &mut Vec<ReturnedField>) {

@@ -4,10 +4,7 @@ use super::TIMEOUT_WARNING;
 use super::options::ValueFormat;
 use super::query::{SearchPage, SearchRow};
 use super::request::{Content, SearchRequest};
-use super::rows::EncodedRows;
 use crate::json::write_expanded;
-use aikv_db::command::task::Progress;
-use aikv_db::command::{CmdError, Ctx};
 use aikv_db::resp::{Proto, Reply};
 use aikv_db::search::ReturnedField;
 use aikv_db::value::json;
@@ -64,40 +61,11 @@ impl RowPart {
 /// cluster.
 pub(super) struct PageFormat {
     pub(crate) write_row: fn(&mut Reply, &SearchRequest, &SearchRow),
-    /// Writes the entire reply. The rows are in the `EncodedRows` argument, and `SearchPage::rows` is empty.
-    pub(crate) write_page: fn(&mut Reply, &SearchRequest, &SearchPage, &EncodedRows),
+    /// Writes the entire reply.
+    pub(crate) write_page: fn(&mut Reply, &SearchRequest, &SearchPage),
 }
 
 pub(super) const FOR_CLIENT: PageFormat = PageFormat { write_row, write_page };
-
-/// Writes a page in steps.
-pub(super) struct PageWriter {
-    page: SearchPage,
-    rows: std::vec::IntoIter<SearchRow>,
-    encoded: EncodedRows,
-    format: &'static PageFormat,
-}
-
-impl PageWriter {
-    pub(super) fn new(ctx: &Ctx<'_>, mut page: SearchPage, format: &'static PageFormat) -> PageWriter {
-        let rows = std::mem::take(&mut page.rows).into_iter();
-        PageWriter { page, rows, encoded: EncodedRows::new(ctx), format }
-    }
-
-    pub(super) fn step(&mut self, ctx: &mut Ctx<'_>, request: &SearchRequest) -> Result<Progress, CmdError> {
-        let work = ctx.search.work();
-        while !work.is_exhausted()
-            && let Some(row) = self.rows.next()
-        {
-            self.encoded.push(ctx.budget, &work, |reply| (self.format.write_row)(reply, request, &row))?;
-        }
-        if self.rows.len() > 0 {
-            return Ok(Progress::Pending);
-        }
-        (self.format.write_page)(ctx.reply, request, &self.page, &self.encoded);
-        Ok(Progress::Done)
-    }
-}
 
 fn row_parts(request: &SearchRequest) -> impl Iterator<Item = RowPart> + use<> {
     let parts = [
@@ -127,7 +95,8 @@ fn write_row(reply: &mut Reply, request: &SearchRequest, row: &SearchRow) {
     reply.array(0);
 }
 
-fn write_page(reply: &mut Reply, request: &SearchRequest, page: &SearchPage, rows: &EncodedRows) {
+fn write_page(reply: &mut Reply, request: &SearchRequest, page: &SearchPage) {
+    let rows = &page.rows;
     // As in Redis, WITHOUTCOUNT reports the size of the page, wherever the query has stopped.
     let total = if request.options.counting == Counting::All { page.total as usize } else { rows.len() };
     if reply.proto != Proto::Resp3 {

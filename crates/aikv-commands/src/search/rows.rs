@@ -19,7 +19,7 @@ const ROW_WORK: usize = 20;
 const BYTES_PER_WORK_UNIT: usize = 8;
 
 /// The encoded rows of a reply, without its header.
-pub(super) struct EncodedRows {
+pub(crate) struct EncodedRows {
     len: usize,
     chunks: Vec<Bytes>,
     /// The rows that follow the last chunk.

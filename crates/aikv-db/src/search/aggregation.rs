@@ -157,7 +157,9 @@ impl Hits {
         let steps_left = dataset.budget.steps_left();
         plan.read_row(row, |source, cell| match reader.column_value(source) {
             Some(Some(ColumnValue::Number(number))) => *cell = Some(Value::Number(number)),
-            Some(Some(ColumnValue::String(bytes))) => *cell = reader.copy(bytes),
+            Some(Some(ColumnValue::String(bytes))) if reader.can_copy(bytes) => {
+                *cell = Some(Value::string(bytes))
+            }
             None if dataset.budget.status().is_ok() => *cell = reader.read(source),
             _ => {}
         });
@@ -198,7 +200,7 @@ impl Hits {
     }
 
     /// Returns true if a value is read without opening the key.
-    #[inline]
+    #[inline(always)]
     fn is_in_index(&self, entry: &CatalogEntry, document: DocId, source: &Source) -> bool {
         let id = match source {
             Source::Key | Source::Score | Source::Yielded(_) => return true,
@@ -248,7 +250,7 @@ impl<'a> DocumentReader<'a> {
     #[inline(never)]
     fn read(&self, source: &Source) -> Option<Value> {
         match source {
-            Source::Key => self.copy(self.key()),
+            Source::Key => self.can_copy(self.key()).then(|| Value::string(self.key())),
             Source::Score => Some(Value::Number(self.version.hit.score)),
             Source::Yielded(position) => self.hits.distance(*position, self.version).map(Value::Number),
             Source::MatchedTerms => Some(self.matched_terms()),
@@ -266,8 +268,10 @@ impl<'a> DocumentReader<'a> {
         }
     }
 
-    fn copy(&self, bytes: &[u8]) -> Option<Value> {
-        self.dataset.budget.charge(bytes.len() / BYTES_PER_STEP).ok().map(|()| Value::string(bytes))
+    /// Charges the budget for a copy of `bytes`.
+    #[inline]
+    fn can_copy(&self, bytes: &[u8]) -> bool {
+        self.dataset.budget.charge(bytes.len() / BYTES_PER_STEP).is_ok()
     }
 
     fn is_json(&self) -> bool {
@@ -277,6 +281,11 @@ impl<'a> DocumentReader<'a> {
     fn document(&self) -> Option<&KeyDocument<'a>> {
         let open = || {
             let current = self.dataset.entry.documents(self.dataset.ks);
+            current.prefetch_hits(
+                self.dataset.entry.index(),
+                self.hits.results.hits(),
+                self.hits.position - 1,
+            );
             let documents = self.hits.view.as_ref().map_or(Ok(current), |view| current.at(view))?;
             Ok(documents.get(self.key()).map(|document| document.with_budget(self.dataset.budget)))
         };

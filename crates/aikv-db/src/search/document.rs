@@ -14,6 +14,8 @@ use aikv_collections::entry::Payload;
 use aikv_collections::hash::hash_bytes;
 use aikv_collections::listpack::ListpackValue;
 use aikv_search::document::{Attribute, Document, DocumentSource, Value};
+use aikv_search::exec::Hit;
+use aikv_search::index::Index;
 use aikv_search::schema::{KeyType, Schema};
 use aikv_search::work::MAX_DOCUMENT_BYTES;
 use aikv_sys::util::num;
@@ -371,6 +373,14 @@ impl<'a> KeyDocuments<'a> {
             is_extended: Cell::new(false),
         };
         (document.entry.value_type() == self.value_type && !document.is_empty()).then_some(document)
+    }
+
+    /// Call this before reading the key of `hits[position]`, so that the cache misses of a batch overlap.
+    pub fn prefetch_hits(&self, index: &Index, hits: &[Hit], position: usize) {
+        if position.is_multiple_of(PREFETCH_BATCH_SIZE) && position + 1 < hits.len() {
+            let batch = hits[position..].iter().take(PREFETCH_BATCH_SIZE);
+            self.prefetch(&Vec::from_iter(batch.map(|hit| index.key(hit.id))), b"");
+        }
     }
 
     /// Returns `None` if the key is missing, has expired or has another type.

@@ -35,6 +35,7 @@ impl Splitter<'_> {
     /// Like [`Splitter::split_pattern`], but keeps the stop words.
     pub(crate) fn split_whole_pattern(self, pattern: &Pattern) -> Option<Vec<Piece>> {
         match pattern.kind {
+            _ if pattern.text.is_ascii() => None,
             PatternKind::Prefix => self.split_affix("", &pattern.text, "*"),
             PatternKind::Suffix => self.split_affix("*", &pattern.text, ""),
             PatternKind::Infix => self.split_affix("*", &pattern.text, "*"),

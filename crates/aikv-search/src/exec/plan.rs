@@ -40,7 +40,7 @@ type Planned = Result<Node, ExecError>;
 /// A query that is bound to the fields of an index and ready to run.
 pub(super) struct Plan {
     pub(super) root: Node,
-    pub(super) knn: Option<VectorLeaf>,
+    pub(super) knn: Option<Box<VectorLeaf>>,
     pub(super) distance_names: Vec<Vec<u8>>,
     pub(super) has_proximity: bool,
     /// True if a clause has work that does not shrink with its candidates, such as expanding a pattern.
@@ -103,7 +103,7 @@ impl Plan {
     }
 
     pub(super) fn vector_leaf(&self, name_index: usize) -> Option<&VectorLeaf> {
-        let mut found = self.knn.as_ref().filter(|leaf| leaf.name_index == Some(name_index));
+        let mut found = self.knn.as_deref().filter(|leaf| leaf.name_index == Some(name_index));
         if found.is_none() {
             self.root.visit(&mut |node| match &node.kind {
                 Kind::Vector(leaf) if leaf.name_index == Some(name_index) => found = Some(leaf),
@@ -233,7 +233,7 @@ impl<'a> Planner<'a> {
             NodeKind::VectorRange(query) => {
                 let (target, name) = (Target::Radius(query.radius), &query.search.distance_alias);
                 let leaf = self.vector(&query.search, target, name.as_ref())?;
-                leaf.map(|leaf| Node::new(Kind::Vector(Box::new(leaf)), COSTLY_ESTIMATE))
+                leaf.map(|leaf| Node::new(Kind::Vector(leaf), COSTLY_ESTIMATE))
             }
             NodeKind::Missing(name) => {
                 self.resolve(name, None)?.map(|it| self.missing(it, name)).transpose()?
@@ -335,7 +335,8 @@ impl<'a> Planner<'a> {
         let ([word], false) = (&pieces[..], self.request.verbatim || text.is_empty()) else {
             return self.phrase(std::iter::once(text), scope);
         };
-        let mut terms = vec![Term::new(SmallBytes::new(word), scope.fields)];
+        let mut terms = Vec::with_capacity(4);
+        terms.push(Term::new(SmallBytes::new(word), scope.fields));
         self.budget.charge(self.index.synonyms().expansion_steps(word))?;
         let groups = self.index.synonyms().groups_of(word);
         terms.extend(groups.iter().map(|group| Term::new(Derived::Synonym.term(group), scope.fields)));
@@ -522,7 +523,7 @@ impl<'a> Planner<'a> {
         search: &query::VectorSearch,
         target: Target,
         name: Option<&String>,
-    ) -> Result<Option<VectorLeaf>, ExecError> {
+    ) -> Result<Option<Box<VectorLeaf>>, ExecError> {
         let Some(id) = self.resolve(&search.field, Some("VECTOR"))? else { return Ok(None) };
         let FieldKind::Vector(options) = &self.field(id).kind else { return Ok(None) };
         if search.blob.len() != options.blob_bytes() {
@@ -536,7 +537,7 @@ impl<'a> Planner<'a> {
         let query =
             QueryVector::decode(&search.blob, options.element_type).ok_or(ExecError::VectorNotFinite)?;
         let ef = search.ef_runtime.or(options.ef_runtime).unwrap_or(DEFAULT_EF);
-        let mut leaf = VectorLeaf::new(id, query, target, ef);
+        let mut leaf = Box::new(VectorLeaf::new(id, query, target, ef));
         leaf.name_index = self.names.iter().position(|known| Some(known) == name);
         Ok(Some(leaf))
     }

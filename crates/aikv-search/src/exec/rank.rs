@@ -197,14 +197,16 @@ impl Ranking {
             if cx.needs.scores { ScoringWork::new(&plan.root, matches.len()) } else { ScoringWork::default() }
         };
         let ScoringWork { per_batch, per_match } = *self.scoring_work.get_or_insert_with(estimate);
-        let mut batch = Vec::with_capacity(MAX_BATCH_LEN.min(matches.len() as usize));
+        let is_first_come = matches!(self.criterion, Criterion::Id) && !cx.needs.scores;
+        let max_len = MAX_BATCH_LEN.min(if is_first_come { self.capacity } else { matches.len() as usize });
+        let (mut batch, last_match) = (Vec::with_capacity(max_len), matches.max().unwrap_or(0));
         while let Some(unseen) = self.unseen.take() {
             if cx.work.is_exhausted() {
                 self.unseen = Some(unseen);
                 return Ok(Progress::Pending);
             }
             let allowance = cx.work.steps_left().min(QUANTUM);
-            let len = (allowance / (1 + per_match)).clamp(1, MAX_BATCH_LEN);
+            let len = (allowance / (1 + per_match)).min(max_len).max(1);
             batch.clear();
             // Start with the IDs that win ties: the highest IDs for a descending sort by field or distance,
             // and otherwise the lowest. Sort values often grow with the ID, as timestamps do. In that case,
@@ -219,7 +221,8 @@ impl Ranking {
             let Some(last) = self.rank_batch(cx, plan, scoring, &batch)? else { break };
             cx.work.spend(per_batch + batch.len() * (1 + per_match));
             self.unseen = match self.criterion {
-                Criterion::Id if !cx.needs.scores && self.ranked.hits.len() == self.capacity => None,
+                _ if last.0 >= last_match && !self.is_backward() => None,
+                _ if is_first_come && self.ranked.hits.len() == self.capacity => None,
                 _ if self.is_backward() => last.0.checked_sub(1).map(|end| 0..=end),
                 _ => Some(last.0 + 1..=u32::MAX),
             };

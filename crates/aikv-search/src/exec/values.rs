@@ -104,9 +104,14 @@ impl TagsLeaf {
     ) -> Step {
         let Some(tags) = cx.index.field(self.field).tags() else { return Ok(Progress::Done) };
         let mut add = |cx: &mut Context<'_>, tag: &Tag, ids: &IdSet| -> Result<(), ExecError> {
-            cx.work.spend(ids.add_to(out, within));
+            let is_exact = cx.index.has_exact_counts(cx.snapshot);
+            if is_exact && out.is_empty() && std::ptr::eq(within, &*cx.snapshot.live) {
+                *out = ids.to_bitmap();
+                cx.work.spend(out.serialized_size() / 16);
+            } else {
+                cx.work.spend(ids.add_to(out, within));
+            }
             if cx.needs.scores {
-                let is_exact = cx.index.has_exact_counts(cx.snapshot);
                 let count = if is_exact { ids.len() } else { ids.intersection_len(&cx.snapshot.live) };
                 cx.budget.allocate(2 * size_of::<(Tag, Idf)>())?;
                 self.found.insert(Tag::clone(tag), Idf::new(cx.snapshot.live.len(), count));

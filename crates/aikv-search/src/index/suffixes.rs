@@ -215,14 +215,26 @@ impl SuffixIndex {
         if !matcher.prefix().is_empty() {
             return None;
         }
-        let trigrams = matcher.literals().flat_map(Trigram::all_in).chain(Trigram::after(matcher.suffix()));
-        let mut sets: Vec<_> = trigrams.map(|trigram| self.sets.get(&trigram)).collect();
+        let mut sets = Vec::with_capacity(16);
+        for literal in matcher.literals() {
+            sets.extend(Trigram::all_in(literal).map(|trigram| self.sets.get(&trigram)));
+        }
+        sets.extend(Trigram::after(matcher.suffix()).map(|trigram| self.sets.get(&trigram)));
         work.spend(4 * sets.len());
         sets.sort_by_cached_key(|set| set.map(IdSet::len));
-        let mut numbers = sets.first()?.map(IdSet::to_bitmap).unwrap_or_default();
-        for set in sets.into_iter().take(MAX_INTERSECTED_SETS).skip(1).flatten() {
-            let within = std::mem::take(&mut numbers);
-            work.spend(set.add_to(&mut numbers, &within));
+        let (smallest, others) = sets[..sets.len().min(MAX_INTERSECTED_SETS)].split_first()?;
+        let mut numbers = RoaringBitmap::new();
+        if let Some(few) = smallest.map_or(Some(&[][..]), IdSet::as_slice) {
+            work.spend(4 * few.len());
+            let is_in_others =
+                |number: &&u32| others.iter().flatten().all(|set| set.contains(DocId(**number)));
+            numbers.extend(few.iter().filter(is_in_others));
+        } else if let Some(smallest) = smallest {
+            numbers = smallest.to_bitmap();
+            for set in others.iter().flatten() {
+                let within = std::mem::take(&mut numbers);
+                work.spend(set.add_to(&mut numbers, &within));
+            }
         }
         numbers |= &self.long_strings;
         numbers |= &self.unlisted;

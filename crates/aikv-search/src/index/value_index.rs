@@ -86,7 +86,7 @@ impl IdSet {
     pub(crate) fn contains(&self, id: DocId) -> bool {
         match self {
             IdSet::One(only) => *only == id.0,
-            IdSet::Array(ids) => ids.contains(&id.0),
+            IdSet::Array(ids) => ids.binary_search(&id.0).is_ok(),
             IdSet::Bitmap(ids) => ids.contains(id.0),
         }
     }
@@ -137,11 +137,10 @@ impl IdSet {
         }
     }
 
-    pub(super) fn to_bitmap(&self) -> RoaringBitmap {
-        if let IdSet::Bitmap(ids) = self {
-            RoaringBitmap::clone(ids)
-        } else {
-            self.to_vec().into_iter().collect()
+    pub(crate) fn to_bitmap(&self) -> RoaringBitmap {
+        match self {
+            IdSet::Bitmap(ids) => RoaringBitmap::clone(ids),
+            _ => self.as_slice().unwrap_or_default().iter().collect(),
         }
     }
 

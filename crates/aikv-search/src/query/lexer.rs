@@ -49,7 +49,8 @@ pub(super) fn tokenize(input: &[u8], dialect: Dialect) -> Result<Vec<Token<'_>>,
     if input.len() > MAX_QUERY_BYTES {
         return Err(ParseError::TooLarge);
     }
-    let mut lexer = Lexer { input, dialect, position: 0, is_in_brackets: false, tokens: Vec::new() };
+    let mut lexer =
+        Lexer { input, dialect, position: 0, is_in_brackets: false, tokens: Vec::with_capacity(16) };
     while lexer.position < input.len() {
         if lexer.tokens.len() == MAX_TOKENS {
             return Err(ParseError::TooLarge);
