@@ -6,7 +6,7 @@
 //! unless the leaves have few members.
 
 use super::LeafId;
-use super::packed::{self, max_of_width, read_word, width_of};
+use super::packed;
 use crate::defrag::defrag_vec;
 use crate::dict::{CursorFormat, DictStats};
 use crate::hash::next_table_seed;
@@ -33,33 +33,39 @@ impl Fingerprint {
     }
 }
 
-/// Each pair is `leaf << suffix_bits | suffix` in `width` bytes. The pairs are ordered by suffix.
+/// Where the pairs with a fingerprint are, or would be. Valid until a pair is added or removed.
+#[derive(Clone, Copy)]
+pub(super) struct Bucket {
+    pub(super) print: Fingerprint,
+    place: usize,
+    start: usize,
+}
+
+/// Each of the first `len` words is a pair: the suffix of the fingerprint, and then `id_bits` of the ID. They
+/// are ordered by suffix. Once an ID has needed more bits, `len` more words have the high bits of each ID.
 #[derive(Clone, Default)]
 struct Segment {
-    pairs: Vec<u8>,
+    words: Vec<u32>,
     len: u32,
-    suffix_bits: u8,
-    width: u8,
+    id_bits: u8,
 }
 
 impl Share for Segment {
     fn share(&self) -> Segment {
-        Segment { pairs: self.pairs.share(), ..*self }
+        Segment { words: self.words.share(), ..*self }
     }
 
     fn retire(&self) -> usize {
-        self.pairs.retire()
+        self.words.retire()
     }
 }
 
 impl Segment {
-    /// Keeps only the last `suffix_bits` of each fingerprint. Leaves room for the ID `coming`.
-    fn new(suffix_bits: u8, pairs: &[(u32, LeafId)], coming: LeafId) -> Segment {
-        let highest = pairs.iter().fold(coming.0 | 1, |bits, (_, leaf)| bits | leaf.0);
-        let width = width_of(u64::from(highest) << suffix_bits);
-        let (bytes, len) = (pairs.len() * width, pairs.len() as u32);
-        let mut segment = Segment { pairs: packed::buffer(bytes), len, suffix_bits, width: width as u8 };
-        segment.pairs.resize(bytes, 0);
+    /// Keeps only the last `suffix_bits` of each fingerprint.
+    fn new(suffix_bits: u32, pairs: &[(u32, LeafId)]) -> Segment {
+        let (len, id_bits) = (pairs.len() as u32, (u32::BITS - suffix_bits) as u8);
+        let mut segment = Segment { words: packed::buffer(pairs.len()), len, id_bits };
+        segment.words.resize(pairs.len(), 0);
         for (at, (print, leaf)) in pairs.iter().enumerate() {
             segment.set(at, *print, *leaf);
         }
@@ -67,77 +73,118 @@ impl Segment {
     }
 
     #[inline(always)]
+    fn len(&self) -> usize {
+        self.len as usize
+    }
+
+    fn suffix_bits(&self) -> u32 {
+        u32::BITS - u32::from(self.id_bits)
+    }
+
+    /// Returns the lowest word with this fingerprint.
+    #[inline(always)]
+    fn first_word(&self, print: u32) -> u32 {
+        print << self.id_bits
+    }
+
+    #[inline(always)]
     fn suffix(&self, print: u32) -> u32 {
-        print & ((1 << self.suffix_bits) - 1)
+        self.first_word(print) >> self.id_bits
     }
 
     #[inline(always)]
     fn get(&self, at: usize) -> (u32, LeafId) {
-        let word = read_word(&self.pairs, at * usize::from(self.width)) & max_of_width(self.width.into());
-        (self.suffix(word as u32), LeafId((word >> self.suffix_bits) as u32))
+        let (word, high) = (self.words[at], self.words.get(self.len() + at).map_or(0, |high| *high));
+        let suffix = word >> self.id_bits;
+        (suffix, LeafId(word ^ (suffix ^ high) << self.id_bits))
     }
 
     #[inline(always)]
-    fn set(&mut self, at: usize, print: u32, leaf: LeafId) {
-        let word = u64::from(leaf.0) << self.suffix_bits | u64::from(self.suffix(print));
-        packed::write(&mut self.pairs, at * usize::from(self.width), self.width.into(), word);
+    fn set(&mut self, at: usize, print: u32, LeafId(id): LeafId) {
+        let high = id >> self.id_bits;
+        self.words[at] = id ^ (print ^ high) << self.id_bits;
+        if high > 0 || self.words.len() > self.len() {
+            self.set_high_bits(at, high);
+        }
+    }
+
+    #[cold]
+    fn set_high_bits(&mut self, at: usize, high: u32) {
+        let (len, missing) = (self.len(), 2 * self.len() - self.words.len());
+        packed::reserve(&mut self.words, missing);
+        self.words.resize(2 * len, 0);
+        self.words[len + at] = high;
     }
 
     #[inline(always)]
     fn pairs_from(&self, at: usize) -> impl Iterator<Item = (u32, LeafId)> {
-        (at..self.len as usize).map(|at| self.get(at))
+        (at..self.len()).map(|at| self.get(at))
     }
 
     /// Suffixes are nearly uniform, so a pair is usually within a few places of this estimate.
     #[inline(always)]
     fn estimate(&self, print: u32) -> usize {
-        ((u64::from(self.suffix(print)) * u64::from(self.len)) >> self.suffix_bits) as usize
+        ((u64::from(self.first_word(print)) * u64::from(self.len)) >> u32::BITS) as usize
     }
 
     #[inline(always)]
     fn prefetch(&self, print: u32) {
-        let estimate = self.pairs.as_ptr().wrapping_add(self.estimate(print) * usize::from(self.width));
-        prefetch(estimate.wrapping_sub(32));
-        prefetch(estimate.wrapping_add(32));
+        let estimate = self.words.as_ptr().wrapping_add(self.estimate(print));
+        prefetch(estimate.wrapping_sub(8));
+        prefetch(estimate.wrapping_add(8));
     }
 
     /// Returns the number of pairs with a lower fingerprint.
     #[inline(always)]
     fn count_before(&self, print: u32) -> usize {
         const WINDOW: usize = 8;
-        let (suffix, mut at, len) = (self.suffix(print), self.estimate(print), self.len as usize);
+        let (words, first, mut at) =
+            (&self.words[..self.len()], self.first_word(print), self.estimate(print));
         // A second estimate and a count around it nearly always suffice, and have no branch to mispredict.
-        if len > WINDOW {
-            let error = ((i64::from(suffix) - i64::from(self.get(at).0)) * len as i64) >> self.suffix_bits;
-            at = (at as i64 + error + 1 - WINDOW as i64 / 2).clamp(0, (len - WINDOW) as i64) as usize;
-            let lower = (0..WINDOW).filter(|step| self.get(at + step).0 < suffix).count();
-            at += lower;
-            if lower % WINDOW != 0 {
+        if let Some(last_start) = words.len().checked_sub(WINDOW) {
+            let error = ((i64::from(first) - i64::from(words[at])) * words.len() as i64) >> u32::BITS;
+            at = ((at as i64 + error + 1 - WINDOW as i64 / 2).max(0) as usize).min(last_start);
+            let lower = words[at..at + WINDOW].iter().map(|word| u32::from(*word < first)).sum::<u32>();
+            at += lower as usize;
+            if !(lower as usize).is_multiple_of(WINDOW) {
                 return at;
             }
         }
-        while at > 0 && self.get(at - 1).0 >= suffix {
-            at -= 1;
-        }
-        while at < len && self.get(at).0 < suffix {
-            at += 1;
-        }
+        at -= words[..at].iter().rev().take_while(|word| **word >= first).count();
+        at + words[at..].iter().take_while(|word| **word < first).count()
+    }
+
+    #[inline(always)]
+    fn position(&self, Bucket { print, start, .. }: Bucket, leaf: LeafId) -> usize {
+        let at = start + self.pairs_from(start).position(|pair| pair.1 == leaf).expect("the pair exists");
+        debug_assert_eq!(self.get(at).0, self.suffix(print.0));
         at
     }
 
-    fn position(&self, print: u32, leaf: LeafId) -> usize {
-        let (start, pair) = (self.count_before(print), (self.suffix(print), leaf));
-        start + self.pairs_from(start).position(|other| other == pair).expect("every member is in the index")
-    }
-
-    fn widen_for(&mut self, leaf: LeafId) {
-        if u64::from(leaf.0) << self.suffix_bits > max_of_width(self.width.into()) {
-            *self = Segment::new(self.suffix_bits, &Vec::from_iter(self.pairs_from(0)), leaf);
+    fn insert(&mut self, at: usize, print: u32, leaf: LeafId) {
+        let len = self.len();
+        if self.words.len() > len {
+            packed::reserve(&mut self.words, 1);
+            self.words.insert(len + at, 0);
         }
+        packed::reserve(&mut self.words, 1);
+        self.words.insert(at, 0);
+        self.len += 1;
+        self.set(at, print, leaf);
     }
 
+    fn remove(&mut self, at: usize) {
+        if self.words.len() > self.len() {
+            self.words.remove(self.len() + at);
+        }
+        self.words.remove(at);
+        self.len -= 1;
+        packed::trim(&mut self.words);
+    }
+
+    #[inline(always)]
     fn memory_bytes(&self) -> usize {
-        Shared::<Segment>::BLOCK_BYTES + self.pairs.capacity()
+        Shared::<Segment>::BLOCK_BYTES + self.words.capacity() * size_of::<u32>()
     }
 }
 
@@ -153,7 +200,7 @@ pub(super) struct MemberIndex {
 
 impl Default for MemberIndex {
     fn default() -> MemberIndex {
-        let first = Segment::new(FINGERPRINT_BITS as u8, &[], LeafId(0));
+        let first = Segment::new(FINGERPRINT_BITS, &[]);
         let (segment_bytes, segments) = (first.memory_bytes(), vec![Shared::new(first)].into());
         MemberIndex { segments, seed: next_table_seed(), segment_bytes, len: 0, peak_depth: 0 }
     }
@@ -200,13 +247,26 @@ impl MemberIndex {
         place_of(prefix & !u32::from(!is_split), bits)
     }
 
-    /// Iterates over the leaves that have a member with this fingerprint.
+    /// Returns the bucket of a member, and the leaves that have a member with its fingerprint.
     #[inline(always)]
-    pub(super) fn leaves(&self, Fingerprint(print): Fingerprint) -> impl Iterator<Item = LeafId> {
-        let segment = &*self.segments[self.place(print)];
-        segment.prefetch(print);
-        let suffix = segment.suffix(print);
-        segment.pairs_from(segment.count_before(print)).take_while(move |pair| pair.0 == suffix).map(|p| p.1)
+    pub(super) fn find(&self, hash: u64) -> (Bucket, impl Iterator<Item = LeafId>) {
+        let print = self.fingerprint(hash);
+        let place = self.place(print.0);
+        let segment = &*self.segments[place];
+        segment.prefetch(print.0);
+        let (start, suffix) = (segment.count_before(print.0), segment.suffix(print.0));
+        let pairs = segment.pairs_from(start).take_while(move |pair| pair.0 == suffix);
+        (Bucket { print, place, start }, pairs.map(|pair| pair.1))
+    }
+
+    pub(super) fn bucket(&self, hash: u64) -> Bucket {
+        self.find(hash).0
+    }
+
+    /// Returns the bucket of a member if no member has its fingerprint.
+    pub(super) fn find_unused(&self, hash: u64) -> Option<Bucket> {
+        let (bucket, mut leaves) = self.find(hash);
+        leaves.next().is_none().then_some(bucket)
     }
 
     /// Appends the pairs in a range of fingerprints to `found`.
@@ -216,7 +276,7 @@ impl MemberIndex {
             let prefix = prints.start - segment.suffix(prints.start);
             let pairs = segment.pairs_from(segment.count_before(prints.start));
             found.extend(pairs.map(|(suffix, id)| (prefix | suffix, id)).take_while(|p| p.0 < prints.end));
-            prints.start = prefix + (1 << segment.suffix_bits);
+            prints.start = prefix + (1 << segment.suffix_bits());
         }
     }
 
@@ -238,29 +298,15 @@ impl MemberIndex {
         self.segment_bytes += segment.memory_bytes();
     }
 
-    pub(super) fn insert(&mut self, Fingerprint(print): Fingerprint, leaf: LeafId) {
+    pub(super) fn insert(&mut self, bucket: Bucket, leaf: LeafId) {
         self.len = self.len.checked_add(1).expect("sorted set length exceeds u32");
-        self.edit(self.place(print), |segment| {
-            segment.widen_for(leaf);
-            let (at, width, end) =
-                (segment.count_before(print), usize::from(segment.width), segment.pairs.len());
-            packed::resize(&mut segment.pairs, end + width);
-            segment.pairs.copy_within(at * width..end, (at + 1) * width);
-            segment.len += 1;
-            segment.set(at, print, leaf);
-        });
+        self.edit(bucket.place, |segment| segment.insert(bucket.start, bucket.print.0, leaf));
         self.grow();
     }
 
-    pub(super) fn remove(&mut self, Fingerprint(print): Fingerprint, leaf: LeafId) {
+    pub(super) fn remove(&mut self, bucket: Bucket, leaf: LeafId) {
         self.len -= 1;
-        self.edit(self.place(print), |segment| {
-            let (at, width, end) =
-                (segment.position(print, leaf), usize::from(segment.width), segment.pairs.len());
-            segment.pairs.copy_within((at + 1) * width..end, at * width);
-            packed::resize(&mut segment.pairs, end - width);
-            segment.len -= 1;
-        });
+        self.edit(bucket.place, |segment| segment.remove(segment.position(bucket, leaf)));
         self.shrink();
     }
 
@@ -270,7 +316,7 @@ impl MemberIndex {
         self.len = pairs.len() as u32;
         self.grow();
         for own in Vec::from_iter(pairs.chunk_by(|a, b| self.place(a.0) == self.place(b.0))) {
-            self.edit(self.place(own[0].0), |part| *part = Segment::new(part.suffix_bits, own, LeafId(0)));
+            self.edit(self.place(own[0].0), |part| *part = Segment::new(part.suffix_bits(), own));
         }
     }
 
@@ -280,27 +326,29 @@ impl MemberIndex {
             let mut kept = Vec::from_iter(self.segments[place].pairs_from(0));
             kept.retain(|pair| keep(pair.1));
             self.len -= self.segments[place].len - kept.len() as u32;
-            self.edit(place, |segment| *segment = Segment::new(segment.suffix_bits, &kept, LeafId(0)));
+            self.edit(place, |segment| *segment = Segment::new(segment.suffix_bits(), &kept));
         }
         self.shrink();
     }
 
     /// Records that a member has moved to another leaf.
-    pub(super) fn relocate(&mut self, Fingerprint(print): Fingerprint, from: LeafId, to: LeafId) {
-        self.edit(self.place(print), |segment| {
-            segment.widen_for(to);
-            segment.set(segment.position(print, from), print, to);
-        });
+    #[inline(always)]
+    pub(super) fn relocate(&mut self, bucket: Bucket, from: LeafId, to: LeafId) {
+        self.edit(
+            bucket.place,
+            #[inline(always)]
+            |segment| segment.set(segment.position(bucket, from), bucket.print.0, to),
+        );
     }
 
     fn grow(&mut self) {
         while self.len() > self.segments.len() * MAX_LOAD {
             let place = lower_half_of(self.segments.len());
             let pairs = Vec::from_iter(self.segments[place].pairs_from(0));
-            let bits = self.segments[place].suffix_bits - 1;
+            let bits = self.segments[place].suffix_bits() - 1;
             let (lower, upper) = pairs.split_at(pairs.partition_point(|(suffix, _)| suffix >> bits == 0));
-            self.edit(place, |segment| *segment = Segment::new(bits, lower, LeafId(0)));
-            let upper = Segment::new(bits, upper, LeafId(0));
+            self.edit(place, |segment| *segment = Segment::new(bits, lower));
+            let upper = Segment::new(bits, upper);
             self.segment_bytes += upper.memory_bytes();
             self.segments.push(Shared::new(upper));
             self.peak_depth = self.peak_depth.max(self.segments.len().ilog2() as u8);
@@ -311,11 +359,11 @@ impl MemberIndex {
         while self.len() < (self.segments.len() - 1) * MIN_LOAD {
             let upper = self.segments.pop().expect("the index has several segments");
             self.segment_bytes -= upper.memory_bytes();
-            let bits = upper.suffix_bits;
+            let bits = upper.suffix_bits();
             self.edit(lower_half_of(self.segments.len()), |lower| {
                 let moved = upper.pairs_from(0).map(|(suffix, leaf)| (suffix | 1 << bits, leaf));
                 let pairs = Vec::from_iter(lower.pairs_from(0).chain(moved));
-                *lower = Segment::new(bits + 1, &pairs, LeafId(0));
+                *lower = Segment::new(bits + 1, &pairs);
             });
         }
     }
@@ -330,7 +378,7 @@ impl MemberIndex {
     }
 
     pub(super) fn stats(&self) -> DictStats {
-        let slots = self.segments.iter().map(|part| part.pairs.capacity() / usize::from(part.width)).sum();
+        let slots = self.segments.iter().map(|part| part.words.capacity()).sum();
         let (segments, bytes) = (self.segments.len(), self.memory_bytes());
         DictStats {
             entries: self.len(),
@@ -348,7 +396,7 @@ impl MemberIndex {
             self.segments.defrag(defragger);
         }
         if let Some(segment) = self.segments.get_unshared(place).and_then(|shared| shared.defrag(defragger)) {
-            defrag_vec(&mut segment.pairs, defragger);
+            defrag_vec(&mut segment.words, defragger);
         }
         place + 1 < self.segments.len()
     }

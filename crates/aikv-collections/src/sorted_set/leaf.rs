@@ -4,6 +4,9 @@
 //! tags: 1 byte each | lengths: 1 byte each | scores: 0 to 8 bytes each | the bytes of the members
 //! ```
 //!
+//! The first three columns have room for a multiple of [`ROW_STEP`] members. Most writes therefore move only
+//! the members after their own, and none at the end of the leaf.
+//!
 //! A tag is a byte of the member's hash, so a lookup compares few members. The length 0 marks an *external*
 //! member, which has its own allocation: an empty one, or one whose length does not fit in a byte.
 
@@ -12,7 +15,7 @@ use super::packed::{self, max_of_width, partition_point, read_word, width_of};
 use crate::defrag::{defrag_slice, defrag_vec};
 use crate::hash::hash_bytes;
 use crate::shared::{Share, Shared};
-use crate::{allocation_bytes, keys_equal, prefetch, prefetch_bytes, size_class};
+use crate::{allocation_bytes, keys_equal, prefetch, prefetch_bytes};
 use aikv_sys::defrag::Defragger;
 use aikv_sys::prefetch::LINE;
 use aikv_sys::throttle;
@@ -22,11 +25,13 @@ use std::ops::Range;
 /// A leaf is full at either limit. Larger leaves save memory, but a write moves more bytes.
 pub(super) const MAX_MEMBERS: usize = packed::WINDOW;
 const MAX_BYTES: usize = 3584;
+const ROW_STEP: usize = 8;
 /// A tag, a length and the widest score.
 const MAX_ROW_OVERHEAD: usize = 10;
 
 /// The hash and the bytes of a member. Neither is read again when the member moves to another leaf.
 type External = Shared<(u64, Box<[u8]>)>;
+const EXTERNAL_BYTES: usize = size_of::<External>() + External::BLOCK_BYTES;
 
 /// A score as an integer with the same order. -0 becomes 0.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -116,12 +121,24 @@ impl Drop for Leaf {
 /// Returns the memory that a member has outside of its leaf.
 #[inline]
 pub(super) fn external_bytes(member: &[u8]) -> usize {
-    if inline_len(member) > 0 { 0 } else { External::BLOCK_BYTES + allocation_bytes(member.len()) }
+    if inline_len(member) > 0 { 0 } else { EXTERNAL_BYTES + allocation_bytes(member.len()) }
+}
+
+/// Returns the number of members that the columns of a leaf with `len` members have room for.
+#[inline(always)]
+fn rows_for(len: usize) -> usize {
+    (len + ROW_STEP - 1) & !(ROW_STEP - 1)
 }
 
 #[inline]
 fn inline_len(member: &[u8]) -> u8 {
     u8::try_from(member.len()).unwrap_or(0)
+}
+
+#[cold]
+#[inline(never)]
+fn count_externals(lengths: &[u8]) -> usize {
+    lengths.iter().filter(|len| **len == 0).count()
 }
 
 impl Leaf {
@@ -147,7 +164,7 @@ impl Leaf {
     /// Returns the memory of the leaf, without [`external_bytes`].
     #[inline]
     pub(super) fn memory_bytes(&self) -> usize {
-        Shared::<Leaf>::BLOCK_BYTES + self.columns.capacity() + size_class(size_of_val(&*self.externals))
+        Shared::<Leaf>::BLOCK_BYTES + self.columns.capacity()
     }
 
     /// Prefetches the tags and the lengths, so that a lookup waits for them only once.
@@ -170,28 +187,52 @@ impl Leaf {
 
     #[inline(always)]
     fn score_offset(&self, slot: usize) -> usize {
-        2 * self.len() + slot * self.width()
+        2 * rows_for(self.len()) + slot * self.width()
+    }
+
+    /// Returns the start of the tags, the lengths and the scores, each with its bytes per member.
+    #[inline(always)]
+    fn fixed_columns(&self) -> [(usize, usize); 3] {
+        [(0, 1), (rows_for(self.len()), 1), (self.score_offset(0), self.width())]
+    }
+
+    #[inline(always)]
+    fn start(&self) -> LeafCursor {
+        LeafCursor { slot: 0, offset: self.score_offset(rows_for(self.len())), external: 0 }
+    }
+
+    #[inline(always)]
+    fn end(&self) -> LeafCursor {
+        LeafCursor { slot: self.len(), offset: self.columns.len(), external: self.externals.len() }
     }
 
     #[inline(always)]
     pub(super) fn key(&self, slot: usize) -> ScoreKey {
-        let code = read_word(&self.columns, self.score_offset(slot)) & max_of_width(self.width());
-        ScoreKey(self.format.base + (code << self.format.shift))
+        self.keys()(slot)
+    }
+
+    /// Returns [`Self::key`] for use in a loop.
+    #[inline(always)]
+    fn keys(&self) -> impl Fn(usize) -> ScoreKey + Copy {
+        let (columns, start, ScoreFormat { base, shift, .. }) =
+            (&self.columns[..], self.score_offset(0), self.format);
+        let (width, mask) = (self.width(), max_of_width(self.width()));
+        #[inline(always)]
+        move |slot| ScoreKey(base + ((read_word(columns, start + slot * width) & mask) << shift))
     }
 
     /// `slot` may be the length of the leaf.
     #[inline(always)]
     pub(super) fn cursor(&self, slot: usize) -> LeafCursor {
-        let lengths = &self.columns[self.len()..];
+        let lengths = &self.columns[rows_for(self.len())..];
         let before = packed::sum_of_first(lengths, slot);
-        let count_externals = || lengths[..slot].iter().filter(|len| **len == 0).count();
-        let external = if self.externals.is_empty() { 0 } else { count_externals() };
-        LeafCursor { slot, offset: self.score_offset(self.len()) + before, external }
+        let external = if self.externals.is_empty() { 0 } else { count_externals(&lengths[..slot]) };
+        LeafCursor { slot, offset: self.start().offset + before, external }
     }
 
     #[inline(always)]
     fn stored_len(&self, slot: usize) -> usize {
-        self.columns[self.len() + slot].into()
+        self.columns[rows_for(self.len()) + slot].into()
     }
 
     #[inline(always)]
@@ -209,16 +250,25 @@ impl Leaf {
 
     #[inline]
     pub(super) fn first_member(&self) -> &[u8] {
-        self.member_at(LeafCursor { slot: 0, offset: self.score_offset(self.len()), external: 0 })
+        self.member_at(self.start())
+    }
+
+    /// Returns the place of the member after that at the cursor.
+    #[inline(always)]
+    pub(super) fn after(&self, at: LeafCursor) -> LeafCursor {
+        let len = self.stored_len(at.slot);
+        LeafCursor {
+            slot: at.slot + 1,
+            offset: at.offset + len,
+            external: at.external + usize::from(len == 0),
+        }
     }
 
     /// Returns the member at the cursor, and moves the cursor past it.
     #[inline(always)]
     pub(super) fn next(&self, at: &mut LeafCursor) -> (&[u8], f64) {
-        let (pair, len) = ((self.member_at(*at), self.key(at.slot).score()), self.stored_len(at.slot));
-        at.slot += 1;
-        at.offset += len;
-        at.external += usize::from(len == 0);
+        let pair = (self.member_at(*at), self.key(at.slot).score());
+        *at = self.after(*at);
         pair
     }
 
@@ -261,12 +311,17 @@ impl Leaf {
         })
     }
 
-    /// Returns the slot of a member.
+    /// Returns the place of a member.
     #[inline(always)]
-    pub(super) fn find(&self, tag: u8, member: &[u8]) -> Option<usize> {
+    pub(super) fn find(&self, tag: u8, member: &[u8]) -> Option<LeafCursor> {
         self.prefetch_lookup();
-        let len = usize::from(inline_len(member));
-        self.slots_with(tag).find(|&at| self.stored_len(at) == len && keys_equal(self.member(at), member))
+        for slot in self.slots_with(tag) {
+            let at = self.cursor(slot);
+            if keys_equal(self.member_at(at), member) {
+                return Some(at);
+            }
+        }
+        None
     }
 
     /// Returns the likely place of a member, and prefetches its bytes and its score.
@@ -287,14 +342,28 @@ impl Leaf {
 
     /// Returns the number of members before `probe`.
     pub(super) fn count_before(&self, probe: Probe<'_>) -> usize {
-        probe.count_before(self.len(), |slot| self.key(slot), |slot| self.member(slot))
+        let key = self.keys();
+        let start = probe.key.map_or(0, |own| partition_point(self.len(), |slot| key(slot) < own));
+        probe.skip_ties(start..self.len(), key, |slot| self.member(slot))
     }
 
-    /// Changes a score if the first member stays the same, the new score is inside the leaf's range, and the
-    /// format fits. Returns true if so.
-    pub(super) fn rescore(&mut self, slot: usize, member: &[u8], key: ScoreKey) -> bool {
-        let stays = slot > 0 && self.key(0) < key && key < self.key(self.len() - 1);
-        let Some(code) = self.format.encode(key).filter(|_| stays) else { return false };
+    /// Returns the slot for a new member.
+    #[inline(always)]
+    pub(super) fn slot_for(&self, key: ScoreKey, member: &[u8]) -> usize {
+        let is_last = self.key(self.len() - 1) < key;
+        if is_last { self.len() } else { self.count_before(Probe::after_member(key, member)) }
+    }
+
+    /// Returns true if the first member stays the same, the new score is inside the leaf's range, and the
+    /// format fits.
+    #[inline(always)]
+    pub(super) fn can_rescore(&self, slot: usize, key: ScoreKey) -> bool {
+        self.format.encode(key).is_some() && key < self.key(self.len() - 1) && self.key(0) < key && slot > 0
+    }
+
+    /// Changes a score. [`Self::can_rescore`] must be true.
+    pub(super) fn rescore(&mut self, slot: usize, member: &[u8], key: ScoreKey) {
+        let code = self.format.encode(key).expect("the format fits");
         let to = self.count_before(Probe::after_member(key, member));
         let (at, width) = (self.score_offset(slot), self.width());
         packed::write(&mut self.columns, at, width, code);
@@ -303,14 +372,14 @@ impl Leaf {
         } else if to > slot + 1 {
             self.swap_runs([slot, slot + 1, to]);
         }
-        true
     }
 
     /// Exchanges the two adjacent runs of members between these three slots.
     fn swap_runs(&mut self, slots: [usize; 3]) {
         let cursors = slots.map(|slot| self.cursor(slot));
-        let (lengths, scores) = (slots.map(|at| self.len() + at), slots.map(|at| self.score_offset(at)));
-        for [start, middle, end] in [slots, lengths, scores, cursors.map(|at| at.offset)] {
+        let [tags, lengths, scores] =
+            self.fixed_columns().map(|(start, width)| slots.map(|at| start + at * width));
+        for [start, middle, end] in [tags, lengths, scores, cursors.map(|at| at.offset)] {
             self.columns[start..end].rotate_left(middle - start);
         }
         let [start, middle, end] = cursors.map(|at| at.external);
@@ -327,13 +396,12 @@ impl Leaf {
 
     /// Puts members before the first one. `rows` has their tags, bytes and scores in descending order.
     pub(super) fn prepend(&mut self, rows: &[(u8, &[u8], ScoreKey)]) {
-        let mut columns = Vec::with_capacity(MAX_BYTES + usize::from(u8::MAX) + MAX_ROW_OVERHEAD);
-        columns.extend(rows.iter().rev().map(|(tag, ..)| tag));
-        columns.extend(rows.iter().rev().map(|(_, member, _)| inline_len(member)));
-        for (.., key) in rows.iter().rev() {
-            columns.extend_from_slice(&key.0.to_le_bytes());
-        }
-        for (_, member, _) in rows.iter().rev() {
+        let mut columns = Vec::with_capacity(MAX_BYTES + usize::from(u8::MAX) + ROW_STEP * MAX_ROW_OVERHEAD);
+        let room = rows_for(rows.len());
+        columns.resize(room * MAX_ROW_OVERHEAD, 0);
+        for (slot, (tag, member, key)) in rows.iter().rev().enumerate() {
+            (columns[slot], columns[room + slot]) = (*tag, inline_len(member));
+            packed::write(&mut columns, 2 * room + 8 * slot, 8, key.0);
             columns.extend_from_slice(member);
         }
         let format = ScoreFormat { base: 0, shift: 0, width: 8 };
@@ -342,26 +410,27 @@ impl Leaf {
     }
 
     /// Inserts a member. The leaf must have fewer than [`MAX_MEMBERS`].
+    #[inline(always)]
     pub(super) fn insert(&mut self, slot: usize, tag: u8, hash: u64, member: &[u8], key: ScoreKey) {
-        if self.format.encode(key).is_none() {
-            let externals = take(&mut self.externals);
-            *self = Leaf::join(&[(&*self, 0..self.len())], Some(key), externals);
+        let code = self.format.encode(key).unwrap_or_else(|| self.change_format(key));
+        let (len, stored_len) = (self.len(), inline_len(member));
+        let inline = &member[..stored_len.into()];
+        self.set_len(len + 1);
+        let end = self.end();
+        packed::reserve(&mut self.columns, inline.len());
+        self.columns.extend_from_slice(inline);
+        let at = if slot == len { end } else { self.cursor(slot) };
+        let [(tags, _), (lengths, _), (scores, width)] = self.fixed_columns();
+        if slot < len {
+            for (start, width) in self.fixed_columns() {
+                self.columns
+                    .copy_within(start + slot * width..start + len * width, start + (slot + 1) * width);
+            }
+            self.columns.copy_within(at.offset..end.offset, at.offset + inline.len());
+            self.columns[at.offset..][..inline.len()].copy_from_slice(inline);
         }
-        let code = self.format.encode(key).expect("the format was made for this score");
-        let (at, stored_len) = (self.cursor(slot), inline_len(member));
-        let (width, inline) = (self.width(), &member[..stored_len.into()]);
-        let (length_at, score_at, end) = (self.len() + slot, self.score_offset(slot), self.columns.len());
-        let columns = &mut self.columns;
-        packed::resize(columns, end + 2 + width + inline.len());
-        columns.copy_within(at.offset..end, at.offset + 2 + width + inline.len());
-        columns.copy_within(score_at..at.offset, score_at + 2 + width);
-        columns.copy_within(length_at..score_at, length_at + 2);
-        columns.copy_within(slot..length_at, slot + 1);
-        columns[slot] = tag;
-        columns[length_at + 1] = stored_len;
-        packed::write(columns, score_at + 2, width, code);
-        columns[at.offset + 2 + width..][..inline.len()].copy_from_slice(inline);
-        self.len += 1;
+        (self.columns[tags + slot], self.columns[lengths + slot]) = (tag, stored_len);
+        packed::write(&mut self.columns, scores + slot * width, width, code);
         if stored_len == 0 {
             let mut externals = take(&mut self.externals).into_vec();
             externals.reserve_exact(1);
@@ -370,22 +439,57 @@ impl Leaf {
         }
     }
 
-    /// Removes the members in `slots`.
-    pub(super) fn remove(&mut self, slots: Range<usize>) {
-        let (from, to, len) = (self.cursor(slots.start), self.cursor(slots.end), self.len());
-        let kept = [
-            slots.end..len + slots.start,
-            len + slots.end..self.score_offset(slots.start),
-            self.score_offset(slots.end)..from.offset,
-            to.offset..self.columns.len(),
-        ];
-        let mut end = slots.start;
-        for part in kept {
-            self.columns.copy_within(part.clone(), end);
-            end += part.len();
+    /// Changes to a format that also fits `coming`, and returns the code of that score.
+    #[cold]
+    fn change_format(&mut self, coming: ScoreKey) -> u64 {
+        let externals = take(&mut self.externals);
+        *self = Leaf::join(&[(&*self, 0..self.len())], Some(coming), externals);
+        self.format.encode(coming).expect("the format was made for this score")
+    }
+
+    /// Sets the number of members, and moves the columns if that changes their room.
+    #[inline(always)]
+    fn set_len(&mut self, len: usize) {
+        if rows_for(len) != rows_for(self.len()) {
+            self.move_columns(rows_for(self.len()), rows_for(len));
         }
-        packed::resize(&mut self.columns, end);
-        self.len -= slots.len() as u8;
+        self.len = len as u8;
+    }
+
+    #[inline(never)]
+    fn move_columns(&mut self, old: usize, new: usize) {
+        let (kept, row_bytes, end) = (old.min(new), 2 + self.width(), self.columns.len());
+        let new_end = end + new * row_bytes - old * row_bytes;
+        let mut moves = [
+            (old..old + kept, new),
+            (2 * old..2 * old + kept * self.width(), 2 * new),
+            (old * row_bytes..end, new * row_bytes),
+        ];
+        if new > old {
+            packed::reserve(&mut self.columns, new_end - end);
+            self.columns.resize(new_end, 0);
+            moves.reverse();
+        }
+        for (from, to) in moves {
+            self.columns.copy_within(from, to);
+        }
+        self.columns.truncate(new_end);
+    }
+
+    /// Removes the members between two cursors.
+    #[inline(always)]
+    pub(super) fn remove(&mut self, Range { start: from, end: to }: Range<LeafCursor>) {
+        let len = self.len();
+        if to.slot < len {
+            for (start, width) in self.fixed_columns() {
+                self.columns
+                    .copy_within(start + to.slot * width..start + len * width, start + from.slot * width);
+            }
+            self.columns.copy_within(to.offset.., from.offset);
+        }
+        self.columns.truncate(self.columns.len() - (to.offset - from.offset));
+        self.set_len(len - (to.slot - from.slot));
+        packed::trim(&mut self.columns);
         if from.external < to.external {
             let mut externals = take(&mut self.externals).into_vec();
             externals.drain(from.external..to.external);
@@ -396,7 +500,7 @@ impl Leaf {
     /// Moves the last 30% to 70% of the bytes to a new leaf. A tag picks the share at random. Equal halves
     /// would make all leaves pass through the size classes together, and leave half-empty slabs behind.
     pub(super) fn split_off(&mut self) -> Leaf {
-        let (len, start) = (self.len(), self.cursor(0).offset);
+        let (len, start) = (self.len(), self.start().offset);
         let bytes_before = |slot| self.cursor(slot).offset - start + slot * (2 + self.width());
         let left_bytes = self.columns.len() * (192 + usize::from(self.columns[len / 2])) / 640;
         let middle = partition_point(len, |slot| bytes_before(slot) < left_bytes).clamp(1, len - 1);
@@ -430,26 +534,34 @@ impl Leaf {
 
     /// Builds a leaf from parts of others, in a format that also fits the score `coming`.
     fn join(parts: &[(&Leaf, Range<usize>)], coming: Option<ScoreKey>, externals: Box<[External]>) -> Leaf {
-        let keys = || parts.iter().flat_map(|(leaf, slots)| slots.clone().map(|slot| leaf.key(slot)));
+        let mut keys = Vec::with_capacity(MAX_MEMBERS);
+        for (leaf, slots) in parts {
+            keys.extend(slots.clone().map(leaf.keys()));
+        }
         let bytes = |leaf: &Leaf, slots: &Range<usize>| {
             leaf.cursor(slots.start).offset..leaf.cursor(slots.end).offset
         };
-        let format = ScoreFormat::fitting(keys().chain(coming));
-        let width = usize::from(format.width);
-        let len: usize = parts.iter().map(|(_, slots)| slots.len()).sum();
+        let format = ScoreFormat::fitting(keys.iter().copied().chain(coming));
+        let (len, width) = (keys.len(), usize::from(format.width));
         let member_bytes: usize = parts.iter().map(|(leaf, slots)| bytes(leaf, slots).len()).sum();
-        let mut columns = packed::buffer(len * (2 + width) + member_bytes);
+        let room = rows_for(len);
+        let mut columns = packed::buffer(room * (2 + width) + member_bytes);
         for column in 0..2 {
             for (leaf, slots) in parts {
-                columns.extend_from_slice(&leaf.columns[column * leaf.len()..][slots.clone()]);
+                columns.extend_from_slice(&leaf.columns[column * rows_for(leaf.len())..][slots.clone()]);
             }
+            columns.resize(room + column * room * (1 + width), 0);
         }
-        columns.resize(len * (2 + width), 0);
         for (leaf, slots) in parts {
             columns.extend_from_slice(&leaf.columns[bytes(leaf, slots)]);
         }
-        for (slot, key) in keys().enumerate() {
-            packed::write(&mut columns, 2 * len + slot * width, width, (key.0 - format.base) >> format.shift);
+        for (slot, key) in keys.iter().enumerate() {
+            packed::write(
+                &mut columns,
+                2 * room + slot * width,
+                width,
+                (key.0 - format.base) >> format.shift,
+            );
         }
         Leaf { columns, externals, format, len: len as u8 }
     }

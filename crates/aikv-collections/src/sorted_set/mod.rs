@@ -22,7 +22,7 @@ use crate::hash::hash_bytes;
 use crate::shared::{Share, Shared, SharedVec};
 use crate::{keys_equal, prefetch};
 use aikv_sys::defrag::Defragger;
-use index::{FINGERPRINT_BITS, Fingerprint, MemberIndex};
+use index::{Bucket, FINGERPRINT_BITS, Fingerprint, MemberIndex};
 use leaf::{Leaf, LeafCursor, ScoreKey};
 use packed::partition_point;
 use std::cmp::Ordering;
@@ -79,28 +79,27 @@ impl<'a> Probe<'a> {
         Probe { key: Some(key), member: Some(member), side: BoundSide::After }
     }
 
-    /// Returns how many of `len` ordered members come before the probe. Reads the bytes only of members
-    /// with the probe's score.
+    /// Returns the first of the ordered `members` that comes after the probe, or their end. None of them may
+    /// have a lower score. Reads the bytes only of members with the probe's score.
     #[inline(always)]
-    fn count_before<'b>(
+    fn skip_ties<'b>(
         self,
-        len: usize,
+        members: Range<usize>,
         key: impl Fn(usize) -> ScoreKey,
         member: impl Fn(usize) -> &'b [u8],
     ) -> usize {
-        let mut ties = 0..len;
-        if let Some(own) = self.key {
-            ties.start = partition_point(len, |at| key(at) < own);
-            if ties.start == len || key(ties.start) != own {
-                return ties.start;
-            }
-            ties.end = partition_point(len, |at| key(at) <= own);
+        let Range { start, end } = members;
+        if start == end || self.key.is_some_and(|own| key(start) != own) {
+            return start;
         }
+        std::hint::cold_path();
+        let ties =
+            self.key.map_or(end - start, |own| partition_point(end - start, |at| key(start + at) == own));
         let is_after = |at| {
-            let order = self.member.map_or(Ordering::Equal, |own| own.cmp(member(ties.start + at)));
+            let order = self.member.map_or(Ordering::Equal, |own| own.cmp(member(start + at)));
             order.is_gt() || (order.is_eq() && self.side == BoundSide::After)
         };
-        ties.start + partition_point(ties.len(), is_after)
+        start + partition_point(ties, is_after)
     }
 }
 
@@ -166,15 +165,17 @@ impl SortedSet {
         self.leaves.get(id)
     }
 
-    /// Returns the leaf and the slot of a member.
-    #[inline]
-    fn find(&self, print: Fingerprint, bytes: &[u8]) -> Option<(LeafId, usize)> {
-        for id in self.index.leaves(print) {
-            if let Some(slot) = self.leaf(id).find(print.tag(), bytes) {
-                return Some((id, slot));
+    /// Returns the bucket of a member, and its leaf and its place there if it exists.
+    #[inline(always)]
+    fn find(&self, hash: u64, bytes: &[u8]) -> (Bucket, Option<(LeafId, &Leaf, LeafCursor)>) {
+        let (bucket, ids) = self.index.find(hash);
+        for id in ids {
+            let leaf = self.leaf(id);
+            if let Some(at) = leaf.find(bucket.print.tag(), bytes) {
+                return (bucket, Some((id, leaf, at)));
             }
         }
-        None
+        (bucket, None)
     }
 
     /// Finds the leaf that has the last member before `probe`, or else the first leaf.
@@ -184,15 +185,15 @@ impl SortedSet {
     }
 
     /// Finds the leaf that has this member, or should get it. There must be a leaf.
+    #[inline(always)]
     fn path_to(&self, key: ScoreKey, bytes: &[u8]) -> Path {
         self.descend(Probe::after_member(key, bytes))
     }
 
     /// Returns the score of a member, or `None` if it is absent.
-    #[inline]
     pub fn score(&self, hash: u64, bytes: &[u8]) -> Option<f64> {
-        let (id, slot) = self.find(self.index.fingerprint(hash), bytes)?;
-        Some(self.leaf(id).key(slot).score())
+        let (_, leaf, at) = self.find(hash, bytes).1?;
+        Some(leaf.key(at.slot).score())
     }
 
     /// Passes the score of each member to `each`. Works on several members in stages, so that their cache
@@ -208,7 +209,7 @@ impl SortedSet {
                 self.prefetch_pairs(*hash);
             }
             for (_, hash, leaf, _) in &mut batch[..len] {
-                let id = self.index.leaves(self.index.fingerprint(*hash)).next();
+                let id = self.index.find(*hash).1.next();
                 *leaf = id.map(|id| self.leaf(id)).inspect(|leaf| prefetch::<Leaf>(*leaf));
             }
             for leaf in batch[..len].iter().filter_map(|row| row.2) {
@@ -228,9 +229,9 @@ impl SortedSet {
 
     /// Returns the zero-based rank and the score of a member.
     pub fn rank(&self, hash: u64, bytes: &[u8]) -> Option<(usize, f64)> {
-        let (id, slot) = self.find(self.index.fingerprint(hash), bytes)?;
-        let key = self.leaf(id).key(slot);
-        Some((self.path_to(key, bytes).rank + slot, key.score()))
+        let (_, leaf, at) = self.find(hash, bytes).1?;
+        let key = leaf.key(at.slot);
+        Some((self.root.rank_of(self.path_to(key, bytes)) + at.slot, key.score()))
     }
 
     /// Returns the number of members before `bound`.
@@ -245,7 +246,7 @@ impl SortedSet {
         };
         let probe = Probe { key: score.map(ScoreKey::new), member, side };
         let path = self.descend(probe);
-        path.rank + self.leaf(path.leaf).count_before(probe)
+        self.root.rank_of(path) + self.leaf(path.leaf).count_before(probe)
     }
 
     /// Iterates over the members with these ranks in `direction`. The range is clamped to the length of the
@@ -323,7 +324,7 @@ impl SortedSet {
     /// The last stage of prefetching a lookup.
     #[inline]
     pub fn prefetch_leaf(&self, hash: u64) {
-        if let Some(id) = self.index.leaves(self.index.fingerprint(hash)).next() {
+        if let Some(id) = self.index.find(hash).1.next() {
             self.leaf(id).prefetch_lookup();
         }
     }
@@ -361,13 +362,13 @@ impl SortedSet {
             self.leaves.0.defrag(defragger);
             return Some(INDEX_CURSOR_BASE);
         }
-        let path = self.root.find_rank(cursor as usize);
-        self.root.defrag(&path, defragger);
+        let (path, slot) = self.root.find_rank(cursor as usize);
+        self.root.defrag(path, defragger);
         let shared = self.leaves.0.get_unshared(path.leaf.0 as usize).and_then(Option::as_mut);
         if let Some(leaf) = shared.and_then(|shared| shared.defrag(defragger)) {
             leaf.defrag(defragger);
         }
-        Some((path.rank + self.leaf(path.leaf).len()) as u64)
+        Some(cursor + (self.leaf(path.leaf).len() - slot) as u64)
     }
 }
 
@@ -395,8 +396,8 @@ impl SortedSetIter<'_> {
     fn next_leaf(&mut self) -> Option<()> {
         let is_forward = self.direction == Direction::Forward;
         let rank = if is_forward { self.ranks.clone().next() } else { self.ranks.clone().next_back() }?;
-        let path = self.set.root.find_rank(rank);
-        let (leaf, slot) = (self.set.leaf(path.leaf), rank - path.rank);
+        let (path, slot) = self.set.root.find_rank(rank);
+        let leaf = self.set.leaf(path.leaf);
         if is_forward {
             self.in_leaf = self.ranks.len().min(leaf.len() - slot);
             self.ranks.start += self.in_leaf;

@@ -1,4 +1,4 @@
-//! Integers of 0 to 8 bytes, and byte buffers that stay close to the size of their contents.
+//! Integers of 0 to 8 bytes, and buffers that stay close to the size of their contents.
 
 use crate::size_class;
 
@@ -11,7 +11,8 @@ pub(super) const WINDOW: usize = 128;
 /// Returns the largest integer of `width` bytes.
 #[inline(always)]
 pub(super) fn max_of_width(width: usize) -> u64 {
-    ((1u128 << (8 * (width & 15))) - 1) as u64
+    let half = 4 * width;
+    !(u64::MAX << half << half)
 }
 
 /// Returns the number of bytes that `value` needs.
@@ -23,10 +24,11 @@ pub(super) fn width_of(value: u64) -> usize {
 /// Returns the 8 bytes at `at`, with zeros for those past the end. The caller masks off what it needs.
 #[inline(always)]
 pub(super) fn read_word(bytes: &[u8], at: usize) -> u64 {
-    match bytes.get(at..at + 8).and_then(|word| word.first_chunk()) {
-        Some(word) => u64::from_le_bytes(*word),
-        None => read_short(&bytes[at..]),
+    if at >= bytes.len().saturating_sub(7) {
+        return read_short(&bytes[at..]);
     }
+    // SAFETY: at least 8 bytes follow `at`.
+    u64::from_le_bytes(unsafe { bytes.as_ptr().add(at).cast::<[u8; 8]>().read() })
 }
 
 #[cold]
@@ -44,9 +46,15 @@ pub(super) fn positions_of(bytes: &[u8], byte: u8) -> u128 {
         return unsafe {
             let rows = std::mem::transmute::<[u8; WINDOW], [__m128i; 8]>(*window);
             let hits = |row| _mm_movemask_epi8(_mm_cmpeq_epi8(row, _mm_set1_epi8(byte as i8))) as u16;
-            rows.iter().rev().fold(0, |all, row| all << 16 | u128::from(hits(*row)))
+            let half = |rows: &[_]| rows.iter().rev().fold(0, |all, row| all << 16 | u64::from(hits(*row)));
+            u128::from(half(&rows[4..])) << 64 | u128::from(half(&rows[..4]))
         };
     }
+    portable_positions_of(bytes, byte)
+}
+
+#[cfg_attr(target_arch = "x86_64", cold, inline(never))]
+fn portable_positions_of(bytes: &[u8], byte: u8) -> u128 {
     const ONES: u64 = u64::MAX / 255;
     (0..bytes.len().min(WINDOW).div_ceil(8)).rev().fold(0, |all, word| {
         let differences = read_word(bytes, 8 * word) ^ (ONES * u64::from(byte));
@@ -76,7 +84,12 @@ pub(super) fn sum_of_first(bytes: &[u8], count: usize) -> usize {
             (_mm_cvtsi128_si32(sums) + _mm_extract_epi16::<4>(sums)) as usize
         };
     }
-    bytes[..count].iter().map(|byte| u16::from(*byte)).sum::<u16>().into()
+    portable_sum(&bytes[..count])
+}
+
+#[cfg_attr(target_arch = "x86_64", cold, inline(never))]
+fn portable_sum(bytes: &[u8]) -> usize {
+    bytes.iter().map(|byte| u16::from(*byte)).sum::<u16>().into()
 }
 
 /// Overwrites `width` bytes at `at`. `value` must fit.
@@ -88,22 +101,29 @@ pub(super) fn write(bytes: &mut [u8], at: usize, width: usize, value: u64) {
     }
 }
 
-/// Returns an empty buffer with room for `len` bytes.
-pub(super) fn buffer(len: usize) -> Vec<u8> {
-    Vec::with_capacity(size_class(len.max(MIN_CAPACITY)))
+/// Returns the capacity of a buffer for `len` items.
+fn capacity_for<T>(len: usize) -> usize {
+    size_class((len * size_of::<T>()).max(MIN_CAPACITY)) / size_of::<T>()
 }
 
-/// Sets the length. Grows by one size class, and shrinks only when an eighth more would still fit.
-#[inline]
-pub(super) fn resize(bytes: &mut Vec<u8>, len: usize) {
-    let capacity = size_class(if len > bytes.len() { len } else { len + len / 8 }.max(MIN_CAPACITY));
-    if len > bytes.capacity() {
-        bytes.reserve_exact(capacity - bytes.len());
+/// Returns an empty buffer with room for `len` items.
+pub(super) fn buffer<T>(len: usize) -> Vec<T> {
+    Vec::with_capacity(capacity_for::<T>(len))
+}
+
+/// Makes room for `more` items, in the smallest size class that fits.
+#[inline(always)]
+pub(super) fn reserve<T>(items: &mut Vec<T>, more: usize) {
+    if more > items.capacity() - items.len() {
+        items.reserve_exact(capacity_for::<T>(items.len() + more) - items.len());
     }
-    let is_shrinking = len < bytes.len();
-    bytes.resize(len, 0);
-    if is_shrinking {
-        bytes.shrink_to(capacity);
+}
+
+/// Shrinks a buffer that is under 70% full, and leaves room for an eighth more.
+#[inline(always)]
+pub(super) fn trim<T>(items: &mut Vec<T>) {
+    if items.len() * 10 < items.capacity() * 7 {
+        items.shrink_to(capacity_for::<T>(items.len() + items.len() / 8));
     }
 }
 

@@ -303,6 +303,24 @@ fn members_with_equal_fingerprints_stay_distinct() {
 }
 
 #[test]
+fn index_keeps_ids_that_exceed_its_words() {
+    let (mut index, mut random) = (MemberIndex::default(), Random::from_env());
+    let random_id = |random: &mut Random| LeafId(random.next() as u32 >> random.below(32));
+    let mut pairs = vec![];
+    for _ in 0..if cfg!(miri) { 200 } else { 2_000 } {
+        let (hash, first, id) = (random.next(), LeafId(random.below(9) as u32), random_id(&mut random));
+        index.insert(index.bucket(hash), first);
+        index.relocate(index.bucket(hash), first, id);
+        pairs.push((hash, id));
+    }
+    while let Some((hash, id)) = pairs.pop() {
+        assert!(index.find(hash).1.any(|found| found == id));
+        index.remove(index.bucket(hash), id);
+    }
+    assert_eq!(index.len(), 0);
+}
+
+#[test]
 fn thinning_a_set_frees_its_memory() {
     let (mut set, mut random) = (SortedSet::new(), Random::from_env());
     let members = Vec::from_iter((0..if cfg!(miri) { 500 } else { 40_000u64 }).map(u64::to_le_bytes));

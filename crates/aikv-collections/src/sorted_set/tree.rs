@@ -13,8 +13,8 @@ use std::mem::take;
 /// Tests get deep trees from few members.
 const MAX_SPANS: usize = if cfg!(test) { 8 } else { 48 };
 const MIN_SPANS: usize = MAX_SPANS / 4;
-/// Enough for 2^32 leaves, outside of tests.
-const MAX_DEPTH: usize = 12;
+/// The bits of a [`Path`] for each level. Outside of tests, ten levels hold 2^32 leaves.
+const STEP_BITS: u32 = MAX_SPANS.next_power_of_two().ilog2();
 
 /// The summary of a leaf or a subtree.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -49,26 +49,46 @@ impl Share for Node {
 /// The way to a leaf, which is valid until the tree changes.
 #[derive(Clone, Copy)]
 pub(super) struct Path {
-    steps: [u8; MAX_DEPTH],
+    steps: Steps,
     pub(super) leaf: LeafId,
-    /// The rank of the leaf's first member.
-    pub(super) rank: usize,
+    pub(super) is_last: bool,
+}
+
+impl Path {
+    pub(super) fn is_first(self) -> bool {
+        self.steps.0 == 0
+    }
+}
+
+/// The index of the span at each level, from the root in the lowest bits.
+#[derive(Clone, Copy)]
+struct Steps(u64);
+
+impl Steps {
+    #[inline(always)]
+    fn take(&mut self) -> usize {
+        let at = self.0 % (1 << STEP_BITS);
+        self.0 >>= STEP_BITS;
+        at as usize
+    }
 }
 
 impl Node {
-    /// `choose` returns the index of a span, and the number of members in the spans before it.
+    /// `choose` returns the index of a span.
     #[inline(always)]
-    fn descend(&self, mut choose: impl FnMut(&[Span], usize) -> (usize, usize)) -> Path {
-        let (mut node, mut steps, mut rank) = (self, [0; MAX_DEPTH], 0);
-        for step in &mut steps {
-            let (at, before) = choose(&node.spans, rank);
-            (*step, rank) = (at as u8, rank + before);
+    fn descend(&self, mut choose: impl FnMut(&[Span]) -> usize) -> Path {
+        let (mut node, mut steps, mut shift, mut is_last) = (self, 0, 0, true);
+        loop {
+            let at = choose(&node.spans);
+            steps |= (at as u64) << shift;
+            shift += STEP_BITS;
+            debug_assert!(shift <= u64::BITS);
+            is_last &= at + 1 == node.spans.len();
             match node.children.get(at) {
                 Some(child) => node = child,
-                None => return Path { steps, leaf: node.spans[at].leaf, rank },
+                None => return Path { steps: Steps(steps), leaf: node.spans[at].leaf, is_last },
             }
         }
-        unreachable!("the tree exceeds its maximum depth")
     }
 
     /// Finds the last leaf that starts before `probe`, or else the first leaf. The tree must not be empty.
@@ -76,25 +96,44 @@ impl Node {
     pub(super) fn find<'a>(&self, probe: Probe<'_>, first_member: impl Fn(LeafId) -> &'a [u8]) -> Path {
         self.descend(
             #[inline(always)]
-            |spans, _| {
+            |spans| {
                 let later = &spans[1..];
-                let at =
-                    probe.count_before(later.len(), |at| later[at].key, |at| first_member(later[at].leaf));
-                (at, spans[..at].iter().map(|span| span.len).sum::<u32>() as usize)
+                // Scores that are times go to the last leaf.
+                if later.last().is_none_or(|last| probe.key.is_some_and(|own| last.key < own)) {
+                    return later.len();
+                }
+                let start = probe.key.map_or(0, |own| later.partition_point(|span| span.key < own));
+                let first_member = &first_member;
+                probe.skip_ties(
+                    start..later.len(),
+                    move |at| later[at].key,
+                    move |at| first_member(later[at].leaf),
+                )
             },
         )
     }
 
-    /// Finds the leaf with this rank, which must exist.
-    pub(super) fn find_rank(&self, rank: usize) -> Path {
-        self.descend(|spans, start| {
-            let (mut at, mut before) = (0, 0);
-            while start + before + spans[at].len as usize <= rank {
-                before += spans[at].len as usize;
-                at += 1;
+    /// Finds the leaf and the slot with this rank, which must exist.
+    pub(super) fn find_rank(&self, mut rank: usize) -> (Path, usize) {
+        let path = self.descend(|spans| {
+            let mut at = 0;
+            while let Some(rest) = rank.checked_sub(spans[at].len as usize) {
+                (rank, at) = (rest, at + 1);
             }
-            (at, before)
-        })
+            at
+        });
+        (path, rank)
+    }
+
+    /// Returns the rank of the first member of the leaf at `path`.
+    pub(super) fn rank_of(&self, Path { mut steps, .. }: Path) -> usize {
+        let mut rank = 0;
+        self.descend(|spans| {
+            let at = steps.take();
+            rank += spans[..at].iter().map(|span| span.len).sum::<u32>();
+            at
+        });
+        rank as usize
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -102,8 +141,8 @@ impl Node {
     }
 
     /// Replaces the span of the leaf at `path` with up to two others. `self` must be the root.
-    pub(super) fn replace(&mut self, path: &Path, new: &[Span]) {
-        self.replace_below(&path.steps, new);
+    pub(super) fn replace(&mut self, path: Path, new: &[Span]) {
+        self.replace_below(path.steps, new);
         if self.spans.len() > MAX_SPANS {
             let old = take(self);
             *self = Node { spans: vec![old.summary()], children: vec![Shared::new(old)] };
@@ -113,14 +152,26 @@ impl Node {
         }
     }
 
+    /// Records a change in the length of the leaf at `path`, whose first member has not changed.
+    #[inline(always)]
+    pub(super) fn add_len(&mut self, path: Path, change: i32) {
+        let (mut node, mut steps) = (self, path.steps);
+        loop {
+            let at = steps.take();
+            node.spans[at].len = node.spans[at].len.wrapping_add_signed(change);
+            let Some(child) = node.children.get_mut(at) else { return };
+            node = child.make_mut();
+        }
+    }
+
     /// Returns the root of a tree with one leaf.
     pub(super) fn with_leaf(span: Span) -> Node {
         Node { spans: vec![span], children: Vec::new() }
     }
 
     /// Returns the change in the number of members, modulo 2^32.
-    fn replace_below(&mut self, steps: &[u8], new: &[Span]) -> u32 {
-        let at = usize::from(steps[0]);
+    fn replace_below(&mut self, mut steps: Steps, new: &[Span]) -> u32 {
+        let at = steps.take();
         let Some(child) = self.children.get_mut(at) else {
             let change = new.iter().map(|span| span.len).sum::<u32>().wrapping_sub(self.spans[at].len);
             if let [only] = new {
@@ -132,7 +183,7 @@ impl Node {
             return change;
         };
         let child = child.make_mut();
-        let change = child.replace_below(&steps[1..], new);
+        let change = child.replace_below(steps, new);
         self.spans[at] = Span { len: self.spans[at].len.wrapping_add(change), ..child.spans[0] };
         if child.spans.len() > MAX_SPANS {
             self.split_child(at);
@@ -142,7 +193,7 @@ impl Node {
         change
     }
 
-    pub(super) fn summary(&self) -> Span {
+    fn summary(&self) -> Span {
         Span { len: self.spans.iter().map(|span| span.len).sum(), ..self.spans[0] }
     }
 
@@ -172,16 +223,15 @@ impl Node {
     }
 
     /// Moves the nodes whose subtree starts with the leaf at `path`.
-    pub(super) fn defrag(&mut self, path: &Path, defragger: &mut Defragger) {
+    pub(super) fn defrag(&mut self, Path { mut steps, .. }: Path, defragger: &mut Defragger) {
         let mut node = self;
-        for depth in 0..MAX_DEPTH {
-            let starts_here = |depth: usize| path.steps[depth..].iter().all(|step| *step == 0);
-            if starts_here(depth) {
+        loop {
+            if steps.0 == 0 {
                 defrag_vec(&mut node.spans, defragger);
                 defrag_vec(&mut node.children, defragger);
             }
-            let Some(child) = node.children.get_mut(usize::from(path.steps[depth])) else { return };
-            let child = if starts_here(depth + 1) { child.defrag(defragger) } else { child.get_mut() };
+            let Some(child) = node.children.get_mut(steps.take()) else { return };
+            let child = if steps.0 == 0 { child.defrag(defragger) } else { child.get_mut() };
             let Some(child) = child else { return };
             node = child;
         }

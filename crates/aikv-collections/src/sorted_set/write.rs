@@ -1,9 +1,9 @@
 //! The writes of a sorted set, which keep the leaves, the tree and the index in agreement.
 
-use super::index::Fingerprint;
-use super::leaf::{Leaf, MAX_MEMBERS, ScoreKey, external_bytes};
+use super::index::Bucket;
+use super::leaf::{Leaf, LeafCursor, MAX_MEMBERS, ScoreKey, external_bytes};
 use super::tree::{Node, Path, Span};
-use super::{LeafId, Probe, SortedSet};
+use super::{LeafId, SortedSet};
 use crate::hash::hash_bytes;
 use crate::shared::Shared;
 use std::mem::take;
@@ -13,6 +13,8 @@ use std::ops::Range;
 const MIN_PREFETCHED_LEN: usize = 20_000;
 /// A pop prefetches for this many later ones at once, so that their cache misses overlap.
 const POP_BATCH: usize = 8;
+/// A sparse leaf looks for a neighbor with room once in this many removals.
+const MERGE_INTERVAL: usize = 4;
 /// Removing one pair from the index takes about as long as filtering this many.
 const PAIRS_PER_REMOVAL: usize = 8;
 
@@ -20,19 +22,24 @@ impl SortedSet {
     /// Adds a member or updates its score. Returns the previous score, or `None` if the member is new.
     pub fn insert(&mut self, hash: u64, bytes: &[u8], score: f64) -> Option<f64> {
         debug_assert!(!score.is_nan());
-        let (print, key) = (self.index.fingerprint(hash), ScoreKey::new(score));
-        let Some((id, slot)) = self.find(print, bytes) else {
-            self.insert_new(print, hash, bytes, key);
+        let ((bucket, found), key) = (self.find(hash, bytes), ScoreKey::new(score));
+        let Some((id, leaf, at)) = found else {
+            self.insert_new(bucket, hash, bytes, key);
             return None;
         };
-        let old = self.leaf(id).key(slot);
-        if old != key && !self.edit_leaf(id, |leaf| leaf.rescore(slot, bytes, key)) {
+        let old = leaf.key(at.slot);
+        if old == key {
+            return Some(old.score());
+        }
+        if leaf.can_rescore(at.slot, key) {
+            self.edit_leaf(id, |leaf| leaf.rescore(at.slot, bytes, key));
+        } else {
             // The member's pair stays in the index, with an ID that is not read until it is replaced.
-            self.prefetch_write(id);
-            self.remove_slots(&self.path_to(old, bytes), slot..slot + 1);
-            let new_id = self.place(print, hash, bytes, key);
+            self.prefetch_write(leaf);
+            self.remove_members(self.path_to(old, bytes), at..leaf.after(at));
+            let new_id = self.place(bucket.print.tag(), hash, bytes, key);
             if new_id != id {
-                self.index.relocate(print, id, new_id);
+                self.index.relocate(bucket, id, new_id);
             }
             self.compact_ids();
         }
@@ -46,30 +53,26 @@ impl SortedSet {
         let mut members = members.map(|(bytes, score)| (ScoreKey::new(score), bytes)).peekable();
         while let Some((key, bytes)) = members.next() {
             let hash = hash_bytes(bytes);
-            let print = self.index.fingerprint(hash);
-            if self.find(print, bytes).is_some() {
-                return false;
-            }
-            self.insert_new(print, hash, bytes, key);
+            let (bucket, None) = self.find(hash, bytes) else { return false };
+            self.insert_new(bucket, hash, bytes, key);
             // The members that follow enter the first leaf together. A known fingerprint ends the run, so
             // that the next round compares the member with all earlier ones.
-            let path = self.root.find_rank(0);
+            let (path, _) = self.root.find_rank(0);
             let leaf = self.leaves.get(path.leaf);
             let (mut lowest, mut run_bytes) = ((leaf.key(0), leaf.first_member()), 0);
             while let Some(&(key, bytes)) = members.peek()
                 && (key, bytes) < lowest
                 && leaf.has_room(run.len(), run_bytes, bytes)
-                && let print = self.index.fingerprint(hash_bytes(bytes))
-                && self.index.leaves(print).next().is_none()
+                && let Some(bucket) = self.index.find_unused(hash_bytes(bytes))
             {
-                self.index.insert(print, path.leaf);
-                run.push((print.tag(), bytes, key));
+                self.index.insert(bucket, path.leaf);
+                run.push((bucket.print.tag(), bytes, key));
                 (lowest, run_bytes) = ((key, bytes), run_bytes + bytes.len());
                 members.next();
             }
             if !run.is_empty() {
                 self.edit_leaf(path.leaf, |leaf| leaf.prepend(&run));
-                self.root.replace(&path, &[self.span(path.leaf)]);
+                self.root.replace(path, &[self.span(path.leaf)]);
                 run.clear();
             }
         }
@@ -81,9 +84,9 @@ impl SortedSet {
     pub fn copy_range(&self, mut ranks: Range<usize>) -> SortedSet {
         let (mut copy, mut pairs) = (SortedSet::new(), Vec::with_capacity(ranks.len()));
         while !ranks.is_empty() {
-            let (path, id) = (self.root.find_rank(ranks.end - 1), LeafId(copy.leaf_count));
-            let slots = ranks.start.saturating_sub(path.rank)..ranks.end - path.rank;
-            ranks.end = path.rank;
+            let ((path, last), id) = (self.root.find_rank(ranks.end - 1), LeafId(copy.leaf_count));
+            let slots = (last + 1).saturating_sub(ranks.len())..last + 1;
+            ranks.end -= slots.len();
             let leaf = self.leaf(path.leaf).copy(slots, |hash| {
                 let print = copy.index.fingerprint(hash);
                 pairs.push((print.0, id));
@@ -94,8 +97,8 @@ impl SortedSet {
             if copy.root.is_empty() {
                 *copy.root = Node::with_leaf(copy.span(id));
             } else {
-                let first = copy.root.find_rank(0);
-                copy.root.replace(&first, &[copy.span(id), copy.span(first.leaf)]);
+                let (first, _) = copy.root.find_rank(0);
+                copy.root.replace(first, &[copy.span(id), copy.span(first.leaf)]);
             }
         }
         copy.index.fill(pairs);
@@ -104,13 +107,12 @@ impl SortedSet {
 
     /// Removes a member and returns its score.
     pub fn remove(&mut self, hash: u64, bytes: &[u8]) -> Option<f64> {
-        let print = self.index.fingerprint(hash);
-        let (id, slot) = self.find(print, bytes)?;
-        let key = self.leaf(id).key(slot);
-        self.prefetch_write(id);
-        self.index.remove(print, id);
+        let (bucket, Some((id, leaf, at))) = self.find(hash, bytes) else { return None };
+        let (key, member) = (leaf.key(at.slot), at..leaf.after(at));
+        self.prefetch_write(leaf);
+        self.index.remove(bucket, id);
         self.leaf_bytes -= external_bytes(bytes);
-        self.remove_slots(&self.path_to(key, bytes), slot..slot + 1);
+        self.remove_members(self.path_to(key, bytes), member);
         self.compact_ids();
         Some(key.score())
     }
@@ -122,9 +124,8 @@ impl SortedSet {
         // A large range leaves the pairs of whole leaves to one pass at the end. No ID is reused until then.
         let filters_index = count >= MAX_MEMBERS.max(self.len() / PAIRS_PER_REMOVAL);
         while remaining > 0 {
-            let path = self.root.find_rank(ranks.start);
+            let (path, start) = self.root.find_rank(ranks.start);
             let leaf = self.leaves.get(path.leaf);
-            let start = ranks.start - path.rank;
             let slots = start..leaf.len().min(start + remaining);
             if filters_index && slots.len() == leaf.len() {
                 self.leaf_bytes -= leaf.external_bytes();
@@ -134,12 +135,12 @@ impl SortedSet {
                     self.prefetch_pairs_of(leaf, start.saturating_sub(POP_BATCH)..end);
                 }
                 for (hash, member) in leaf.rows(slots.clone()) {
-                    self.index.remove(self.index.fingerprint(hash), path.leaf);
+                    self.index.remove(self.index.bucket(hash), path.leaf);
                     self.leaf_bytes -= external_bytes(member);
                 }
             }
             remaining -= slots.len();
-            self.remove_slots(&path, slots);
+            self.remove_members(path, leaf.cursor(slots.start)..leaf.cursor(slots.end));
         }
         if filters_index {
             self.index.retain(|id| self.leaves.0[id.0 as usize].is_some());
@@ -148,9 +149,10 @@ impl SortedSet {
         count
     }
 
-    fn prefetch_write(&self, id: LeafId) {
+    #[inline(always)]
+    fn prefetch_write(&self, leaf: &Leaf) {
         if self.len() >= MIN_PREFETCHED_LEN {
-            self.leaf(id).prefetch_all();
+            leaf.prefetch_all();
         }
     }
 
@@ -162,83 +164,111 @@ impl SortedSet {
         }
     }
 
-    fn insert_new(&mut self, print: Fingerprint, hash: u64, bytes: &[u8], key: ScoreKey) {
-        let id = self.place(print, hash, bytes, key);
-        self.index.insert(print, id);
+    fn insert_new(&mut self, bucket: Bucket, hash: u64, bytes: &[u8], key: ScoreKey) {
+        let id = self.place(bucket.print.tag(), hash, bytes, key);
+        self.index.insert(bucket, id);
         self.leaf_bytes += external_bytes(bytes);
     }
 
     /// Puts a member into a leaf and returns that leaf. The caller updates the member's pair in the index.
-    fn place(&mut self, print: Fingerprint, hash: u64, bytes: &[u8], key: ScoreKey) -> LeafId {
-        let insert = |leaf: &mut Leaf, slot| leaf.insert(slot, print.tag(), hash, bytes, key);
-        if self.root.is_empty() {
-            let id = self.add_leaf(Leaf::default());
-            self.edit_leaf(id, |leaf| insert(leaf, 0));
-            *self.root = Node::with_leaf(self.span(id));
-            return id;
-        }
-        loop {
+    fn place(&mut self, tag: u8, hash: u64, bytes: &[u8], key: ScoreKey) -> LeafId {
+        let (id, slot) = loop {
+            if self.root.is_empty() {
+                let id = self.add_leaf(Leaf::default());
+                *self.root = Node::with_leaf(Span { key, leaf: id, len: 1 });
+                break (id, 0);
+            }
             let path = self.path_to(key, bytes);
             let leaf = self.leaf(path.leaf);
-            // The length may include this member, if only its score is new.
-            let is_last = path.rank + leaf.len() + 1 >= self.len();
             // Writes in order keep hitting a leaf at one end, which is in the cache.
-            if path.rank > 0 && !is_last {
-                self.prefetch_write(path.leaf);
+            if !path.is_last && !path.is_first() {
+                self.prefetch_write(leaf);
             }
-            let slot = leaf.count_before(Probe::after_member(key, bytes));
-            if !leaf.is_full() {
-                self.edit_leaf(path.leaf, |leaf| insert(leaf, slot));
-                self.root.replace(&path, &[self.span(path.leaf)]);
-                return path.leaf;
+            let slot = leaf.slot_for(key, bytes);
+            if leaf.is_full() {
+                match self.add_neighbor(path, slot, key) {
+                    Some(id) => break (id, 0),
+                    None => continue,
+                }
+            } else if slot == 0 {
+                self.root.replace(path, &[Span { key, leaf: path.leaf, len: leaf.len() as u32 + 1 }]);
+            } else {
+                self.root.add_len(path, 1);
             }
-            // A new leaf at either end of the set lets insertion in order fill leaves, and move no member.
-            if slot == 0 || (is_last && slot == leaf.len()) {
-                let id = self.add_leaf(Leaf::default());
-                self.edit_leaf(id, |leaf| insert(leaf, 0));
-                let spans = if slot == 0 { [id, path.leaf] } else { [path.leaf, id] }.map(|id| self.span(id));
-                self.root.replace(&path, &spans);
-                return id;
-            }
-            let right = self.edit_leaf(path.leaf, Leaf::split_off);
-            let right = self.add_leaf(right);
-            self.relocate_members(right, path.leaf, right);
-            self.root.replace(&path, &[self.span(path.leaf), self.span(right)]);
+            break (path.leaf, slot);
+        };
+        self.edit_leaf(
+            id,
+            #[inline(always)]
+            |leaf| leaf.insert(slot, tag, hash, bytes, key),
+        );
+        id
+    }
+
+    /// Splits a full leaf that should get a member at `slot`. At either end of the set, returns an empty leaf
+    /// for that member instead, which the tree already counts. Insertion in order thus fills its leaves.
+    #[cold]
+    fn add_neighbor(&mut self, path: Path, slot: usize, key: ScoreKey) -> Option<LeafId> {
+        let full = self.span(path.leaf);
+        if slot == 0 || (path.is_last && slot == full.len as usize) {
+            let new = Span { key, leaf: self.add_leaf(Leaf::default()), len: 1 };
+            self.root.replace(path, &if slot == 0 { [new, full] } else { [full, new] });
+            return Some(new.leaf);
         }
+        let right = self.edit_leaf(path.leaf, Leaf::split_off);
+        let right = self.add_leaf(right);
+        self.relocate_members(right, path.leaf, right);
+        self.root.replace(path, &[self.span(path.leaf), self.span(right)]);
+        None
     }
 
     /// Takes members out of a leaf. The caller updates their pairs in the index, and then compacts the IDs.
-    fn remove_slots(&mut self, path: &Path, slots: Range<usize>) {
-        if slots.len() == self.leaf(path.leaf).len() {
+    #[inline(always)]
+    fn remove_members(&mut self, path: Path, members: Range<LeafCursor>) {
+        let (slot, count) = (members.start.slot, members.end.slot - members.start.slot);
+        let (is_empty, should_merge) = self.edit_leaf(
+            path.leaf,
+            #[inline(always)]
+            |leaf| {
+                leaf.remove(members);
+                (leaf.len() == 0, leaf.len() % MERGE_INTERVAL < count && leaf.is_sparse())
+            },
+        );
+        if is_empty {
             self.root.replace(path, &[]);
             return self.free_leaf(path.leaf);
         }
-        self.edit_leaf(path.leaf, |leaf| leaf.remove(slots));
-        let span = self.span(path.leaf);
-        self.root.replace(path, &[span]);
+        if slot == 0 {
+            self.root.replace(path, &[self.span(path.leaf)]);
+        } else {
+            self.root.add_len(path, -(count as i32));
+        }
         // The leaves at the ends are left alone, because popping soon empties them.
-        let end = path.rank + span.len as usize;
-        if self.leaf(path.leaf).is_sparse() && path.rank > 0 && end < self.root.summary().len as usize {
-            self.merge_leaf(path, [path.rank - 1, end]);
+        if should_merge && !path.is_first() && !path.is_last {
+            self.merge_leaf(path);
         }
     }
 
-    /// Moves the members of a leaf to one of the neighbors, given by a rank in each, if that has room.
+    /// Moves the members of a leaf to one of its two neighbors, if that has room.
     #[cold]
-    fn merge_leaf(&mut self, path: &Path, neighbors: [usize; 2]) {
-        let fits = |other: &Path| self.leaf(other.leaf).can_merge_with(self.leaf(path.leaf));
-        let Some(other) = neighbors.into_iter().map(|rank| self.root.find_rank(rank)).find(fits) else {
+    fn merge_leaf(&mut self, path: Path) {
+        let (rank, leaf) = (self.root.rank_of(path), self.leaf(path.leaf));
+        let mut neighbors =
+            [rank - 1, rank + leaf.len()].into_iter().map(|at| (self.root.find_rank(at).0, at));
+        let Some((other, other_rank)) =
+            neighbors.find(|(other, _)| self.leaf(other.leaf).can_merge_with(leaf))
+        else {
             return;
         };
         self.relocate_members(path.leaf, path.leaf, other.leaf);
         let mut moved = self.edit_leaf(path.leaf, take);
-        let is_left = path.rank < other.rank;
+        let is_left = rank < other_rank;
         self.edit_leaf(other.leaf, |leaf| {
             *leaf = if is_left { Leaf::merge(&mut moved, leaf) } else { Leaf::merge(leaf, &mut moved) };
         });
         self.root.replace(path, &[]);
-        let (merged, span) = (self.root.find_rank(path.rank.min(other.rank)), self.span(other.leaf));
-        self.root.replace(&merged, &[span]);
+        let ((merged, _), span) = (self.root.find_rank(rank.min(other_rank)), self.span(other.leaf));
+        self.root.replace(merged, &[span]);
         self.free_leaf(path.leaf);
     }
 
@@ -247,7 +277,7 @@ impl SortedSet {
         let leaf = self.leaves.get(id);
         self.prefetch_pairs_of(leaf, 0..leaf.len());
         for (hash, _) in leaf.rows(0..leaf.len()) {
-            self.index.relocate(self.index.fingerprint(hash), from, to);
+            self.index.relocate(self.index.bucket(hash), from, to);
         }
     }
 
@@ -292,17 +322,23 @@ impl SortedSet {
 
     /// Gives up the highest IDs while under a quarter are in use: at most four for each freed leaf. The
     /// index must be up to date.
+    #[inline(always)]
     fn compact_ids(&mut self) {
         while self.leaves.0.len() > 4 * self.leaf_count as usize {
-            let last = LeafId(self.leaves.0.len() as u32 - 1);
-            let path = self.leaves.0[last.0 as usize]
-                .as_ref()
-                .map(|leaf| self.path_to(leaf.key(0), leaf.first_member()));
-            if let Some((leaf, path)) = self.leaves.0.pop().flatten().zip(path) {
-                let new = self.store_leaf(leaf);
-                self.relocate_members(new, last, new);
-                self.root.replace(&path, &[self.span(new)]);
-            }
+            self.give_up_last_id();
+        }
+    }
+
+    #[cold]
+    fn give_up_last_id(&mut self) {
+        let last = LeafId(self.leaves.0.len() as u32 - 1);
+        let path = self.leaves.0[last.0 as usize]
+            .as_ref()
+            .map(|leaf| self.path_to(leaf.key(0), leaf.first_member()));
+        if let Some((leaf, path)) = self.leaves.0.pop().flatten().zip(path) {
+            let new = self.store_leaf(leaf);
+            self.relocate_members(new, last, new);
+            self.root.replace(path, &[self.span(new)]);
         }
     }
 }
