@@ -61,6 +61,8 @@ pub(crate) static MALLOC_CONF: Option<&'static std::ffi::c_char> = {
 
 /// The minimum alignment of every block, equal to the smallest size class.
 const QUANTUM: usize = 8;
+/// The option `tcache_max`.
+const MAX_CACHED_BYTES: usize = 4096;
 
 fn alignment_flags(layout: Layout) -> std::ffi::c_int {
     if layout.align() <= QUANTUM { 0 } else { tikv_jemalloc_sys::MALLOCX_ALIGN(layout.align()) }
@@ -101,6 +103,10 @@ unsafe impl GlobalAlloc for Jemalloc {
 
     #[inline]
     unsafe fn realloc(&self, block: *mut u8, layout: Layout, new_size: usize) -> *mut u8 {
+        if layout.align() <= QUANTUM && layout.size().max(new_size) <= MAX_CACHED_BYTES {
+            // SAFETY: the caller's guarantees are those of `realloc`.
+            return unsafe { self.resize_cached_block(block, layout, new_size) };
+        }
         if layout.align() <= QUANTUM {
             // SAFETY: the caller guarantees a live block from this allocator with this layout, and a nonzero
             // new size.
@@ -118,6 +124,36 @@ unsafe impl GlobalAlloc for Jemalloc {
         let block = unsafe { tikv_jemalloc_sys::rallocx(block.cast(), new_size, alignment_flags(layout)) };
         note_allocation(block, new_size)
     }
+}
+
+impl Jemalloc {
+    /// jemalloc's `realloc` also moves such a block whenever its class changes, but lacks the fast paths of
+    /// `malloc` and `sdallocx`.
+    ///
+    /// # Safety
+    /// As for [`GlobalAlloc::realloc`].
+    #[inline]
+    unsafe fn resize_cached_block(&self, block: *mut u8, layout: Layout, new_size: usize) -> *mut u8 {
+        if is_same_small_class(layout.size(), new_size) {
+            return block;
+        }
+        // SAFETY: the new size is valid for this alignment, and both blocks have the bytes that are copied.
+        unsafe {
+            let new_block = self.alloc(Layout::from_size_align_unchecked(new_size, layout.align()));
+            if !new_block.is_null() {
+                new_block.copy_from_nonoverlapping(block, layout.size().min(new_size));
+                self.dealloc(block, layout);
+            }
+            new_block
+        }
+    }
+}
+
+/// Classes are 8 bytes apart up to 64 bytes, and then there are four for each doubling. Neither size is zero.
+#[inline]
+fn is_same_small_class(one: usize, other: usize) -> bool {
+    let step_bits = ((one - 1) | (other - 1) | 63).ilog2() - 2;
+    (one - 1) >> step_bits == (other - 1) >> step_bits
 }
 
 /// The calling thread's view of jemalloc's counters.
@@ -642,6 +678,22 @@ mod tests {
         assert!(buffers.iter().all(|buffer| buffer.chunks(pattern.len()).all(|part| part == pattern)));
     }
     use crate::util::rng::Rng;
+
+    #[test]
+    #[cfg_attr(feature = "sanitizer", ignore = "needs jemalloc")]
+    fn small_block_moves_exactly_when_its_class_changes() {
+        for old in 1..=MAX_CACHED_BYTES + 1 {
+            for new in [1, old / 2 + 1, old - old / 9, old + 1, old + 7, 2 * old] {
+                let mut bytes = Vec::from_iter((0..old).map(|n| n as u8));
+                let address = bytes.as_ptr();
+                bytes.truncate(new);
+                bytes.reserve_exact(new - bytes.len());
+                bytes.shrink_to(new);
+                assert_eq!(bytes.as_ptr() == address, size_class(old) == size_class(new), "{old} to {new}");
+                assert!(bytes.iter().enumerate().all(|(n, byte)| *byte == n as u8));
+            }
+        }
+    }
 
     #[test]
     #[cfg_attr(feature = "sanitizer", ignore = "needs jemalloc")]
