@@ -94,7 +94,27 @@ pub fn parse_f64_lax(text: &[u8]) -> Option<f64> {
     })
 }
 
+/// Parses a number of up to 15 characters without an exponent. Its digits and their power of ten are exact
+/// doubles, so the quotient is correctly rounded (Clinger, 1990).
+fn parse_short_decimal(text: &[u8]) -> Option<f64> {
+    if text.len() > 15 {
+        return None;
+    }
+    let (mut digits, mut places) = (0, None);
+    for (at, byte) in text.iter().enumerate() {
+        match byte {
+            b'0'..=b'9' => digits = digits * 10 + i64::from(byte - b'0'),
+            b'.' if places.is_none() && at > 0 => places = Some(text.len() - at - 1),
+            _ => return None,
+        }
+    }
+    Some(digits as f64 / 10_i64.pow(places.unwrap_or(0) as u32) as f64)
+}
+
 fn parse_decimal(text: &[u8]) -> Option<f64> {
+    if let Some(value) = parse_short_decimal(text) {
+        return Some(value);
+    }
     let value: f64 = std::str::from_utf8(text).ok()?.parse().ok()?;
     let mut mantissa = text.iter().take_while(|byte| !matches!(byte, b'e' | b'E'));
     let underflow = value == 0.0 && mantissa.any(|byte| matches!(byte, b'1'..=b'9'));
@@ -392,6 +412,16 @@ mod tests {
         assert_eq!(parse_u64(b"18446744073709551616"), None);
         assert_eq!(parse_u64_lax(b" +007"), Some(7));
         assert_eq!(parse_u64_lax(b"-7"), None);
+    }
+
+    #[test]
+    fn short_decimals_match_the_general_parser() {
+        let mut rng = Rng::from_seed(7);
+        for _ in 0..50_000 {
+            let text = Vec::from_iter((0..=rng.below(19)).map(|_| b"0012345678999."[rng.below(14) as usize]));
+            let text = String::from_utf8(text).unwrap();
+            assert_eq!(parse_f64(text.as_bytes()), text.parse().ok(), "{text}");
+        }
     }
 
     #[test]
