@@ -334,30 +334,32 @@ fn fold(name: &[u8]) -> Option<u128> {
     if name.len() > MAX_FOLDED_LEN || name.last().is_none_or(|last| *last == 0) {
         return None;
     }
-    let word = load_le(name);
+    if name.len() <= 8 {
+        return Some(fold_word(name).into());
+    }
+    Some(u128::from(fold_word(&name[..8])) | u128::from(fold_word(&name[8..])) << 64)
+}
+
+/// Packs 1 to 8 bytes into a little-endian integer, in lowercase. Uses overlapping loads, because copying the
+/// bytes to a buffer and reloading them would cost more than the lookup.
+#[inline(always)]
+fn fold_word(bytes: &[u8]) -> u64 {
+    let len = bytes.len();
+    let four = |at: usize| u64::from(u32::from_le_bytes(*bytes[at..].first_chunk().expect("4 bytes")));
+    let one = |at: usize| u64::from(bytes[at]) << (8 * at);
+    let word = if len >= 4 {
+        four(0) | four(len - 4) << (8 * (len - 4))
+    } else {
+        one(0) | one(len / 2) | one(len - 1)
+    };
     // Build a mask that has bit 7 set for each byte in `A..=Z`. Shifting the mask right by 2 moves that bit
     // to the ASCII lowercase bit.
-    const ONES: u128 = u128::MAX / 255;
+    const ONES: u64 = u64::MAX / 255;
     let low = word & (ONES * 0x7f);
     let above_at = low + ONES * (0x7f - 0x40);
     let above_z = low + ONES * (0x7f - 0x5a);
     let upper = (above_at & !above_z & !word) & (ONES * 0x80);
-    Some(word | (upper >> 2))
-}
-
-/// Loads a name of 1 to 16 bytes as a little-endian integer. Uses overlapping loads, because copying the name
-/// to a buffer and reloading it would cost more than the lookup.
-#[inline]
-fn load_le(name: &[u8]) -> u128 {
-    let len = name.len();
-    let eight = |at: usize| u128::from(u64::from_le_bytes(*name[at..].first_chunk().expect("8 bytes")));
-    let four = |at: usize| u128::from(u32::from_le_bytes(*name[at..].first_chunk().expect("4 bytes")));
-    let one = |at: usize| u128::from(name[at]) << (8 * at);
-    match len {
-        8.. => eight(0) | eight(len - 8) << (8 * (len - 8)),
-        4.. => four(0) | four(len - 4) << (8 * (len - 4)),
-        _ => one(0) | one(len / 2) | one(len - 1),
-    }
+    word | (upper >> 2)
 }
 
 fn unfold(folded: u128) -> String {
