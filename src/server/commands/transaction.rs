@@ -143,8 +143,10 @@ fn unwatch(ctx: &mut ServerCtx<'_>) -> CmdResult {
 }
 
 fn unwatch_all(ctx: &mut ServerCtx<'_>) {
-    ctx.server.blocked.unwatch(ctx.client.id);
-    ctx.server.refresh_change_observers();
+    if ctx.server.blocked.watching(ctx.client.id).is_some() {
+        ctx.server.blocked.unwatch(ctx.client.id);
+        ctx.server.refresh_change_observers();
+    }
 }
 
 /// The keywords of EXEC's conditions, each with its number of operands.
