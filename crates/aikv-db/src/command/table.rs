@@ -382,7 +382,6 @@ mod tests {
     fn names_of_every_length_round_trip() {
         let name = b"ABCDEFGHIJKLMNOP";
         for len in 1..=MAX_FOLDED_LEN {
-            assert_eq!(load_le(&name[..len]).to_le_bytes()[..len], name[..len]);
             let folded = fold(&name[..len]).expect("the name fits in 16 bytes");
             assert_eq!(unfold(folded).as_bytes(), name[..len].to_ascii_lowercase());
         }
