@@ -334,7 +334,8 @@ impl SortedSet {
         self.index.stats()
     }
 
-    /// Returns the bytes allocated for the set and its members. Only the tree's small part is an estimate.
+    /// Returns the bytes allocated for the set and its members. Two small parts are estimates: the tree, and
+    /// each leaf's list of external members.
     pub fn memory_bytes(&self) -> usize {
         let tree = size_of::<Node>() + self.leaf_count as usize * TREE_BYTES_PER_LEAF;
         let ids = self.leaves.0.memory_bytes() + size_of_val(&*self.free_ids) + self.free_ids.memory_bytes();
