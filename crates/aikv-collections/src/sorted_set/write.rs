@@ -226,18 +226,18 @@ impl SortedSet {
     #[inline(always)]
     fn remove_members(&mut self, path: Path, members: Range<LeafCursor>) {
         let (slot, count) = (members.start.slot, members.end.slot - members.start.slot);
-        let (is_empty, should_merge) = self.edit_leaf(
+        if slot == 0 && count == self.leaf(path.leaf).len() {
+            self.root.replace(path, &[]);
+            return self.free_leaf(path.leaf);
+        }
+        let should_merge = self.edit_leaf(
             path.leaf,
             #[inline(always)]
             |leaf| {
                 leaf.remove(members);
-                (leaf.len() == 0, leaf.len() % MERGE_INTERVAL < count && leaf.is_sparse())
+                leaf.len() % MERGE_INTERVAL < count && leaf.is_sparse()
             },
         );
-        if is_empty {
-            self.root.replace(path, &[]);
-            return self.free_leaf(path.leaf);
-        }
         if slot == 0 {
             self.root.replace(path, &[self.span(path.leaf)]);
         } else {
