@@ -279,10 +279,10 @@ impl TermsLeaf {
             ListCursor { counted: must_count.then_some(0), ..ListCursor::default() }
         });
         let relevant = if cursor.counted.is_some() { &*cx.snapshot.live } else { within };
-        let selection = match relevant.len() {
+        let selection = match within.len() {
             len if len == documents && cx.index.has_exact_counts(cx.snapshot) => Selection::All,
-            len if len > IDS_PER_ENTRY * length => Selection::Lookup(relevant),
-            _ => Selection::Bits(relevant),
+            len if len > IDS_PER_ENTRY * length => Selection::Lookup(within),
+            _ => Selection::Bits(within),
         };
         let mut entries = Vec::with_capacity(length.min(ENTRIES_PER_BLOCK) as usize);
         while let Some(from) = relevant.range(cursor.next_id..).next() {
@@ -293,13 +293,23 @@ impl TermsLeaf {
             let block = postings.block_at(from);
             let encoded = block.rest;
             prefetch_bytes(&encoded[..encoded.len().min(MAX_PREFETCHED_BYTES)]);
-            let Some(last_id) = selection.read_block(block, from, &mut entries) else { break };
+            let last_id = if let Some(count) = &mut cursor.counted {
+                let Some((live, last_id)) = count_members(postings.block_at(from), from, relevant) else {
+                    break;
+                };
+                *count += live as u64;
+                cx.work.spend(live);
+                entries.clear();
+                if let Some(first) = within.range(from..=last_id).next() {
+                    selection.read_block(block, first, &mut entries);
+                }
+                last_id
+            } else {
+                let Some(last_id) = selection.read_block(block, from, &mut entries) else { break };
+                last_id
+            };
             cursor.next_id = last_id + 1;
             cx.work.spend(BLOCK_WORK + 2 * entries.len());
-            if let Some(count) = &mut cursor.counted {
-                *count += entries.len() as u64;
-                entries.retain(|entry| within.contains(entry.id));
-            }
             if cx.needs.positions {
                 let sizes = entries.iter().map(|entry| entry.body.len());
                 cursor.max_body_bytes = sizes.fold(cursor.max_body_bytes, usize::max);
@@ -360,6 +370,19 @@ impl TermsLeaf {
             + entries.len() * size_of::<Occurrence>()
             + (self.bodies.len() - body_bytes)
     }
+}
+
+/// Counts the entries of `block` from the ID `from` on that are in `ids`. Also returns the block's last ID.
+/// Returns `None` if that ID is below `from`.
+fn count_members(block: Entries<'_>, from: u32, ids: &RoaringBitmap) -> Option<(usize, u32)> {
+    let (mut count, mut last_id) = (0, None);
+    for Entry { id, .. } in block {
+        if id >= from {
+            count += usize::from(ids.contains(id));
+            last_id = Some(id);
+        }
+    }
+    Some((count, last_id?))
 }
 
 /// The way to select the entries of a posting list that are in a set.
