@@ -1,6 +1,6 @@
 //! The arguments that several commands share, above all those that name and reach a server.
 
-use super::connection::{Access, Address, AddressKind};
+use super::connection::{Access, Address, AddressKind, Connection};
 use super::{CommandResult, Failure, ToolResult};
 use aikv_persistence::manager::kept::shell_word;
 use aikv_sys::util::text::host_and_port;
@@ -142,6 +142,12 @@ pub(super) fn repeat_options(command: &Command, matches: &ArgMatches, skipped: &
 pub(super) struct Endpoint {
     pub address: Address,
     pub access: Access,
+}
+
+impl Endpoint {
+    pub(super) fn connect(&self) -> ToolResult<Connection> {
+        Connection::open(&self.address, &self.access)
+    }
 }
 
 /// The parts of `HOST[:PORT]` or of a URL.

@@ -90,10 +90,6 @@ pub(crate) fn run(matches: &ArgMatches) -> CommandResult {
     Err(format!("The erasure is incomplete:\n  {}", eraser.problems.join("\n  ")).into())
 }
 
-fn open(endpoint: &Endpoint) -> ToolResult<Connection> {
-    Connection::open(&endpoint.address, &endpoint.access)
-}
-
 fn fetch_info(server: &mut Connection) -> ToolResult<Info> {
     Ok(server.call(&[b"INFO", b"default", b"raft"])?.into_text().into())
 }
@@ -110,7 +106,7 @@ fn fetch_shards(server: &mut Connection) -> ToolResult<Vec<Group>> {
 impl Eraser {
     /// Adds the named server or all nodes of its cluster, and their replicas.
     fn add_all(&mut self, named: &Endpoint) -> ToolResult<()> {
-        let mut server = open(named)?;
+        let mut server = named.connect()?;
         if fetch_info(&mut server)?.field("raft_node_id").is_empty() {
             return self.add(named.clone(), Vec::new(), &|_| true);
         }
@@ -137,7 +133,7 @@ impl Eraser {
     }
 
     fn add(&mut self, endpoint: Endpoint, shards: Vec<String>, is_meant: &IsMeant<'_>) -> ToolResult<()> {
-        let mut server = open(&endpoint)?;
+        let mut server = endpoint.connect()?;
         let (info, status) = (fetch_info(&mut server)?, fetch_status(&mut server)?);
         if !is_meant(&info) {
             return Err("The server at that address has other data, or is still copying".to_owned());
@@ -196,7 +192,7 @@ impl Eraser {
                     Ok((!is_current).then(catching_up))
                 })?;
             }
-            let mut server = open(&target.endpoint)?;
+            let mut server = target.endpoint.connect()?;
             let status = fetch_status(&mut server)?;
             for shard in &target.shards {
                 let index = indexes.entry(shard.clone()).or_default();
@@ -206,7 +202,7 @@ impl Eraser {
         }
         let start = |target: &Target| {
             self.wait(target, |server| Ok(target.is_behind(server, &indexes, &infos)?.then(catching_up)))?;
-            open(&target.endpoint)?.call(&[b"ERASURE", b"START"])
+            target.endpoint.connect()?.call(&[b"ERASURE", b"START"])
         };
         let (starts, mut problems) = (Vec::from_iter(self.targets.iter().map(start)), Vec::new());
         // A witness keeps the entries of a member that is down, so waiting for the witness is then pointless.
@@ -242,7 +238,7 @@ impl Eraser {
         target: &Target,
         poll: impl Fn(&mut Connection) -> ToolResult<Option<String>>,
     ) -> ToolResult<()> {
-        let (mut server, start_us, mut polls) = (open(&target.endpoint)?, boot_time_us(), 0_u64);
+        let (mut server, start_us, mut polls) = (target.endpoint.connect()?, boot_time_us(), 0_u64);
         while let Some(reason) = poll(&mut server)? {
             polls += 1;
             if Duration::from_micros(boot_time_us() - start_us) > self.timeout {
@@ -258,7 +254,7 @@ impl Eraser {
     fn list_files(&mut self) {
         let mut files = 0;
         for Target { endpoint, .. } in &self.targets {
-            let status = open(endpoint).and_then(|mut server| fetch_status(&mut server));
+            let status = endpoint.connect().and_then(|mut server| fetch_status(&mut server));
             self.problems.extend(status.as_ref().err().cloned());
             for file in status.iter().flat_map(|status| status.values("file")) {
                 report(&format!("Not erased, on {}: {file}", endpoint.address));

@@ -85,8 +85,7 @@ impl Side {
     }
 
     fn with_connection<T>(&mut self, work: impl FnOnce(&mut Connection) -> ToolResult<T>) -> ToolResult<T> {
-        let Endpoint { address, access } = &self.endpoint;
-        let mut connection = self.connection.take().map_or_else(|| Connection::open(address, access), Ok)?;
+        let mut connection = self.connection.take().map_or_else(|| self.endpoint.connect(), Ok)?;
         let result = work(&mut connection)?;
         self.connection = Some(connection);
         Ok(result)

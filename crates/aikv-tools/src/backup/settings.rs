@@ -119,7 +119,7 @@ impl Settings {
     }
 
     pub(crate) fn load_users_of(&mut self, source: &Endpoint) -> ToolResult<()> {
-        self.users = fetch_users(&mut Connection::open(&source.address, &source.access)?)?;
+        self.users = fetch_users(&mut source.connect()?)?;
         Ok(())
     }
 

@@ -140,7 +140,7 @@ pub(crate) fn run(matches: &ArgMatches) -> CommandResult {
     }
     let endpoint = command_line::endpoint(command_line::text(matches, "server"), matches)?;
     let interrupts = Interrupts::watch()?;
-    let mut server = Connection::open(&endpoint.address, &endpoint.access)?;
+    let mut server = endpoint.connect()?;
     let has_history = !["", "0"].contains(&server.option("history-max-size")?.as_str());
     let mut undo = Undo::new(endpoint, &mut server, matches)?;
     let kind = undo.recover(&until)?;
