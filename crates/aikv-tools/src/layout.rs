@@ -39,7 +39,7 @@ impl Info {
 
     /// Returns the value of a field, or an empty string if it is missing.
     pub(super) fn field(&self, name: &str) -> &str {
-        self.0.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':')).unwrap_or_default()
+        self.values(name).next().unwrap_or_default()
     }
 
     /// Returns the values of a field that can repeat.
