@@ -7,6 +7,7 @@ use crate::cluster::settings::changes::{Draft, check_version};
 use crate::cluster::state::ClusterState;
 use crate::environment::{Environment, NetOp};
 use crate::server::crash_report::apply_crash_log;
+use crate::server::exec::auth::has_command;
 use crate::server::exec::checks::LOADING;
 use crate::server::exec::cold::check_tier_dir;
 use crate::server::ha::standby::NEEDS_QUORUM;
@@ -25,7 +26,7 @@ use aikv_db::command::error::{CmdError, CmdResult, MAX_QUOTED_BYTES, clip};
 use aikv_db::command::spec::{Acl, Flags, OnReaderPort, SPEC, Scope, Spec};
 use aikv_db::keyspace::LazyFreeOptions;
 use aikv_db::keyspace::lru_lfu::AccessPolicy;
-use aikv_db::resp::{Args, OwnedArgs, Reply};
+use aikv_db::resp::{Args, Reply};
 use aikv_persistence::manager::Persistence;
 use aikv_sys::log;
 use aikv_sys::process;
@@ -426,8 +427,7 @@ fn unset_role(ctx: &mut ServerCtx<'_>) -> CmdResult {
             "ERR A standalone server can unset only 'replicaof'. For the password, run ACL UNSET default",
         ));
     }
-    let replicaof = ctx.server.table.resolve_original(&OwnedArgs::from_slices(&[b"replicaof"]).as_args());
-    if ctx.client.user().is_some_and(|user| !replicaof.is_some_and(|command| user.has_command(command.id))) {
+    if !has_command(&ctx.server.table, ctx.client, &[b"replicaof"]) {
         return Err(CmdError::new("NOPERM Unsetting 'replicaof' needs the permission to run REPLICAOF"));
     }
     if ctx.server.is_loading() || ctx.server.lifecycle.is_async_loading() {

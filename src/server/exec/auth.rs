@@ -348,3 +348,10 @@ pub(crate) fn can_run(table: &CommandTable, user: &User, argv: &[&[u8]]) -> bool
     let command = table.commands().iter().find(|command| command.spec.name.as_bytes() == argv[0]);
     command.is_some_and(|command| user.check(&AclRequest::new(command, args.as_args(), 0, 1)).is_ok())
 }
+
+/// Returns true if the client's user has the command or subcommand with this original name, whatever its
+/// keys and channels.
+pub(crate) fn has_command(table: &CommandTable, client: &Client, name: &[&[u8]]) -> bool {
+    let command = table.resolve_original(&OwnedArgs::from_slices(name).as_args());
+    client.user().is_none_or(|user| command.is_some_and(|command| user.has_command(command.id)))
+}

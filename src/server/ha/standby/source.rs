@@ -1,12 +1,12 @@
 //! The replies of a source to a standby. A source that is a standby itself serves another standby only the
 //! writes from before its own demotion, which rules out chains and cycles.
 
+use crate::server::exec::auth::has_command;
 use crate::server::exec::checks::LOADING;
 use crate::server::{Server, ServerCtx};
 use aikv_clients::client::Client;
 use aikv_db::command::Outcome;
 use aikv_db::command::error::{self, CmdError, CmdResult};
-use aikv_db::resp::OwnedArgs;
 use aikv_persistence::replication::handshake::HA_SOURCE;
 use aikv_sys::util::num;
 
@@ -16,10 +16,10 @@ const IS_STANDBY: CmdError = CmdError::new("NOMASTERLINK The source is a standby
 /// data of that token, if it ever had.
 pub(in crate::server) fn greet_standby(ctx: &mut ServerCtx<'_>, token: &[u8]) -> CmdResult {
     let (server, token) = (&mut *ctx.server, num::parse_u64(token).ok_or(error::NOT_INTEGER)?);
-    let list = server.table.resolve_original(&OwnedArgs::from_slices(&[b"acl", b"list"]).as_args());
+    let can_list_users = has_command(&server.table, ctx.client, &[b"acl", b"list"]);
     let capa = &mut server.replication.replicas.get_or_insert(ctx.client.id).capa;
     capa.standby = true;
-    capa.users = ctx.client.user().is_none_or(|user| list.is_some_and(|list| user.has_command(list.id)));
+    capa.users = can_list_users;
     let reply = match server.cluster.standby_state().promotion.as_ref().filter(|it| it.token.get() == token) {
         Some(promotion) => format!("{HA_SOURCE} {} {}", promotion.replid, promotion.offset),
         // A promotion before the PSYNC would lead to a full copy.
