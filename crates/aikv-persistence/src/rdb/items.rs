@@ -89,11 +89,6 @@ impl<'a> ItemReader<'a> {
         self.loader.is_at_end().map(|is_at_end| !is_at_end)
     }
 
-    /// Returns the number of bytes consumed so far.
-    pub fn position(&self) -> u64 {
-        self.loader.position()
-    }
-
     /// Counts the keys read so far as a backup's manifest does, which includes empty collections.
     pub fn key_records(&self) -> u64 {
         self.progress.key_records
@@ -203,7 +198,7 @@ mod tests {
             };
             while reader.step(budget, &mut collect).unwrap() == RdbLoadStatus::More {}
             assert_eq!(items, SAMPLE_ITEMS);
-            assert_eq!((reader.key_records(), reader.position()), (3, file.len() as u64));
+            assert_eq!((reader.key_records(), reader.loader.position()), (3, file.len() as u64));
             assert!(!reader.has_trailing_bytes().unwrap());
         }
     }
