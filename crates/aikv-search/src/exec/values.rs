@@ -105,12 +105,8 @@ impl TagsLeaf {
         let Some(tags) = cx.index.field(self.field).tags() else { return Ok(Progress::Done) };
         let mut add = |cx: &mut Context<'_>, tag: &Tag, ids: &IdSet| -> Result<(), ExecError> {
             let is_exact = cx.index.has_exact_counts(cx.snapshot);
-            if is_exact && out.is_empty() && std::ptr::eq(within, &*cx.snapshot.live) {
-                *out = ids.to_bitmap();
-                cx.work.spend(out.serialized_size() / 16);
-            } else {
-                cx.work.spend(ids.add_to(out, within));
-            }
+            let can_copy = is_exact && out.is_empty() && std::ptr::eq(within, &*cx.snapshot.live);
+            cx.work.spend(if can_copy { copy_ids(ids, out) } else { ids.add_to(out, within) });
             if cx.needs.scores {
                 let count = if is_exact { ids.len() } else { ids.intersection_len(&cx.snapshot.live) };
                 cx.budget.allocate(2 * size_of::<(Tag, Idf)>())?;
@@ -176,6 +172,12 @@ impl TagsLeaf {
         }
         Ok(if self.pending.is_empty() { Progress::Done } else { Progress::Pending })
     }
+}
+
+/// Replaces `out` with `ids`, and returns the work that this took.
+fn copy_ids(ids: &IdSet, out: &mut RoaringBitmap) -> usize {
+    *out = ids.to_bitmap();
+    out.serialized_size() / 16
 }
 
 /// The condition of a numeric or geo clause, applied to the 64-bit keys of a value index.
