@@ -345,7 +345,9 @@ fn nodes_fsync_their_logs_their_snapshots_and_what_they_set_aside() {
     replica.kill();
     shell(replica.dir(), DAMAGE_NODE);
     let replica = start(1, &["--cluster-enabled", "yes", "--port", &replica.port.to_string()]);
-    wait_until("a write", || client.inline("SET second value") == "+OK");
+    // If the replica returns late, the primary steps down, and closes the connection of this write.
+    let write = || primary.connect().try_inline("SET second value");
+    wait_until("a write", || write().is_ok_and(|reply| reply == "+OK"));
     wait_until("the repair", || {
         let other = &mut replica.connect();
         other.inline("DBSIZE") == ":2"
