@@ -33,7 +33,8 @@ jobs:
           require "appVersion: \"$version\"" packaging/helm/aikv/Chart.yaml
           require "## $version ([0-9-]\{10\})" CHANGELOG.md
           awk -v version="$version" '/^## / { selected = $2 == version; next } selected' CHANGELOG.md |
-            sed "s|](docs/|]($GITHUB_SERVER_URL/$GITHUB_REPOSITORY/blob/$GITHUB_REF_NAME/docs/|g" >notes.md
+            sed -e 's|](#|](CHANGELOG.md#|g' \
+              -e "s,](\(docs/\|CHANGELOG.md\),]($GITHUB_SERVER_URL/$GITHUB_REPOSITORY/blob/$GITHUB_REF_NAME/\1,g" >notes.md
       - uses: actions/upload-artifact@v4
         with:
           name: notes
