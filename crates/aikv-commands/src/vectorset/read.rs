@@ -133,6 +133,9 @@ fn parse_count(ctx: &Ctx<'_>, at: usize, invalid: CmdError) -> Result<Option<i64
 
 pub(super) fn vrandmember(ctx: &mut Ctx<'_>) -> CmdResult {
     let count = parse_count(ctx, 2, CmdError::new("ERR COUNT value is not an integer"))?;
+    if count == Some(i64::MIN) {
+        return Err(CmdError::new("ERR COUNT value is out of range"));
+    }
     let mut rng = Rng::from_seed(ctx.ks.rng.next_u64());
     let entry = ctx.ks.read(ctx.db, ctx.key(1));
     let mut pick = |set: &VectorSet| NodeId::new(rng.below(set.len() as u64) as u32);
