@@ -5,7 +5,8 @@ use crate::client::{LoadGenerator, connect, encode, info, number};
 use crate::load::TURN;
 use crate::production::{bgsave, cluster, io_threads, value_sizes};
 use crate::report::{
-    CLUSTER, EVERYSEC, IO_THREADS, MEMORY, PERSISTENCE, REQUESTS, SNAPSHOTS, STALLS, Section,
+    CLUSTER, EVERYSEC, IO_THREADS, MEMORY, PERSISTENCE, REPLICATION, REQUESTS, SNAPSHOTS, STALLS, Section,
+    VALUE_SIZES,
 };
 use crate::server::{BenchServer, ServerKind};
 use crate::{BenchResult, median, start};
@@ -31,7 +32,7 @@ const fn probe(
 
 pub const PROBES: &[Probe] = &[
     probe("memory per key", &MEMORY, memory_per_key),
-    probe("memory for ranges of value sizes", &MEMORY, value_sizes::memory),
+    probe("memory for ranges of value sizes", &VALUE_SIZES, value_sizes::memory),
     probe("memory of collections", &MEMORY, memory_of_collections),
     probe("memory of small hashes", &MEMORY, crate::objects::memory),
     probe("memory of collections, worst cases", &MEMORY, crate::objects::worst_memory),
@@ -48,8 +49,8 @@ pub const PROBES: &[Probe] = &[
     probe("light load", &EVERYSEC, crate::light::cpu),
     probe("AOF: SET with fsync always", &PERSISTENCE, crate::aof::sets_under_always),
     probe("AOF: GET during SET", &PERSISTENCE, crate::aof::gets_during_sets),
-    probe("replication: stream", &PERSISTENCE, crate::replication::stream),
-    probe("replication: full resync", &PERSISTENCE, crate::replication::full_resync),
+    probe("replication: stream", &REPLICATION, crate::replication::stream),
+    probe("replication: full resync", &REPLICATION, crate::replication::full_resync),
     probe("RDB: save and load", &PERSISTENCE, crate::snapshots::rates),
     probe("snapshots under load", &SNAPSHOTS, bgsave::under_load),
     probe("io-threads 2", &IO_THREADS, io_threads::cpu_per_request),

@@ -68,8 +68,14 @@ pub const MEMORY: Section = Section {
     title: "Memory",
     configuration: "\
 All servers run without persistence and with their default encodings. `resident` rows show the growth of the
-process, and the others that of `used_memory`. Where a row names a range of sizes, each size is drawn
-uniformly from that range, and keys have 16 bytes.",
+process, and the others that of `used_memory`.",
+};
+
+pub const VALUE_SIZES: Section = Section {
+    title: "Memory for ranges of sizes",
+    configuration: "\
+All servers run without persistence. Each size is drawn uniformly from the range that the row names, and keys
+have 16 bytes.",
 };
 
 pub const REQUESTS: Section = Section {
@@ -87,10 +93,17 @@ with the row that follows it. An expiry lag of 8000 ms means that the benchmark 
 };
 
 pub const PERSISTENCE: Section = Section {
-    title: "Persistence and replication",
+    title: "Persistence",
     configuration: "\
 The `fsync` rows use an AOF with that `appendfsync` policy and no automatic rewrites. The other rows use no
-AOF. A replica is the same kind of server as its primary, and shares its core. Full resyncs are diskless.",
+AOF.",
+};
+
+pub const REPLICATION: Section = Section {
+    title: "Replication",
+    configuration: "\
+No server uses an AOF. A replica is the same kind of server as its primary, and shares its core. Full resyncs
+are diskless.",
 };
 
 pub const VECTORS: Section = Section {
@@ -117,7 +130,7 @@ One connection sends each operation with a pipeline of 8. `benches/compare/featu
 the requests. Approximate searches run with the same options on all servers, so their recall may differ.",
 };
 
-const SECTIONS: [&Section; 13] = [
+const SECTIONS: [&Section; 15] = [
     &EVERYSEC,
     &LATENCY,
     &MODULE_LATENCY,
@@ -125,9 +138,11 @@ const SECTIONS: [&Section; 13] = [
     &IO_THREADS,
     &CLUSTER,
     &MEMORY,
+    &VALUE_SIZES,
     &REQUESTS,
     &STALLS,
     &PERSISTENCE,
+    &REPLICATION,
     &VECTORS,
     &TEXT,
     &FEATURES,
