@@ -14,6 +14,7 @@ pub(crate) mod ending;
 pub(crate) mod exec;
 pub(crate) mod ha;
 mod health;
+mod import_mode;
 mod init;
 mod memory;
 mod memory_guard;
@@ -90,6 +91,13 @@ pub(crate) struct ServerCtx<'a> {
     pub command: &'static Command,
     /// How the command is propagated to the AOF and replicas.
     pub propagate: Propagate,
+}
+
+impl ServerCtx<'_> {
+    /// Returns true if `acl-strict-keys` keeps the names of keys that others use from the calling client.
+    fn hides_other_keys(&self) -> bool {
+        self.server.config.acl_strict_keys && !self.client.can_read_all_keys()
+    }
 }
 
 /// The state of one AiKv server. Only the main thread accesses it.

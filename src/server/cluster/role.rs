@@ -34,10 +34,8 @@ use aikv_clients::client::{BlockReason, Client};
 use aikv_cluster::ids::{MemberId, Term};
 use aikv_cluster::raft_group::{ApplyResult, ApplyTask};
 use aikv_cluster::topology::TopologyChange;
-use aikv_db::client_id::IMPORT_CLIENT_NAME;
 use aikv_db::propagation::{SinkAck, SinkKind};
 use aikv_sys::clock::MonoMs;
-use aikv_sys::log;
 
 /// The error for a busy script that is aborted because this node becomes or stops being the primary.
 const PRIMARY_CHANGED: &str = "Script aborted: the primary of this shard has changed";
@@ -176,37 +174,6 @@ impl Server {
             put_into_effect(self, &OptionValues::from_pairs([option].into_iter()));
         }
         self.fence_imports();
-    }
-
-    /// Closes the connections of an import unless `import-mode` is on, so that the import cannot overwrite
-    /// the writes of this server's own clients.
-    pub(in crate::server) fn fence_imports(&mut self) {
-        if !self.config.import_mode {
-            self.cron.import_seen_at = None;
-            let imports = self.clients.iter().filter(|client| client.flags.is_import_source);
-            for index in Vec::from_iter(imports.map(|client| client.index)) {
-                self.with_sessions(|sessions| sessions.close_after_released_replies(index));
-            }
-        }
-    }
-
-    /// Ends the `import-mode` of a killed `aikv import`, which cannot resume. As in Valkey, the mode outlasts
-    /// the connections of any other tool.
-    pub(in crate::server) fn end_abandoned_import(&mut self) {
-        const RECONNECT_MS: u64 = 10_000;
-        let now = self.time.now.mono();
-        let Some(seen_at) = self.cron.import_seen_at.take().filter(|_| self.config.import_mode) else {
-            return;
-        };
-        if self.clients.iter().any(|client| client.info.name == IMPORT_CLIENT_NAME) {
-            self.cron.import_seen_at = Some(now);
-        } else if now.ms_since(seen_at) < RECONNECT_MS {
-            self.cron.import_seen_at = Some(seen_at);
-        } else {
-            log::warn!("Ending import-mode, because aikv import has gone. Its copy may be incomplete");
-            put_into_effect(self, &OptionValues::from_pairs([(&b"import-mode"[..], &b"no"[..])].into_iter()));
-            self.fence_imports();
-        }
     }
 
     // ---- handing over ----

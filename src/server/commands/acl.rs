@@ -533,7 +533,7 @@ fn getuser(ctx: &mut ServerCtx<'_>) -> CmdResult {
     push_selectors(reply, user, has_databases);
     if has_roles {
         reply.bulk_str("roles");
-        push_texts(reply, user.roles().iter().map(Vec::as_slice));
+        reply.bulk_array(user.roles().iter().map(Vec::as_slice));
     }
     Ok(Outcome::Done)
 }
@@ -547,7 +547,7 @@ fn getrole(ctx: &mut ServerCtx<'_>) -> CmdResult {
     reply.map(6);
     push_selectors(reply, role, true);
     reply.bulk_str("users");
-    push_texts(reply, ctx.server.acl.role_members(name).map(|user| &user.name[..]));
+    reply.bulk_array(ctx.server.acl.role_members(name).map(|user| &user.name[..]));
     Ok(Outcome::Done)
 }
 
@@ -575,27 +575,19 @@ fn push_selectors(reply: &mut Reply, user: &User, has_databases: bool) {
     }
 }
 
-pub(super) fn push_texts<'a>(reply: &mut Reply, texts: impl Iterator<Item = &'a [u8]>) {
-    let texts = Vec::from_iter(texts);
-    reply.array(texts.len());
-    for text in texts {
-        reply.bulk(text);
-    }
-}
-
 fn list(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    push_texts(&mut ctx.client.reply, ctx.server.acl.lines().iter().map(Vec::as_slice));
+    ctx.client.reply.bulk_array(ctx.server.acl.lines().iter().map(Vec::as_slice));
     Ok(Outcome::Done)
 }
 
 fn users(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let users = ctx.server.acl.users().values().filter(|user| !user.is_role());
-    push_texts(&mut ctx.client.reply, users.map(|user| &user.name[..]));
+    ctx.client.reply.bulk_array(users.map(|user| &user.name[..]));
     Ok(Outcome::Done)
 }
 
 fn roles(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    push_texts(&mut ctx.client.reply, ctx.server.acl.users().keys().filter_map(|key| role_name(key)));
+    ctx.client.reply.bulk_array(ctx.server.acl.users().keys().filter_map(|key| role_name(key)));
     Ok(Outcome::Done)
 }
 

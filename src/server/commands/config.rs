@@ -1,6 +1,6 @@
 //! CONFIG GET, INFO, SET, UNSET, REWRITE and RESETSTAT, and the hooks that put changed options into effect.
 
-use super::acl::{check_local_change, check_new_passwords, push_texts};
+use super::acl::{check_local_change, check_new_passwords};
 use super::replication::change_role;
 use crate::cluster::ClusterCtx;
 use crate::cluster::settings::changes::{Draft, check_version};
@@ -198,14 +198,14 @@ fn push_option_info(reply: &mut Reply, name: &str, option: &OptionSpec, kind: Va
     for text in ["name", name, "type", kind, "flags"] {
         reply.bulk_str(text);
     }
-    push_texts(reply, option.flag_names(name).map(str::as_bytes));
+    reply.bulk_array(option.flag_names(name).map(str::as_bytes));
     if let Some(alias) = alias {
         reply.bulk_str("alias");
         reply.bulk_str(alias);
     }
     if let Some((field, texts)) = limits {
         reply.bulk_str(field);
-        push_texts(reply, texts.iter().map(String::as_bytes));
+        reply.bulk_array(texts.iter().map(String::as_bytes));
     }
 }
 

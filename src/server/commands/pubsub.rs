@@ -342,7 +342,7 @@ fn channels(ctx: &mut ServerCtx<'_>, kind: SubscriptionKind) -> CmdResult {
         return Err(error::wrong_subcommand(&ctx.args));
     }
     let (pattern, budget) = (ctx.args.try_get(2), &ctx.server.budget);
-    let hides_keys = ctx.server.config.acl_strict_keys && !ctx.client.can_read_all_keys();
+    let hides_keys = ctx.hides_other_keys();
     let names = ctx.server.pubsub.active(kind, |name| {
         !(hides_keys && names_key(name)) && pattern.is_none_or(|pattern| budget.matches_glob(pattern, name))
     });

@@ -752,6 +752,15 @@ impl Reply {
         self.bulk(text.as_bytes());
     }
 
+    /// Appends an array of bulk strings.
+    pub fn bulk_array<'a>(&mut self, texts: impl Iterator<Item = &'a [u8]>) {
+        let texts = Vec::from_iter(texts);
+        self.array(texts.len());
+        for text in texts {
+            self.bulk(text);
+        }
+    }
+
     /// Appends a null (RESP2: a null bulk string).
     #[inline]
     pub fn null(&mut self) {

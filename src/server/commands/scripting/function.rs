@@ -391,7 +391,7 @@ fn stats(ctx: &mut ServerCtx<'_>) -> CmdResult {
         return Err(runner.busy_error());
     }
     // The arguments after the name of the function hold the keys and values of another client.
-    let hides_keys = ctx.server.config.acl_strict_keys && !ctx.client.can_read_all_keys();
+    let hides_keys = ctx.hides_other_keys();
     let shown_args = if hides_keys { 2 } else { usize::MAX };
     let reply = &mut ctx.client.reply;
     reply.map(2);
