@@ -35,7 +35,7 @@ class Migration(ComposeTest):
         self.assertEqual(self.start(image=REDIS_IMAGE, **service).cli("RPUSH steps next"), "3")
         server = self.start(**service)
         self.assertEqual((server.cli("LLEN steps"), server.info()["aof_enabled"]), ("3", "0"))
-        self.assertIn("Moved the AOF to /data/kept-", server.log())
+        self.assertIn("AOF files in /data/appendonlydir were moved to /data/kept-", server.log())
 
     def test_snapshot_that_is_copied_into_a_stopped_container_is_loaded(self):
         server, copy = self.start(volumes=["data:/data"]), self.root / "dump.rdb"
