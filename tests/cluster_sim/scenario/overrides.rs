@@ -295,7 +295,9 @@ fn restarted_node_serves_no_data_until_it_knows_its_users_and_only_its_own_can_r
         assert_eq!(admin.ask("CONFIG SET cluster-ignore-replicated-acl no"), "OK");
         world(World::heal);
         expect_within(10_000, "the users", || !is_refused(app, "ACL LIST")).unwrap();
-        assert!(leaver.is_closed() && !can_log_in(node, "leaver word"));
+        // The end of the connection can still be on its way.
+        assert_eq!(leaver.ask("ACL LIST"), "closed");
+        assert!(!can_log_in(node, "leaver word"));
     });
 }
 
